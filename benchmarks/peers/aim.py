@@ -20,9 +20,8 @@ from time import process_time
 import numpy as np
 from mbi import CliqueVector, Domain, Factor, MarkovRandomField
 from mbi.clique_utils import downward_closure
-from mbi.junction_tree import hypothetical_model_size
 
-from benchmarks.peers.markov import Cells, Columns, Counts, Field, fitted
+from benchmarks.peers.markov import Cells, Columns, Counts, Field, fitted, megabytes_of
 
 MEASURED = 0.9
 """Share of the budget that goes into noisy counts; the rest goes into choosing them."""
@@ -92,7 +91,7 @@ class Aim:
         groups = [
             group
             for group in self.weights
-            if any({*group} <= {*each} for each in held) or hypothetical_model_size(self.domain, [*held, group]) <= most
+            if any({*group} <= {*each} for each in held) or megabytes_of(field.tree.sizes, [*held, group]) <= most
         ]
         errors = [float(np.abs(self.answers[group] - field.counts(group)).sum()) for group in groups]
         weights = np.array([self.weights[group] for group in groups])
