@@ -51,3 +51,27 @@ def test_what_is_not_known_is_evaluated_as_it_is() -> None:
 def test_means_of_many_are_those_of_each() -> None:
     said, y = torch.rand(5, 5_000, dtype=torch.float64), torch.zeros(5_000)
     assert finished_each(cross_entropy, said, y) == pytest.approx([finished(cross_entropy, each, y) for each in said])
+
+
+IMAGE_LAYERS = {
+    "running statistics": (lambda: nn.BatchNorm2d(4), 32),
+    "statistics of the batch": (lambda: nn.BatchNorm2d(4, track_running_stats=False), 100),
+}
+
+
+@pytest.mark.parametrize("name", IMAGE_LAYERS)
+def test_images_are_evaluated_a_few_at_once_where_that_changes_nothing(name: str) -> None:
+    layer, most = IMAGE_LAYERS[name]
+    torch.manual_seed(0)
+    model = Model(
+        lambda: sequence(nn.Conv2d(1, 4, 3), layer(), nn.AdaptiveMaxPool2d(1), nn.Flatten(), nn.Linear(4, 3)),
+        cross_entropy,
+        {},
+    )
+    x, y = torch.randn(100, 1, 64, 64), torch.randint(3, (100,))
+    with torch.no_grad():
+        plain = cross_entropy(model.fresh().eval()(x), y).double()
+    batches: list[int] = []
+    model.module.register_forward_pre_hook(lambda module, inputs: batches.append(len(inputs[0])))
+    torch.testing.assert_close(model.evaluate(model.row_of(model.module), x, y)["loss"], plain, rtol=1e-5, atol=1e-6)
+    assert max(batches) == most

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -196,17 +197,28 @@ class Model:
         for row in rows:
             tensors = self.layout.view(row)
             vectors = derived(self.module, tensors)
+            forward = partial(self.forward, {**tensors, **vectors})
+            together = self._together(forward, x)
             seed_generator(self.seed)  # for a module that draws in evaluation too
-            yield torch.cat([self.forward({**tensors, **vectors}, part) for part in x.split(_together(x))])
+            yield torch.cat([forward(part) for part in x.split(together)])
+
+    def _together(self, forward: Callable[[Tensor], Tensor], x: Tensor) -> int:
+        """Samples of x[s, ...] that are evaluated at once: all, but for texts, and for images of which the module says
+        the same in any company."""
+        if not x.is_floating_point() and x.dim() > 1:
+            return max(1, TOKENS // x.shape[1])
+        images = max(IMAGES_LEAST, PIXELS // max(1, x[:1].numel()))
+        if x.dim() < 4 or x.device != HOST or self.remembers or len(x) <= 2 * images:
+            return len(x)
+        beside_one, beside_other = (forward(x[[0, other]])[0] for other in (1, -1))
+        return images if torch.equal(beside_one, beside_other) else len(x)
 
 
 TOKENS = 4096
 """Tokens that a model reads at once in evaluation: those of more samples leave the cache, and fill gigabytes."""
 
-
-def _together(x: Tensor) -> int:
-    """Samples of x[s, ...] that are evaluated at once: all but for texts."""
-    return len(x) if x.is_floating_point() or x.dim() < 2 else max(1, TOKENS // x.shape[1])
+PIXELS, IMAGES_LEAST = 1 << 17, 32
+"""The same for images; with fewer of them, reading the weights takes longer than using them."""
 
 
 def draw_xavier(module: nn.Module) -> None:
