@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.loop import Spare
 from fedgen.server.store import client_store
 from fedgen.server.store.client_store import ClientStore, digest
 
@@ -81,22 +80,3 @@ def test_files_hold_what_the_newest_checkpoints_need(rounds: list[tuple[list[int
                 assert digest(ClientStore.restore(packed, Path(home)).pieces()) == sha256
         size = sum(path.stat().st_size for path in Path(home).iterdir())
         assert size <= 4 * 9 * 8, "nine clients: their rows now, before, of two checkpoints"
-
-
-def test_spare_memory_is_another_object_of_the_same_size() -> None:
-    spare, first, other = Spare(), torch.zeros(4, 6), torch.zeros(4, 3)
-    spare.give(first)
-    spare.give(other)
-    assert spare.empty_like(torch.empty(4, 5)).shape == (4, 5)
-    again = spare.empty_like(first)
-    assert again is not first
-    assert again.data_ptr() == first.data_ptr()
-    assert spare.empty_like(first).data_ptr() != first.data_ptr()
-    assert spare.empty_like(first, columns=3).data_ptr() == other.data_ptr()
-
-
-def test_parts_of_something_larger_are_not_spare() -> None:
-    spare, whole = Spare(), torch.zeros(4, 6)
-    spare.give(whole[:, :3])
-    spare.give(whole[:2])
-    assert spare.empty_like(whole[:2]).untyped_storage().data_ptr() != whole.data_ptr()

@@ -9,6 +9,7 @@ import pickle
 import socket
 import struct
 from collections.abc import Callable, Sequence
+from functools import partial
 from io import BytesIO
 from typing import Any
 
@@ -43,9 +44,15 @@ class Parcel:
         return cls._written(parts)
 
     @classmethod
-    def _written(cls, parts: Sequence[memoryview]) -> Parcel:
-        size = sum(part.nbytes for part in parts)
+    def blank(cls, size: int) -> Parcel:
+        """So many zeros, which take no memory until they are touched."""
         parcel = cls(os.memfd_create("fedgen", os.MFD_CLOEXEC), size)
+        os.ftruncate(parcel.file, size)
+        return parcel
+
+    @classmethod
+    def _written(cls, parts: Sequence[memoryview]) -> Parcel:
+        parcel = cls.blank(sum(part.nbytes for part in parts))
         with open(parcel.file, "wb", closefd=False) as file:  # through a mapping, every page would cost a fault
             file.writelines(parts)
         return parcel
@@ -96,17 +103,15 @@ def receive(link: socket.socket) -> Any:
 class _Pickler(pickle.Pickler):
     """Leaves the memory of tensors and arrays, and parcels, beside what it writes."""
 
-    dispatch_table = copyreg.dispatch_table | {Tensor: lambda tensor: _as_bytes(tensor)}
-
     def __init__(self, to: BytesIO, beside: Callable[[pickle.PickleBuffer], object]) -> None:
-        super().__init__(to, protocol=5, buffer_callback=beside)
         self.parcels: list[Parcel] = []
+        self.dispatch_table = copyreg.dispatch_table | {Tensor: _as_bytes, Parcel: partial(_by_number, self.parcels)}
+        super().__init__(to, protocol=5, buffer_callback=beside)
 
-    def persistent_id(self, value: object) -> int | None:
-        if not isinstance(value, Parcel):
-            return None
-        self.parcels.append(value)
-        return len(self.parcels) - 1
+
+def _by_number(parcels: list[Parcel], parcel: Parcel) -> tuple[Any, ...]:
+    parcels.append(parcel)
+    return Parcel, (len(parcels) - 1,)
 
 
 class _Unpickler(pickle.Unpickler):
@@ -114,9 +119,8 @@ class _Unpickler(pickle.Unpickler):
         super().__init__(of, buffers=beside)
         self.parcels = parcels
 
-    def persistent_load(self, number: Any) -> Parcel:
-        parcel: Parcel = self.parcels[number]
-        return parcel
+    def find_class(self, module: str, name: str) -> Any:
+        return self.parcels.__getitem__ if (module, name) == (__name__, "Parcel") else super().find_class(module, name)
 
 
 def _as_bytes(tensor: Tensor) -> tuple[Any, ...]:

@@ -24,6 +24,7 @@ from fedgen.federation import Federation
 from fedgen.leaves import Held, put_together, taken_apart, with_leaves
 from fedgen.own_code import explained
 from fedgen.parameters import canonical
+from fedgen.server.pools.common_memory import Window, is_common
 from fedgen.server.pools.copies import Process, begun_anew, copied, end_with_parent, how_ended, may_copy, why_no_copy
 from fedgen.server.pools.parcels import Parcel, receive, send
 from fedgen.server.pools.pool import SHARE, BlockFailure, Interrupt, Item, Kept, OnEvent, Result, SerialPool, Shared
@@ -158,7 +159,7 @@ class ProcessPool:
         first = 0
         workers = min(self._workers(), len(items))
         if self._costs is not None and (self._costs[task].times or not self._seats):
-            new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart)
+            new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_common(leaf))
             while first < len(items) and self._costs[task].saved_s(len(items) - first, workers, new) <= 0:
                 yield self._computed_here(task, shared, items[first], self._costs[task])
                 first += 1
@@ -186,11 +187,12 @@ class ProcessPool:
         costs.note(monotonic() - began, _size_bytes(result))
         return result
 
-    def _kept_apart(self, leaves: Sequence[Tensor]) -> Iterator[Tensor | Parcel]:
-        """Large tensors as parcels, which those of the last call are already."""
-        large = {id(leaf): leaf for leaf in leaves if leaf.nbytes >= APART}
+    def _kept_apart(self, leaves: Sequence[Tensor]) -> Iterator[Tensor | Parcel | Window]:
+        """Large tensors as parcels, which those of the last call are already; of those in common memory their place."""
+        large = {id(leaf): leaf for leaf in leaves if leaf.nbytes >= APART and not is_common(leaf)}
         self._apart = {key: self._apart.get(key) or (leaf, Parcel.of(leaf)) for key, leaf in large.items()}
-        return (self._apart[id(leaf)][1] if id(leaf) in self._apart else leaf for leaf in leaves)
+        for leaf in leaves:
+            yield self._apart[id(leaf)][1] if id(leaf) in large else Window.of(leaf) if is_common(leaf) else leaf
 
     def fetch(self, held: Held[Kept]) -> Kept:
         value: Any = held.value
@@ -320,7 +322,7 @@ def _serve(worker: Worker, link: socket.socket) -> None:
         if isinstance(message, Call):
             call = message
             SHARE.cores = call.cores
-            shared = put_together(call.outline, with_leaves(call.leaves, Parcel, Parcel.opened))
+            shared = put_together(call.outline, with_leaves(call.leaves, (Window, Parcel), lambda leaf: leaf.opened()))
             continue
         number, item = message
         began = monotonic()

@@ -29,7 +29,7 @@ from fedgen.own_code import explained
 from fedgen.parameters import Tensors
 from fedgen.privacy.secure_sums import off_grid
 from fedgen.rows import SLICE, LocalRows, Select, columns_of, total
-from fedgen.server.pools.pool import BlockFailure, OnDemand, Result, SlicedRows
+from fedgen.server.pools.pool import BlockFailure, OnDemand, Result, Shared, SlicedRows
 from fedgen.server.rounds.derived import Derivation, TooFewRows, derivation_of, inbox_of_nobody, note_rejected, released
 from fedgen.server.rounds.loop import Kept, Session, commit_clients
 from fedgen.server.store.checkpoint import Standing
@@ -285,8 +285,8 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
 
 def train(
     session: Session,
-    task: Callable[[Federation, Training, Members], Result],
-    training: Training,
+    task: Callable[[Federation, Shared, Members], Result],
+    training: Shared,
     blocks: list[Tensor],
     keep: int = 0,
 ) -> Iterator[Result | BlockFailure]:

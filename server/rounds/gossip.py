@@ -239,8 +239,6 @@ def conclude(
     clock.lap("evaluate")
     sending.commit(standing)
     standing.rule_memory, standing.memories = merging.stacked, merging.memories
-    session.spare.give(standing.state["model"])
-    session.spare.give(sending.own)
     standing.state = state
     standing.round = round + 1
     size_bytes = sending.sent.models.shape[1] * broadcast.expects.dtype.itemsize

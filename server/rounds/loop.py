@@ -21,6 +21,7 @@ from fedgen.lazy import lazy_property
 from fedgen.machine.device import on_host, place_rows
 from fedgen.own_code import explained
 from fedgen.parameters import Tensors
+from fedgen.server.pools.common_memory import Spare
 from fedgen.server.pools.pool import BlockFailure, Item, Pool, Result, Shared
 from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import Standing
@@ -28,30 +29,6 @@ from fedgen.server.store.journal import Journal
 from fedgen.server.words import members_of, round_name
 from fedgen.settings.choice import within
 from fedgen.tracking.record import RoundRecord
-
-
-class Spare:
-    """Reuses [N, d] buffers: fresh pages are zeroed by the kernel, a fifth of a round with many peers."""
-
-    def __init__(self) -> None:
-        self._free: list[Tensor] = []
-
-    def empty_like(self, tensor: Tensor, columns: int | None = None) -> Tensor:
-        """An uninitialised tensor of that dtype, on that device, with shape [N, columns], or with the same shape."""
-        shape = tensor.shape if columns is None else torch.Size((len(tensor), columns))
-        for place, free in enumerate(self._free):
-            if free.shape == shape and free.dtype == tensor.dtype:
-                return self._free.pop(place).detach()  # a new object, as pools compare tensors by identity
-        return tensor.new_empty(shape)
-
-    def clear(self) -> None:
-        """Return the memory to the system."""
-        self._free = []
-
-    def give(self, tensor: Tensor) -> None:
-        """Take a tensor whose contents are no longer needed."""
-        if tensor.is_contiguous() and tensor.untyped_storage().nbytes() == tensor.nbytes:
-            self._free = [*self._free[-1:], tensor]
 
 
 @dataclass

@@ -22,6 +22,7 @@ from fedgen.federation.agreement import Agreement
 from fedgen.federation.notes import at_stake, exposed
 from fedgen.federation.samples import with_domain_means
 from fedgen.files.toml_json import Json
+from fedgen.machine.device import rows_at
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import columns_of
 from fedgen.server.directions import directions, spread
@@ -220,7 +221,8 @@ def consensus_distance(federation: Federation, models: Tensor, round: int) -> fl
     peers = honest_participants(federation, round)
     models = models[:, federation.method.layout.parameters]
     centre = mean_of(models, peers)
-    squares = sum(float((models[part] - centre).square().sum()) for part in peers.split(PEERS_AT_ONCE))
+    parts = peers.split(PEERS_AT_ONCE)
+    squares = sum(float(rows_at(models, part).double().sub_(centre).square_().sum()) for part in parts)
     return float((squares / len(peers)) ** 0.5)
 
 
@@ -228,7 +230,7 @@ def mean_of(models: Tensor, peers: Tensor) -> Tensor:
     """float64[d]: mean of some rows of models[N, d], summed in parts."""
     total = models.new_zeros(models.shape[1], dtype=torch.float64)
     for part in peers.split(PEERS_AT_ONCE):
-        total += models[part].sum(0, dtype=torch.float64)
+        total += rows_at(models, part).sum(0, dtype=torch.float64)
     return total / len(peers)
 
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of, as_sent
 from fedgen.clients.cohort import BlockReport, Training, arrived, corrupted, view_of
+from fedgen.clients.in_place import MergeInPlace, TrainingInPlace, merge_in_place, train_in_place
 from fedgen.clients.merging import Delivery, Memories, Merge, Refused, merge_peers
 from fedgen.clients.peers import Messages, observe, train_peers
 from fedgen.contracts import Aggregation, Broadcast, Diagnostics, Inbox
@@ -20,6 +21,7 @@ from fedgen.leaves import with_leaves
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.rows import LocalRows
+from fedgen.server.pools.common_memory import is_common
 from fedgen.server.pools.pool import BlockFailure, OnDemand
 from fedgen.server.rounds.exchange import NOBODY, note_failures, train
 from fedgen.server.rounds.loop import Kept, Session, commit_clients
@@ -111,13 +113,18 @@ def send(
     answers: list[BlockReport | BlockFailure] = []
     seen = ByPeer(len(own_models))
     attacked: list[tuple[Tensor, Tensor, Tensors]] = []
-    for result in train(session, train_peers, Training(standing.round, broadcast), blocks, keep=1):
+    if in_place := is_common(own_models):
+        results = train(session, train_in_place, TrainingInPlace(standing.round, broadcast, into=own_models), blocks)
+    else:
+        results = train(session, train_peers, Training(standing.round, broadcast), blocks, keep=1)
+    for result in results:
         answers.append(result if isinstance(result, BlockFailure) else result.report)
         if isinstance(result, BlockFailure):
             continue
         models = session.pool.fetch(result.models)
         report = result.report
-        place_rows(own_models, report.clients, models.own)
+        if not in_place:
+            place_rows(own_models, report.clients, models.own)
         weights[report.clients.numpy()] = report.weights.numpy()
         seen.place(report.clients, models.seen)
         if models.sent is not None:
@@ -131,7 +138,7 @@ def send(
         own_models[idle, size:] = 0 if changed is None else changed[idle]
     sent, sent_seen = own_models, seen
     if attacked:
-        sent = own_models.clone()
+        sent = session.spare.empty_like(own_models).copy_(own_models)
         sent_seen = ByPeer(len(own_models), seen.tensors)
         for clients, rows, part in attacked:
             place_rows(sent, clients, rows)
@@ -228,7 +235,11 @@ def merge(
     alone: list[int] = []
     lowered: dict[int, int] = {}
     deliveries = OnDemand(blocks, lambda receivers: _delivery(standing, receivers, heard))
-    for result in session.pool.map(merge_peers, deliveries, shared):
+    if into := {name: value for name, value in state.items() if is_common(value)}:
+        results = session.pool.map(merge_in_place, deliveries, MergeInPlace(shared, into))
+    else:
+        results = session.pool.map(merge_peers, deliveries, shared)
+    for result in results:
         if isinstance(result, BlockFailure):
             raise FedgenError(f"{round_name(standing.round)}: models could not be merged: {result.reason}")
         for name, value in result.state.items():

@@ -20,6 +20,7 @@ from fedgen.machine.device import gpu_errors
 from fedgen.own_code import explained, place_of
 from fedgen.parameters import canonical
 from fedgen.server.directions import directions
+from fedgen.server.pools.common_memory import Spare
 from fedgen.server.pools.pool import Interrupt, Pool, SerialPool, StopRequested, WorkLost, default_workers
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Session
@@ -251,7 +252,8 @@ class Life:
         pool = Counted(self._pool(journal, backend), self.observers.backlog)
         self.observers.doing("")
         try:
-            session = Session(self.federation, pool, standing, journal, self.given_up, stopping=self.stopping)
+            spare = Spare(common=backend.name == "processes")
+            session = Session(self.federation, pool, standing, journal, self.given_up, spare, self.stopping)
             while self.left(standing):
                 self.interrupt.check()
                 drawn = draws_noise(self.federation, standing.round)
@@ -278,7 +280,8 @@ class Life:
                 # Nor do participants open a sum again with others in it.
                 at_once |= experiment.apart and experiment.privacy.sums == "secure"
                 if at_once or standing.round % experiment.runtime.checkpoint_every == 0 or not self.left(standing):
-                    session.spare.clear()  # frees memory for a packed copy of the clients' state
+                    if standing.clients.has_pages:
+                        session.spare.clear()
                     self._save(standing, journal)
                 self.observers.round(record)
             for note in () if self.left(standing) else notes_after(self.federation, standing.state):

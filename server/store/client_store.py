@@ -295,6 +295,11 @@ class ClientStore:
     def has_files(self) -> bool:
         return bool(self._files)
 
+    @property
+    def has_pages(self) -> bool:
+        """Whether any state is in memory, of which a checkpoint packs a copy."""
+        return bool(self._pages)
+
     def _path(self, name: str) -> Path:
         assert self._home is not None
         return self._home / f"{quote(name, safe='')}.clients"

@@ -1,0 +1,95 @@
+"""Tensors that the processes of one machine read and write in place, such as the models of all gossip peers."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from dataclasses import dataclass
+from weakref import WeakValueDictionary, finalize
+
+import torch
+from torch import Tensor
+
+from fedgen.machine.device import HOST
+from fedgen.server.pools.parcels import LARGE, Parcel
+
+
+class Memory:
+    """bytes uint8[size], which tensors use one after another.  parcel: where other processes can map it."""
+
+    def __init__(self, size: int, common: bool) -> None:
+        self.parcel = Parcel.blank(size) if common else None
+        if self.parcel is None:
+            self.bytes = torch.empty(size, dtype=torch.uint8)
+            return
+        self.bytes = torch.frombuffer(mmap.mmap(self.parcel.file, size), dtype=torch.uint8)
+        _COMMON[self.bytes.data_ptr()] = self
+
+
+_COMMON = WeakValueDictionary[int, Memory]()
+"""Of this process, by address."""
+
+_MAPPED: dict[int, mmap.mmap] = {}
+"""What a worker has mapped, by the number of the file: mapped anew, every page would cost a fault again."""
+
+
+class Spare:
+    """Memory for large tensors, used again when the last view of one has gone: fresh pages are zeroed by the kernel, a
+    fifth of a round with many peers.
+
+    common: whether workers of this machine can write into them.
+    """
+
+    def __init__(self, common: bool = False) -> None:
+        self._common = common
+        self._free: list[Memory] = []
+
+    def empty_like(self, tensor: Tensor, columns: int | None = None) -> Tensor:
+        """An uninitialised tensor of that dtype, on that device, with shape [N, columns], or with the same shape."""
+        shape = tensor.shape if columns is None else torch.Size((len(tensor), columns))
+        size = shape.numel() * tensor.element_size()
+        if tensor.device != HOST or size <= LARGE:
+            return tensor.new_empty(shape)
+        place = next((place for place, free in enumerate(self._free) if len(free.bytes) == size), None)
+        memory = Memory(size, self._common) if place is None else self._free.pop(place)
+        lent = memory.bytes.numpy()
+        finalize(lent, self._free.append, memory).atexit = False
+        return torch.from_numpy(lent).view(tensor.dtype).view(shape)
+
+    def clear(self) -> None:
+        """Return what no tensor uses to the system, though workers have mapped it."""
+        while self._free:
+            if parcel := self._free.pop().parcel:
+                os.ftruncate(parcel.file, 0)
+
+
+def is_common(tensor: Tensor) -> bool:
+    """Whether workers get this tensor itself, and no copy."""
+    return tensor.device == HOST and tensor.untyped_storage().data_ptr() in _COMMON
+
+
+@dataclass(frozen=True)
+class Window:
+    """A contiguous tensor in common memory, as it is sent to a worker; first: of its numbers in the parcel."""
+
+    parcel: Parcel
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    first: int
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Window:
+        parcel = _COMMON[tensor.untyped_storage().data_ptr()].parcel
+        assert parcel is not None
+        assert tensor.is_contiguous()
+        return cls(parcel, tensor.dtype, tuple(tensor.shape), int(tensor.storage_offset()))
+
+    def opened(self) -> Tensor:
+        """The tensor itself: all processes see what is written into it."""
+        number = os.fstat(self.parcel.file).st_ino
+        if number not in _MAPPED:
+            for cleared in [other for other, mapped in _MAPPED.items() if not mapped.size()]:
+                del _MAPPED[cleared]
+            _MAPPED[number] = mmap.mmap(self.parcel.file, self.parcel.size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        numbers = torch.frombuffer(_MAPPED[number], dtype=self.dtype)
+        return numbers[self.first : self.first + torch.Size(self.shape).numel()].view(self.shape)
