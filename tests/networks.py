@@ -1,4 +1,4 @@
-"""Machines of their own: three network namespaces, joined by a bridge."""
+"""Machines of their own: network namespaces, joined by a bridge."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 OWN = f"fedgen-{os.getpid()}"
-NODES = (f"{OWN}-1", f"{OWN}-2", f"{OWN}-3")
+NODES = tuple(f"{OWN}-{number}" for number in range(1, 7))
 BRIDGE = f"{OWN}-bridge"
 
 
@@ -22,7 +22,7 @@ def address(number: int) -> str:
 
 
 def inside(number: int, *words: str) -> list[str]:
-    """The command on node 1, 2 or 3."""
+    """The command on node 1, 2, ..."""
     return ["nsenter", f"--net=/run/netns/{NODES[number - 1]}", *words]
 
 
@@ -31,8 +31,8 @@ def ip(*words: str) -> None:
 
 
 @contextmanager
-def joined() -> Iterator[None]:
-    """Three networks joined by a bridge.
+def joined(count: int = 3) -> Iterator[None]:
+    """So many networks, joined by a bridge.
 
     Raises PermissionError where they are not possible.
     """
@@ -44,7 +44,7 @@ def joined() -> Iterator[None]:
         raise PermissionError(f"network namespaces are not allowed here: {error.stderr.decode().strip()}") from error
     ip("-n", BRIDGE, "link", "add", "br0", "type", "bridge")
     ip("-n", BRIDGE, "link", "set", "br0", "up")
-    for number, name in enumerate(NODES, 1):
+    for number, name in enumerate(NODES[:count], 1):
         ip("netns", "add", name)
         ip("-n", name, "link", "set", "lo", "up")
         ip("-n", name, "link", "add", "eth0", "type", "veth", "peer", "name", f"p{number}", "netns", BRIDGE)
@@ -54,7 +54,7 @@ def joined() -> Iterator[None]:
     try:
         yield
     finally:
-        for number, name in enumerate((*NODES, BRIDGE), 1):
+        for number, name in enumerate((*NODES[:count], BRIDGE), 1):
             if name != BRIDGE:
                 end(number)
             ip("netns", "delete", name)

@@ -17,7 +17,6 @@ import yaml
 from apart import Apart
 from networks import NODES, address, wait_for
 from test_deploy import needs
-from test_deploy_sites import proxy_file
 
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import run
@@ -156,7 +155,7 @@ def test_a_participant_is_a_container(podman: Podman, nodes: None, tmp_path: Pat
 
     try:
         study.link()
-        study.start("proxy", nginx, "-c", str(proxy_file(tmp_path, tmp_path / "study", study.port, "443")))
+        study.proxy(nginx)
         network = f"--network=ns:/run/netns/{NODES[1]}"
         podman("run", "--detach", "--name=site", network, *LIMITS, *options, "fedgen:test", *service["command"])
         study.join("bern")

@@ -14,32 +14,21 @@ from ssl import create_default_context
 
 import pytest
 import yaml
-from apart import Apart
+from apart import SITES, STUDY, Apart, changed, proxy_file
 from heads import free_port, wait_for_port
 from networks import address, connect, inside
 from sites import NAMES
 from sockets import listening
-from test_deploy import DEPLOY, needs
+from test_deploy import needs
 
 from benchmarks.superlink import Study, wait
 from fedgen import Experiment, run
 from fedgen.server.cli import parser
 from fedgen.server.sites.sites_file import begin_study
 
-SITES = DEPLOY / "sites"
 DEGRADED = 3
 SERVICES = ("fedgen-superlink.service", "fedgen-site@.service")
-PROGRAMS, STUDY, STATES = "/opt/fedgen/bin", "/srv/study", "/var/lib/fedgen"
-"""Folders that the files name."""
-
-
-def changed(name: str, changes: dict[str, str]) -> str:
-    """A file of deploy/sites with other folders and ports."""
-    text = (SITES / name).read_text()
-    for before, after in changes.items():
-        assert before in text, f"{name} does not name {before}"
-        text = text.replace(before, after)
-    return text
+PROGRAMS = "/opt/fedgen/bin"
 
 
 def command(name: str) -> list[str]:
@@ -81,21 +70,6 @@ def test_systemd_takes_the_services(name: str, tmp_path: Path) -> None:
 
     assert said(text) == ""
     assert "Unknown key" in said(text.replace("Restart=", "Restrat="))
-
-
-def proxy_file(folder: Path, study: Path, behind: int, listen: str) -> Path:
-    """The proxy of deploy/sites before a port of this machine, with its other files in a folder."""
-    changes = {STUDY: str(study), "127.0.0.1:8000": f"127.0.0.1:{behind}", "listen 443": f"listen {listen}"}
-    scratch = "".join(
-        f"{kind}_temp_path {folder}/{kind};\n" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    )
-    lines = (
-        *("daemon off;", "master_process off;", f"pid {folder}/pid;", f"error_log {folder}/error.log;", "events {}"),
-        *("http {", f"access_log {folder}/access.log;", scratch, changed("nginx.conf", changes), "}"),
-    )
-    path = folder / "nginx.conf"
-    path.write_text("\n".join(lines))
-    return path
 
 
 def test_nginx_takes_the_proxy(tmp_path: Path) -> None:
@@ -176,7 +150,7 @@ def apart(nodes: None, tmp_path: Path) -> Iterator[Apart]:
     study = Apart(tmp_path, NAMES[:2], rounds=60)
     try:
         study.link()
-        study.start("proxy", nginx, "-c", str(proxy_file(tmp_path, tmp_path / "study", study.port, "443")))
+        study.proxy(nginx)
         for name in study.names:
             study.join(name)
         yield study
