@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -253,6 +254,13 @@ def test_small_blocks_stay_in_this_process(copying: None, monkeypatch: pytest.Mo
         assert len({*mixed[1:]} - {os.getpid()}) == 2
 
 
+def test_workers_begin_when_they_would_have_saved_their_start(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_pool.Costs, "saved_s", lambda *costs: 0.3 * process_pool.START_S)
+    with pool_of(2, experiment(), sparing=True) as (pool, _):
+        here = [{*islice(pool.map(process, range(4), 0.0), 4)} == {os.getpid()} for _ in range(5)]
+    assert here == [True, True, True, False, False]
+
+
 # Nothing is left.
 
 
@@ -304,6 +312,7 @@ def test_auto_takes_processes_once_they_save_time(
     hired: list[int] = []
     monkeypatch.setattr(process_pool, "copied", lambda work, others: hired.append(1) or copies.copied(work, others))
     monkeypatch.setattr(process_pool, "SENDING_S", 0.0)
+    monkeypatch.setattr(process_pool, "START_S", 0.0)
     quick = run_in(tiny(training={"block": 1}, runtime={"backend": "auto"}), "auto")
     assert len(hired) == 2
     assert quick.sha256 == run_in(tiny(training={"block": 1}), "serial").sha256

@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import ceil, inf
@@ -38,6 +38,9 @@ POLL_S = 0.25
 
 SENDING_S, BYTES_A_SECOND = 0.001, 1e9
 """What a block costs that goes to a worker and comes back, beside its tensors; and how fast these are."""
+
+START_S = 0.05
+"""What workers cost until they compute as fast as this process: they begin once they would have saved as much."""
 
 WARM_S = 0.1
 """The first block of a kind may take as much longer than others, as libraries prepare for it."""
@@ -131,6 +134,7 @@ class ProcessPool:
         self._silent_s = federation.experiment.runtime.block_timeout_s
         self._here = SerialPool(federation, interrupt, on_event)
         self._costs: defaultdict[object, Costs] | None = defaultdict(Costs) if sparing else None
+        self._forgone_s = 0.0
         self._calls = 0
         self._apart: dict[int, tuple[Tensor, Parcel]] = {}
         self._seats: list[Seat] = []
@@ -160,9 +164,7 @@ class ProcessPool:
         workers = min(self._workers(), len(items))
         if self._costs is not None and (self._costs[task].times or not self._seats):
             new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_common(leaf))
-            while first < len(items) and self._costs[task].saved_s(len(items) - first, workers, new) <= 0:
-                yield self._computed_here(task, shared, items[first], self._costs[task])
-                first += 1
+            first = yield from self._while_cheaper_here(task, items, shared, self._costs[task], workers, new)
         if first == len(items):
             return
         self._calls += 1
@@ -178,14 +180,30 @@ class ProcessPool:
                 self._step(job)
             yield job.results.pop(number)
 
-    def _computed_here(
-        self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item, costs: Costs
-    ) -> Result:
-        began = monotonic()
-        (result,) = self._here.map(task, [with_leaves(item, Parcel, Parcel.opened)], shared)
-        assert not isinstance(result, BlockFailure)
-        costs.note(monotonic() - began, _size_bytes(result))
-        return result
+    def _while_cheaper_here(
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        costs: Costs,
+        workers: int,
+        shared_bytes: int,
+    ) -> Generator[Result, None, int]:
+        """Results of the first items, until workers would save time; returns how many these are."""
+        forgone_s = self._forgone_s
+        start_s = 0.0 if self._seats else max(0.0, START_S - forgone_s)
+        for number in range(len(items)):
+            saved_s = costs.saved_s(len(items) - number, workers, shared_bytes)
+            if saved_s > start_s:
+                return number
+            self._forgone_s = max(self._forgone_s, forgone_s + saved_s)
+            began = monotonic()
+            (result,) = self._here.map(task, [with_leaves(items[number], Parcel, Parcel.opened)], shared)
+            assert not isinstance(result, BlockFailure)
+            costs.note(monotonic() - began, _size_bytes(result))
+            yield result
+            del result  # while the next one is made
+        return len(items)
 
     def _kept_apart(self, leaves: Sequence[Tensor]) -> Iterator[Tensor | Parcel | Window]:
         """Large tensors as parcels, which those of the last call are already; of those in common memory their place."""
