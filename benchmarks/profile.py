@@ -1,4 +1,4 @@
-"""Shares of the stages in the time of a round, for three sizes of clients.
+"""Shares of the stages in the time of a round, for three sizes of clients; what a round costs beside its training.
 
 python -m benchmarks.profile [--tiny]
 
@@ -15,17 +15,20 @@ import tempfile
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, process_time
 from typing import Any
+from unittest.mock import patch
 
 from benchmarks.engines import CASES, Case
 from benchmarks.harness import header, table
+from fedgen import Experiment, Observer, RoundRecord, run
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.star import Star
 from fedgen.server.store.checkpoint import Standing
 from fedgen.server.store.journal import Journal
+from fedgen.training.trainer import Trainer
 
 STAGES = {
     "fedgen/federation/federation.py": "cohort, clients' data",
@@ -93,6 +96,41 @@ def measure(case: Case) -> tuple[str, float, dict[str, float]]:
         return str(session.federation.experiment.training.engine), 1_000 * best, shares(profile)
 
 
+class Beside(Observer):
+    """CPU seconds of this process after each round, and how many of them were spent in `Trainer.train`."""
+
+    def __init__(self) -> None:
+        self.training_s = 0.0
+        self.after: list[tuple[float, float]] = []
+
+    def round(self, record: RoundRecord) -> None:
+        self.after.append((process_time(), self.training_s))
+
+
+def beside_training(clients: int, rounds: int) -> list[str]:
+    """A row: CPU milliseconds of a round in which all clients take one step, with its logs and checkpoints."""
+    watch, train = Beside(), Trainer.train
+
+    def timed(*arguments: Any) -> Any:
+        began = process_time()
+        trained = train(*arguments)
+        watch.training_s += process_time() - began
+        return trained
+
+    drawn = {"name": "benchmarks.gossip.setting:DrawnDigits", "samples": 5 * clients}
+    experiment = Experiment(
+        data={"dataset": drawn if clients > 100 else "digits", "clients": clients, "partition": "iid"},
+        training={"steps": 1},
+        federation={"cohort": clients, "rounds": rounds + 2, "evaluate_every": rounds + 2},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    with tempfile.TemporaryDirectory() as folder, patch.object(Trainer, "train", timed):
+        run(experiment, Path(folder) / "run", observers=[watch])
+    whole_s, training_s = (last - first for first, last in zip(watch.after[0], watch.after[-2], strict=True))
+    return [f"{clients:,}", *(f"{1_000 * seconds / rounds:.2f}" for seconds in (training_s, whole_s - training_s))]
+
+
 def main(tiny: bool) -> None:
     cases = [replace(case, rounds=1) if tiny else case for case in CASES.values()]
     found = [measure(case) for case in cases]
@@ -105,6 +143,9 @@ def main(tiny: bool) -> None:
         ["ms a client", *(f"{each[1] / case.cohort:.2f}" for each, case in zip(found, cases, strict=True))],
         *rows,
     ]))  # fmt: skip
+    print()
+    sizes = [(10, 2)] if tiny else [(10, 1_000), (10_000, 10)]
+    print(table(("clients", "training, ms", "beside it, ms"), [beside_training(*size) for size in sizes]))
 
 
 if __name__ == "__main__":

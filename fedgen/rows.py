@@ -21,7 +21,7 @@ SLICE = 65_536
 GRAM_COLUMNS = 8_192
 """Columns that are widened to float64 together, in a buffer that is used again: 20 rows of them stay in the cache."""
 
-CACHED = 1 << 20
+CACHED = 1 << 19
 """Numbers in float64 that stay in the cache."""
 
 HALF = (torch.float16, torch.bfloat16)

@@ -49,7 +49,7 @@ class Participants:
                 repeats = privacy.noise == "repeatable"
                 drawn = self._streams.uniform("chance", round, self._all, 1)[:, 0] if repeats else system_uniform(count)
                 chosen = chosen[drawn.numpy() < size / count]
-            else:
+            elif size < len(chosen):
                 chosen = np.sort(self._drawn("cohort", round, size).numpy())
             if self._experiment.federation.mode == "star":
                 chosen = chosen[~self._churn.gone(self._streams, len(self._all), round)[chosen]]

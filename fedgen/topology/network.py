@@ -38,8 +38,9 @@ class Churn:
 
     def came(self, participants: int) -> Array:
         """int64[N]: the first round of each; of those that were there before all rounds a far earlier one."""
-        there = participants - len(self.newcomers)
-        return np.array([-(2**62)] * there + sorted(self.newcomers))
+        first = np.full(participants, -(2**62))
+        first[participants - len(self.newcomers) :] = sorted(self.newcomers)
+        return first
 
     def gone(self, streams: Streams, participants: int, round: int) -> Array:
         """bool[N]: who went offline in one of the last `away` rounds, or has not come yet."""

@@ -69,16 +69,14 @@ def own_metrics(session: Session, reports: Sequence[Report], weighted: bool) -> 
         clients = torch.cat([report.clients for report in measured])
         values = torch.cat([report.metrics[name] for report in measured]).double()
         weights = torch.cat([report.weights for report in measured])
-        are_honest = honest(session.federation, clients, session.standing.round)
-        if not are_honest.all():
+        if session.federation.experiment.byzantine.clients:
+            are_honest = honest(session.federation, clients, session.standing.round)
             clients, values, weights = clients[are_honest], values[are_honest], weights[are_honest]
         if len(values) == 0:
             means[name] = None
             continue
-        means[name] = float((values * weights).sum() / weights.sum() if weighted else values.mean())
-        finite = torch.isfinite(values)
-        if not finite.all():
-            broken = clients[~finite].sort().values.tolist()
+        means[name] = mean = float((values * weights).sum() / weights.sum() if weighted else values.mean())
+        if not isfinite(mean) and (broken := clients[~torch.isfinite(values)].sort().values.tolist()):
             first = session.federation.owners[broken[0]] if session.federation.owners else broken[0]
             what = f"{in_words(name)} of {len(broken)} honest, the first client {first}"
             _note(session, [name], what, clients=broken)

@@ -128,9 +128,10 @@ def let_in(session: Session) -> None:
     Raises FedgenError where the log leads them to another model.
     """
     federation, standing = session.federation, session.standing
-    newcomers = federation.participants.newcomers(standing.round).tolist()
     log = federation.method.log()
-    if not newcomers or log is None or federation.method.setup_rounds:  # the log holds no exchange before round 0
+    if log is None or federation.method.setup_rounds:  # the log holds no exchange before round 0
+        return
+    if not (newcomers := federation.participants.newcomers(standing.round).tolist()):
         return
     sent = session.journal.updates()
     state = federation.method.initial_state(0)
