@@ -17,7 +17,7 @@ from sites import Asking, MemoryPost, offer_to, site
 from test_site_gate import write_samples
 from test_sites import events, experiment, joined, played  # noqa: F401
 
-from fedgen import Experiment, resume, run
+from fedgen import Experiment, Observer, RoundRecord, resume, run
 from fedgen.clients.sites.masks import Part, Terms, without_masks
 from fedgen.clients.sites.offer import Refused
 from fedgen.clients.sites.request import Answer, Request, asked
@@ -26,12 +26,14 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.privacy.secure_sums import off_grid, on_grid
+from fedgen.server.sites import site_pool
 
 Joining = Callable[[MemoryPost], MemoryPost]
 
 SECURE: dict[str, dict[str, Any]] = {"privacy": {"sums": "secure"}}
 KEYS = [ec.generate_private_key(ec.SECP384R1()) for _ in range(7)]
 PUBLICS = {number: key.public_key() for number, key in enumerate(KEYS)}
+MODEL = "what all were asked"
 
 
 def parts(count: int) -> list[Part]:
@@ -68,14 +70,14 @@ def test_a_sum_is_that_of_those_who_have_sent_theirs(data: st.DataObject) -> Non
         return [part for part in everyone if after.get(part.number, 9) > step]
 
     begun = {part.number: part.begun for part in there(0)}
-    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun)) for part in there(1)}
+    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun), MODEL) for part in there(1)}
     left = sorted(sent)
     signatures = {number: signature for number, (_, signature) in sent.items()}
     if left != sorted(begun):
         signatures = {part.number: part.agreed(left) for part in there(2)}
     opened = {part.number: part.opened(left, signatures) for part in there(3)}
     total = without_masks(
-        sum((numbers for numbers, _ in sent.values()), torch.zeros(5).long()), terms, begun, left, opened
+        sum((numbers for numbers, _ in sent.values()), torch.zeros(5).long()), terms, begun, left, opened, MODEL
     )
     assert total.tolist() == [sum(number + 1 for number in left)] * 5
 
@@ -87,16 +89,20 @@ def test_a_server_that_cheats_hears_nothing() -> None:
     first = everyone[0]
     mine, mail = numbers_of(first), mail_for(first, begun)
     with pytest.raises(Refused, match="2 participants are no sum of 3 or more"):
-        first.masked(mine, {1: mail[1]})
+        first.masked(mine, {1: mail[1]}, MODEL)
     with pytest.raises(Refused, match="the seal is broken"):
-        first.masked(mine, {**mail, 2: mail_for(everyone[1], begun)[2]})
+        first.masked(mine, {**mail, 2: mail_for(everyone[1], begun)[2]}, MODEL)
     with pytest.raises(Refused, match="not signed that list"):
         first.opened([0, 1, 2], {})
-    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun)) for part in everyone}
+    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun), MODEL) for part in everyone}
     of_all = {number: signature for number, (_, signature) in sent.items()}
     with pytest.raises(Refused, match="not masked again"):
-        first.masked(mine, {sender: mail[sender] for sender in (1, 2)})
-    assert torch.equal(first.masked(mine, mail)[0], sent[0][0])
+        first.masked(mine, {sender: mail[sender] for sender in (1, 2)}, MODEL)
+    with pytest.raises(Refused, match="not masked again"):
+        first.masked(mine + 1, mail, MODEL)
+    with pytest.raises(Refused, match="not masked again"):
+        first.masked(mine, mail, "another model")
+    assert torch.equal(first.masked(mine, mail, MODEL)[0], sent[0][0])
     with pytest.raises(Refused, match="no list of 3 or more"):
         first.agreed([0, 1])
     with pytest.raises(Refused, match="a sum without its numbers"):
@@ -114,16 +120,31 @@ def test_a_server_that_cheats_hears_nothing() -> None:
         first.opened([0, 1, 2, 3], of_all)
 
 
+def test_whoever_was_sent_another_model_spoils_the_sum() -> None:
+    """Else two sums would differ by what one participant makes of two models."""
+    everyone = parts(3)
+    begun = {part.number: part.begun for part in everyone}
+    models = (MODEL, MODEL, "another model")
+    sent = [part.masked(numbers_of(part), mail_for(part, begun), models[part.number]) for part in everyone]
+    signatures = {number: sent[number][1] for number in (0, 1)}
+    with pytest.raises(Refused, match="has not signed the same list"):
+        everyone[2].opened([0, 1, 2], signatures)
+    opened = {part.number: part.opened([0, 1, 2], signatures) for part in everyone[:2]}
+    for model in models:
+        total = without_masks(sent[0][0] + sent[1][0] + sent[2][0], everyone[0].terms, begun, [0, 1, 2], opened, model)
+        assert total.abs().min() > 2**32
+
+
 def test_wrong_shares_open_no_sum() -> None:
     everyone = parts(3)
     begun = {part.number: part.begun for part in everyone}
-    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun)) for part in everyone}
+    sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun), MODEL) for part in everyone}
     signatures = {number: signature for number, (_, signature) in sent.items()}
     opened = {part.number: part.opened([0, 1, 2], signatures) for part in everyone}
     opened[0]["own"]["2"] = opened[0]["own"]["1"]
     total = sent[0][0] + sent[1][0] + sent[2][0]
     with pytest.raises(ValueError, match="shares of participant 2 are wrong"):
-        without_masks(total, everyone[0].terms, begun, [0, 1, 2], opened)
+        without_masks(total, everyone[0].terms, begun, [0, 1, 2], opened, MODEL)
 
 
 CASES: dict[str, dict[str, dict[str, Any]]] = {
@@ -174,6 +195,34 @@ def test_one_may_leave_at_any_step_and_come_back(case: str, joined: Joining, tmp
     result = played(several, tmp_path, sites.sites_file(tmp_path, answer_timeout_s=1.0))
     assert [entry.clients.admitted for entry in result.records] == counted
     assert [entry.round for entry in result.records if entry.skipped] == skipped
+
+
+@pytest.mark.parametrize(("away", "back"), [({"chur"}, 0), ({"bern", "chur"}, 3)])
+def test_a_sum_waits_for_no_more_than_it_needs(
+    away: set[str],
+    back: int,
+    joined: Joining,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Chur is silent from the second round on; bern is back after so many pauses of the server."""
+    post = joined(sites.shared_out(experiment(), tmp_path))
+    pauses: list[float] = []
+
+    class Leaving(Observer):
+        def round(self, record: RoundRecord) -> None:
+            post.silent = away if record.round == 0 else post.silent
+
+    def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        assert len(pauses) <= back
+        if len(pauses) == back:
+            post.silent = {"chur"}
+
+    monkeypatch.setattr(site_pool, "sleep", sleep)
+    asked = experiment(federation={"rounds": 4}, runtime={"sites": str(sites.sites_file(tmp_path))}, **SECURE)
+    result = run(asked, tmp_path / "sites", observers=[Leaving()])
+    assert [entry.clients.admitted for entry in result.records] == [3, 2, 2, 2]
 
 
 def test_a_killed_server_gets_no_second_sum_with_others_in_it(joined: Joining, tmp_path: Path) -> None:  # noqa: F811

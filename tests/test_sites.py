@@ -186,6 +186,12 @@ def test_one_may_come_when_the_run_has_begun(name: str, joined: Joining, tmp_pat
         run(again, tmp_path / "again")
 
 
+def test_whoever_has_come_later_is_judged_with_the_others(joined: Joining, tmp_path: Path) -> None:
+    asked = experiment(data={"client_test": 0.2}, federation={"rounds": 4})
+    without_chur_until_round_2(joined(sites.shared_out(asked, tmp_path)))
+    assert played(asked, tmp_path, sites.sites_file(tmp_path, later=["chur"])).metrics["client_loss_judged"] == 3
+
+
 def test_whoever_is_there_later_gets_the_model_then(joined: Joining, tmp_path: Path) -> None:
     post = joined(sites.shared_out(experiment(), tmp_path))
     usual = post.answered

@@ -67,8 +67,9 @@ class Gate:
         return self.federation.experiment.privacy.sums == "secure"
 
     def members(self, round: int) -> tuple[int, ...]:
-        """All that are asked in a round."""
-        everyone = round < 0 or self.federation.method.broadcast(self.first, round).everyone
+        """All that are asked in a round, or to judge after the last."""
+        planned = 0 <= round < self.federation.experiment.federation.rounds
+        everyone = not planned or self.federation.method.broadcast(self.first, round).everyone
         return tuple(sorted(torch.cat(self.federation.cohort(round, everyone)).tolist()))
 
     def check_kind(self, kind: str) -> None:
@@ -91,6 +92,11 @@ class Gate:
                 raise Refused(f"round {round} is played by others, as its cohort is drawn")
             raise Refused(f"round {round} is none of the experiment, which has {rounds}")
         return round
+
+    def sum_round(self, head: Mapping[str, Any]) -> int:
+        """The same of a step of a secure sum, which may be that of the judgement."""
+        round = whole(head["round"], "round")
+        return round if round in self.judged else self.round(head)
 
     def training(self, head: Mapping[str, Any], tensors: Tensors) -> Training:
         """What the experiment asks for; the server says from which numbers on."""
@@ -154,10 +160,15 @@ class Gate:
 
     @lazy_property
     def judged(self) -> list[int]:
-        """Rounds before which the participants judge the model, and tell the server."""
+        """Rounds before which the participants judge the model, and tell the server.
+
+        With secure sums there is one, whenever the run ends: two sums could differ by one participant.
+        """
         rounds = self.federation.experiment.federation.rounds
-        if self.secure or not len(self.federation.client_tests[self.client]):
+        if self.federation.facts.private or not len(self.federation.client_tests[self.client]):
             return []
+        if self.secure:
+            return [rounds]
         first = 1 - self.federation.method.setup_rounds
         every = self.federation.evaluate_every
         return [round for round in range(first, rounds + 1) if round == rounds or round % every == 0]
@@ -282,10 +293,10 @@ class Gate:
         """What was asked before tells nothing new; of different requests there are not many more than planned."""
         alike = [sent for sent in self._since_accepted(answer.offer) if sent.kind in (answer.kind, EARLIER)]
         planned = len(self.judged if answer.kind == "measure" else self.rounds)
-        most = 2 * planned + AGAIN
+        most, runs = (1, 1) if self.secure and answer.kind == "measure" else (2 * planned + AGAIN, RUNS)
         of_run = {sent.request for sent in alike if sent.run == answer.run} | {answer.request}
         of_all = {sent.request for sent in alike if not sent.noisy} | {answer.request}
-        if len(of_run) > most or (not answer.noisy and len(of_all) > RUNS * most):
+        if len(of_run) > most or (not answer.noisy and len(of_all) > runs * most):
             raise Refused(
                 f"this site has answered more different requests to {answer.kind!r} than an experiment with {planned} "
                 "takes; let its person accept it again, or start another one"

@@ -2,6 +2,8 @@
 
 Source: K. Bonawitz et al., Practical secure aggregation for privacy-preserving machine learning, CCS 2017, figure 4,
 with its lines for a server that cheats.  Participants know each other's keys before: its first two rounds are one.
+Masks depend on what was asked, as in D. Pasquini et al., Eluding secure aggregation in federated learning via model
+inconsistency, CCS 2022.
 """
 
 from __future__ import annotations
@@ -73,10 +75,12 @@ def mask(seed: bytes, size: int) -> Tensor:
     return torch.frombuffer(numbers, dtype=torch.int64) if size else torch.empty(0, dtype=torch.int64)
 
 
-def pair_mask(mine: X25519PrivateKey, other: X25519PublicKey, numbers: tuple[int, int], size: int) -> Tensor:
-    """int64[size] that the first of these two participants adds, and the other one takes away."""
+def pair_mask(
+    mine: X25519PrivateKey, other: X25519PublicKey, numbers: tuple[int, int], asked: str, size: int
+) -> Tensor:
+    """int64[size] that the first of these two participants adds, and the other one takes away if it was asked alike."""
     number, its = numbers
-    both = mask(mine.exchange(other), size)
+    both = mask(mine.exchange(other) + asked.encode(), size)
     return both if number < its else both.neg_()
 
 
@@ -109,7 +113,8 @@ class Part:
     private: ec.EllipticCurvePrivateKey
     publics: Mapping[int, ec.EllipticCurvePublicKey]
     seeds: Seeds = field(default_factory=Seeds)
-    mail: Mapping[int, bytes] | None = None
+    asked: str = ""
+    masks: tuple[bytes, str, Mapping[int, bytes]] | None = None
     trusted: dict[int, Entrusted] = field(default_factory=dict)
     left: Sequence[int] | None = None
     opened_for: Sequence[int] | None = None
@@ -142,13 +147,14 @@ class Part:
     def _letter(self, sender: int, receiver: int) -> str:
         return f"{self.terms.name} from {sender} to {receiver}"
 
-    def masked(self, numbers: Tensor, mail: Mapping[int, bytes]) -> tuple[Tensor, bytes]:
+    def masked(self, numbers: Tensor, mail: Mapping[int, bytes], asked: str) -> tuple[Tensor, bytes]:
         """(numbers int64[d] with the masks of all who have begun, the signature under the list of all of them).
 
-        mail: what each other one of them has sealed for this one.
+        mail: what each other one of them has sealed for this one.  asked: a digest of what all of them were sent.
         """
-        if self.mail is not None and self.mail != mail:
-            raise Refused("its numbers were masked for others, and are not masked again")
+        masks = hashlib.sha256(numbers.contiguous().numpy()).digest(), asked, mail
+        if self.masks not in (None, masks):  # the same masks would cancel in the difference of both answers
+            raise Refused("it has sent other numbers for this sum, or for others, and they are not masked again")
         if self.number in mail or not {*mail} <= {*self.terms.members} or len(mail) + 1 < self.terms.fewest:
             raise Refused(f"{len(mail) + 1} participants are no sum of {self.terms.fewest} or more")
         try:
@@ -160,12 +166,12 @@ class Part:
             }
         except Malformed as error:
             raise Refused(str(error)) from error
-        self.mail = mail
+        self.masks, self.asked = masks, asked
         self.trusted = {**opened, self.number: self._shares[self.number]}
         sent = numbers + mask(self.seeds.own, len(numbers))
         for other, entrusted in opened.items():
             key = X25519PublicKey.from_public_bytes(entrusted.key)
-            sent += pair_mask(self.seeds.pair_key, key, (self.number, other), len(sent))
+            sent += pair_mask(self.seeds.pair_key, key, (self.number, other), asked, len(sent))
         return sent, self._signed(sorted(self.trusted))
 
     def agreed(self, left: Sequence[int]) -> bytes:
@@ -183,7 +189,7 @@ class Part:
         return self._signed(left)
 
     def _signed(self, left: Sequence[int]) -> bytes:
-        return signed(listed(left), self.private, self.terms.name)
+        return signed(listed(left, self.asked), self.private, self.terms.name)
 
     def opened(self, left: Sequence[int], signatures: Mapping[int, bytes]) -> dict[str, Json]:
         """Shares of the own masks of those that are in the sum, and of the pairs of those that have gone: never both of
@@ -196,7 +202,7 @@ class Part:
             if signer not in left:
                 raise Refused(f"participant {signer} is not in the sum")
             try:
-                check_signed(listed(left), signature, self.publics[signer], self.terms.name)
+                check_signed(listed(left, self.asked), signature, self.publics[signer], self.terms.name)
             except Malformed as error:
                 raise Refused(f"participant {signer} has not signed the same list") from error
         if len(signatures) < self.terms.fewest:
@@ -207,9 +213,9 @@ class Part:
         return {"own": stay, "pairs": gone}
 
 
-def listed(left: Sequence[int]) -> bytes:
+def listed(left: Sequence[int], asked: str) -> bytes:
     """As it is signed."""
-    return json.dumps([*left]).encode()
+    return json.dumps([asked, *left]).encode()
 
 
 def brought_back(shares: Mapping[int, bytes], terms: Terms) -> bytes:
@@ -221,11 +227,16 @@ def brought_back(shares: Mapping[int, bytes], terms: Terms) -> bytes:
 
 
 def without_masks(
-    total: Tensor, terms: Terms, begun: Mapping[int, Mapping[str, Any]], left: Sequence[int], opened: Mapping[int, Any]
+    total: Tensor,
+    terms: Terms,
+    begun: Mapping[int, Mapping[str, Any]],
+    left: Sequence[int],
+    opened: Mapping[int, Any],
+    asked: str,
 ) -> Tensor:
     """int64[d]: the sum of the numbers of those `left`.
 
-    total[d]: of what they sent.  begun, opened: as in `Part`, by participant.
+    total[d]: of what they sent.  begun, opened: as in `Part`, by participant.  asked: as there.
 
     Raises ValueError where shares are wrong, so that nobody can tell the sum.
     """
@@ -244,5 +255,5 @@ def without_masks(
             raise ValueError(f"the shares of participant {member} are wrong")
         for other in left:
             public = X25519PublicKey.from_public_bytes(bytes.fromhex(begun[other]["key"]))
-            total = total - pair_mask(key, public, (other, member), len(total))
+            total = total - pair_mask(key, public, (other, member), asked, len(total))
     return total

@@ -78,7 +78,7 @@ def _leaving(trial: Trial, traits: Traits) -> Iterator[str]:
         yield "How training on them changes the common model."
     if not gate.federation.facts.private and gate.allow.epsilon is None and not traits.once:
         yield "How well the model fits them, as one number."
-    if gate.judged and not gate.federation.facts.private:
+    if gate.judged:
         yield f"How good it is on those held back, {counted(len(gate.judged), 'time')}."
     yield "Never a sample itself."
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from secrets import token_bytes
 from typing import Any
 
 import torch
@@ -12,18 +13,22 @@ from torch import Tensor
 from fedgen.clients.cohort import Sent, Training, admitted
 from fedgen.clients.sites.gate import Gate
 from fedgen.clients.sites.keys import private_key, public_key_of
-from fedgen.clients.sites.masks import Part, Terms
+from fedgen.clients.sites.masks import SEED_BYTES, Part, Terms, mask
 from fedgen.clients.sites.offer import Charter, Refused
 from fedgen.clients.sites.request import Answer
 from fedgen.errors import FedgenError
 from fedgen.files.toml_json import Json
-from fedgen.privacy.secure_sums import on_grid, too_large
+from fedgen.parameters import Tensors
+from fedgen.privacy.secure_sums import LARGEST, on_grid, too_large
 from fedgen.wire import Malformed, bundle
 
 NUMBERS = "numbers"
 """Kept with an answer: what the site adds."""
 
 MASKED = "masked"
+
+COMMON = "common"
+"""Among the details of a request, where the site puts it: the SHA-256 of what all were asked."""
 
 
 def numbers_of(gate: Gate, training: Training, sent: Sent) -> tuple[Tensor, dict[str, Json]]:
@@ -41,6 +46,19 @@ def numbers_of(gate: Gate, training: Training, sent: Sent) -> tuple[Tensor, dict
     values = torch.stack([metrics[name].double() for name in sorted(metrics)], 1) if metrics else torch.empty(1, 0)
     facts: dict[str, Json] = {"weight": weight, "metrics": sorted(metrics), "noisy_steps": sent.noisy_steps}
     return torch.cat([checked.total, on_grid(values, sent.weights)]), facts
+
+
+def judgement_of(gate: Gate, metrics: Tensors) -> tuple[Tensor, dict[str, Json]]:
+    """The same of {metric: float64[1]} on the samples that are held back: their m values, and m zeros.
+
+    Random numbers stand for both where a metric has no value here. Then the sum tells that and no more, where else it
+    could be that of one participant.
+    """
+    values = torch.cat([metrics[name] for name in sorted(metrics)])
+    lacking = ~(values.abs() <= LARGEST / gate.federation.facts.clients).repeat(2)
+    numbers = on_grid(torch.cat([values, torch.zeros_like(values)])[None], torch.ones(1))
+    facts: dict[str, Json] = {"weight": 1.0, "metrics": sorted(metrics), "noisy_steps": 0, "token": None}
+    return torch.where(lacking, mask(token_bytes(SEED_BYTES), len(numbers)), numbers), facts
 
 
 def terms_of(charter: Charter, round: int, name: object, members: Sequence[int], fewest: int) -> Terms:
@@ -73,8 +91,9 @@ class SecureSums:
         return self._part
 
     def masked(self, round: int, trained: Answer, numbers: Tensor, details: Mapping[str, Any]) -> Answer:
-        """That to a request to train, with numbers that say nothing by themselves."""
-        sent, signature = self.part(round, details["sum"]).masked(numbers, bytes_by_member(details["mail"]))
+        """That to a request to train or to judge, with numbers that say nothing by themselves."""
+        part = self.part(round, details["sum"])
+        sent, signature = part.masked(numbers, bytes_by_member(details["mail"]), details[COMMON])
         return Answer({**trained.reply, "signature": signature.hex()}, bundle({}, {MASKED: sent}))
 
     def opened(self, round: int, details: Mapping[str, Any]) -> tuple[dict[str, Json], list[str]]:

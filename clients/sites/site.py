@@ -33,7 +33,7 @@ from fedgen.clients.sites.offer import (
 from fedgen.clients.sites.peer import Mailbox, Peer, PeerState
 from fedgen.clients.sites.request import SUM_STEPS, Answer, agreed_in, asked
 from fedgen.clients.sites.samples import SiteSamples, placed
-from fedgen.clients.sites.secure_sum import NUMBERS, SecureSums, numbers_of
+from fedgen.clients.sites.secure_sum import COMMON, NUMBERS, SecureSums, judgement_of, numbers_of
 from fedgen.clients.sites.site_file import SiteFile
 from fedgen.clients.sites.states import LOG_FILE, SHIFT, Behind, CommonModel, Log, Replica, States
 from fedgen.errors import FedgenError
@@ -106,7 +106,7 @@ class Site:
             if joined is None:
                 return Answer({"unknown": details["charter"]})
             joined.gate.check_kind(kind)
-            return self._in_run(joined, kind, head, tensors, details, hashlib.sha256(common).hexdigest())
+            return self._in_run(joined, kind, head, tensors, {**details, COMMON: hashlib.sha256(common).hexdigest()})
         except Behind as behind:
             return Answer({"heard": behind.heard})
         except Waiting as waiting:
@@ -242,25 +242,19 @@ class Site:
     # Rounds.
 
     def _in_run(
-        self,
-        joined: Joined,
-        kind: str,
-        head: Mapping[str, Any],
-        tensors: Tensors,
-        details: Mapping[str, Any],
-        common: str,
+        self, joined: Joined, kind: str, head: Mapping[str, Any], tensors: Tensors, details: Mapping[str, Any]
     ) -> Answer:
-        """common: SHA-256 of what all were asked.  An answer that was given is given again, and costs nothing."""
+        """An answer that was given is given again, and costs nothing."""
         gate = joined.gate
         round = whole(head["round"], "round")
         if kind == "model":
             return self._got_model(joined, head, tensors, details)
         if kind in SUM_STEPS:
-            return self._summed(joined, kind, gate.round(head), details)
-        if gate.secure and kind == "train":
+            return self._summed(joined, kind, gate.sum_round(head), details)
+        if gate.secure:
             joined.sums.part(round, details["sum"])
         token = None if details.get("token") is None else whole(details["token"], "token")
-        about = {"terms": joined.charter.terms, "common": common, "token": token, "sent": details.get("sent")}
+        about = {"terms": joined.charter.terms, "common": details[COMMON], "token": token, "sent": details.get("sent")}
         training = None
         if kind == "step":
             training = joined.replica.step(gate.round(head), whole(details["heard"], "heard"), str(details["log"]))
@@ -414,4 +408,8 @@ class Site:
         round = measuring.round
         words = ", ".join(f"{name} {value[0]:.4g}" for name, value in metrics.items())
         self.log.note("judged", f"Judged before round {round}: {words}.", round=round, told=[*metrics])
+        if joined.gate.secure:
+            numbers, facts = judgement_of(joined.gate, metrics)
+            judged = self._answered(joined, sent, Answer(facts), round, {NUMBERS: numbers})
+            return joined.sums.masked(round, judged, numbers, details)
         return self._answered(joined, sent, Answer({}, bundle({}, metrics)), round)

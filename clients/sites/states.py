@@ -67,10 +67,11 @@ class CommonModel:
         """How good it is here and elsewhere, as the end of a sentence."""
         here, there = self.facts.get("here") or {}, self.facts.get("metrics") or {}
         shown = [f"{name} {value:.4g}" for name, value in here.items()]
-        known = {name: there.get(f"client_{name}", there.get(name)) for name in here or there}
+        of_all = {name: there[f"client_{name}"] for name in here if f"client_{name}" in there}
+        known = of_all or {name: there.get(name) for name in here or there}
         others = [f"{name} {value:.4g}" for name, value in known.items() if isinstance(value, float | int)]
         parts = [f"{', '.join(shown)} on the samples held back here" if shown else "", ""]
-        parts[1] = f"{', '.join(others)} {'for all' if shown else 'at the server'}" if others else ""
+        parts[1] = f"{', '.join(others)} {'for all' if of_all else 'at the server'}" if others else ""
         return "".join(f"{mark} {part}" for mark, part in zip(":,", filter(None, parts), strict=False))
 
 

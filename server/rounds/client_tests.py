@@ -31,10 +31,14 @@ def measured_clients(session: Session, state: Tensors, block_states: Sequence[Ke
     """Means and spread over the honest clients; the numbers of each client go to a file, and to the report.
 
     state: after the round; block_states: client state that the round will commit.
+    Real participants with secure sums tell the mean of all alone, after the last round.
     """
     federation = session.federation
-    hidden = federation.experiment.apart and federation.experiment.privacy.sums == "secure"  # each keeps its own
-    blocks = [] if hidden else _blocks(federation, session.held_back)
+    hidden = federation.experiment.apart and federation.experiment.privacy.sums == "secure"
+    blocks = _blocks(federation, session.held_back)
+    if hidden and blocks:
+        last = session.standing.round + 1 == federation.experiment.federation.rounds
+        blocks = [torch.arange(federation.facts.clients)] if last and not federation.facts.private else []
     if not blocks:
         return {}
     names = None if needs_state(federation) else ()
@@ -46,6 +50,9 @@ def measured_clients(session: Session, state: Tensors, block_states: Sequence[Ke
         for name, value in metrics.items():
             blank = torch.full((federation.facts.clients,), torch.nan, dtype=torch.float64)
             values.setdefault(name, blank)[clients] = value
+    if hidden:
+        means = {_of_clients(name, kind) for name in values for kind in ("client", "client_judged")} | {ALL_CLIENTS}
+        return {name: value for name, value in _summary(federation, values).items() if name in means}
     measured = torch.cat(blocks).sort().values
     sound = honest(federation, measured, round)
     session.journal.table(CLIENTS, _table(session, measured, sound, values))

@@ -206,7 +206,7 @@ def gathered(offer: Offer, post: Post, file: SitesFile, run: str, say: Callable[
             say(f"waiting for {waits}")
             time.sleep(pause)
             pause = min(1.3 * pause, LONGEST_POLL_S)
-    usual = {"samples": round(mean(int(reply["samples"]) for reply in replies.values())), "tested": 0}
+    usual = {key: round(mean(int(reply[key]) for reply in replies.values())) for key in ("samples", "tested")}
     in_order = [replies.get(name, usual) for name in offer.names]
     holdings = tuple(tuple(each["held"]) for each in in_order) if all("held" in each for each in in_order) else None
     counts, tested = (tuple(int(each[key]) for each in in_order) for key in ("samples", "tested"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from secrets import token_hex
@@ -11,9 +12,10 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport, Members, Trained, Training
+from fedgen.clients.evaluate import Measuring
 from fedgen.clients.sites.masks import Terms, without_masks
 from fedgen.clients.sites.offer import Charter
-from fedgen.clients.sites.request import Answer, sum_asked, training_asked
+from fedgen.clients.sites.request import Answer, measuring_asked, sum_asked, training_asked
 from fedgen.clients.sites.secure_sum import MASKED, terms_of
 from fedgen.files.toml_json import Json
 from fedgen.parameters import Tensors
@@ -23,8 +25,9 @@ from fedgen.server.words import round_name
 from fedgen.settings.experiment import Experiment
 from fedgen.wire import Malformed, unbundle
 
-Ask = Callable[[bytes, Sequence[Members], Sequence[Mapping[str, Json]]], Sequence[Answer | str]]
-"""(request, participants, what each of them alone is told) -> what each answers, or why it does not."""
+Ask = Callable[[bytes, Sequence[Members], Sequence[Mapping[str, Json]], int], Sequence[Answer | str]]
+"""(request, participants, what each of them alone is told, how many answers are worth waiting for) -> what each
+answers, or why it does not."""
 
 
 @dataclass(frozen=True)
@@ -129,54 +132,69 @@ class SecureSums:
 
     def added_up(self, items: Sequence[Members], training: Training) -> Iterator[Trained]:
         """What blocks of single clients give, with the sum of all in the first that is in it."""
+        begun, total = self._added(items, training.round, training_asked(training))
+        yield from _blocks(items, begun, total, training.broadcast.expects.size)
+
+    def judged(self, items: Sequence[Members], measuring: Measuring) -> dict[int, dict[str, float]]:
+        """{participant in the sum: {metric: the mean of all in it}}, of the metrics that each of them has."""
+        last = self._experiment.federation.rounds  # also of a run that stops early
+        begun, total = self._added(items, last, measuring_asked(Measuring(last, measuring.state)))
+        if total is None:
+            return {}
+        sums, lacking = total.tensor_split(2)
+        values = zip(begun.updates[begun.left[0]].metrics, off_grid(sums).tolist(), lacking.tolist(), strict=False)
+        means = {name: value / len(begun.left) for name, value, lacks in values if not lacks}
+        return dict.fromkeys(begun.left, means)
+
+    def _added(self, items: Sequence[Members], round: int, common: bytes) -> tuple[Sum, Tensor | None]:
+        """(the sum of what participants answer to a request, its numbers int64[d] unless it was not opened)"""
         self._items = {int(item.clients[0]): item for item in items}
         members = sorted(self._items)
-        begun = self._next if self._next and self._next.round == training.round else Sum(training.round)
+        begun = self._next if self._next and self._next.round == round else Sum(round)
         fewest = self._experiment.fewest_of(len(members))
-        terms = terms_of(self._charter, training.round, begun.name, members, fewest)
-        total = None
+        terms = terms_of(self._charter, round, begun.name, members, fewest)
         self._begin(begun, terms)
         if len(begun.masks) >= fewest:
             mail: dict[int, dict[str, Json]] = {
                 member: {"sum": begun.name, "mail": letters} for member, letters in begun.mail().items()
             }
-            begun.take(self._ask(training_asked(training), mail))
-        if len(begun.updates) >= fewest:
-            total = self._opened(begun, terms)
-        yield from _blocks(items, begun, total, training.broadcast.expects.size)
+            begun.take(self._ask(common, mail, fewest))
+        if len(begun.updates) < fewest:
+            return begun, None
+        return begun, self._opened(begun, terms, hashlib.sha256(common).hexdigest())
 
     def _begin(self, begun: Sum, terms: Terms) -> None:
         """Hear of the masks of those who have not told them at the end of the last sum."""
         lacking = [member for member in terms.members if member not in begun.masks]
-        here = [member for member in lacking if member in self._present()] if lacking else []
-        if len(begun.masks) + len(here) < terms.fewest:  # somebody has to be waited for
+        here = sorted({*lacking} & {*self._present()}) if lacking else []
+        needed = terms.fewest - len(begun.masks)
+        if len(here) < needed:  # somebody has to be waited for
             here = lacking
         begun.lost = {member: "it is not connected" for member in lacking if member not in here}
         if here:
-            begun.begin(
-                self._ask(sum_asked("sum begins", begun.round), {member: {"sum": begun.name} for member in here})
-            )
+            details = {member: {"sum": begun.name} for member in here}
+            begun.begin(self._ask(sum_asked("sum begins", begun.round), details, needed))
 
-    def _opened(self, begun: Sum, terms: Terms) -> Tensor | None:
-        """int64[d]: the sum of the updates; None where too few open it."""
+    def _opened(self, begun: Sum, terms: Terms, asked: str) -> Tensor | None:
+        """int64[d]: the sum of the updates; None where too few open it.  asked: as in `Part`."""
         left = begun.left
         signatures: Mapping[int, Any] = {member: update.signature for member, update in begun.updates.items()}
         if left != sorted(begun.masks):  # they have signed the list of all who had begun
-            signatures = self._heard("signature", terms, self._step("sum list", begun, left=left))
+            signatures = self._heard("signature", terms, self._step("sum list", begun, terms, left=left))
             if len(signatures) < terms.fewest:
                 return None
         self._next = Sum(begun.round + 1)
         signed = {str(member): signature for member, signature in signatures.items()}
-        answers = self._step("sum opens", begun, left=left, signatures=signed, next=self._next.name)
+        answers = self._step("sum opens", begun, terms, left=left, signatures=signed, next=self._next.name)
         shares = self._heard("shares", terms, answers)
         self._next.begin({member: answers[member] for member in shares})
         if len(shares) < terms.fewest:
             return None
         assert begun.total is not None
         try:
-            return without_masks(begun.total, terms, begun.masks, left, shares)
+            return without_masks(begun.total, terms, begun.masks, left, shares, asked)
         except (KeyError, TypeError, ValueError) as error:
-            self._note(f"{round_name(begun.round)}: the sum of the updates cannot be told: {error}")
+            self._note(f"{round_name(begun.round)}: a secure sum cannot be told: {error}")
             return None
 
     def _heard(self, key: str, terms: Terms, answers: Mapping[int, Answer | str]) -> dict[int, Any]:
@@ -187,18 +205,17 @@ class SecureSums:
             names = self._charter.offer.names
             reasons = {names[member]: reason_of(answers[member]) for member in answers if member not in by_member}
             said = "; ".join(f"{name}: {reason}" for name, reason in reasons.items())
-            self._note(f"the sum of the updates was not opened: {said}")
+            self._note(f"a secure sum was not opened: {said}")
         return by_member
 
-    def _ask(self, common: bytes, details: Mapping[int, Mapping[str, Json]]) -> dict[int, Answer | str]:
-        answers = self._ask_each(common, [self._items[member] for member in details], [*details.values()])
+    def _ask(self, common: bytes, details: Mapping[int, Mapping[str, Json]], enough: int) -> dict[int, Answer | str]:
+        answers = self._ask_each(common, [self._items[member] for member in details], [*details.values()], enough)
         return dict(zip(details, answers, strict=True))
 
-    def _step(self, step: str, begun: Sum, **details: Json) -> Mapping[int, Answer | str]:
+    def _step(self, step: str, begun: Sum, terms: Terms, **details: Json) -> Mapping[int, Answer | str]:
         """The answers of those who are in the sum."""
-        return self._ask(
-            sum_asked(step, begun.round), {member: {"sum": begun.name, **details} for member in begun.left}
-        )
+        each = {member: {"sum": begun.name, **details} for member in begun.left}
+        return self._ask(sum_asked(step, begun.round), each, terms.fewest)
 
 
 def _blocks(items: Sequence[Members], begun: Sum, total: Tensor | None, size: int) -> Iterator[Trained]:

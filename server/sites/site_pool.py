@@ -111,14 +111,14 @@ class SitePool:
             yield admitted(self._federation, training, self._sent(training, item, answers.pop(self._name(item))))
 
     def _asked_each(
-        self, common: bytes, items: Sequence[Members], more: Sequence[Mapping[str, Json]]
+        self, common: bytes, items: Sequence[Members], more: Sequence[Mapping[str, Json]], enough: int
     ) -> list[Answer | str]:
-        """What participants answer, or why they do not.  more: what each is told."""
+        """What participants answer, or why they do not.  more: what each is told.  enough: as in `_exchanged`."""
         requests = {
             self._name(item): Request(common, {**self._details(item), **each})
             for item, each in zip(items, more, strict=True)
         }
-        answers = self._exchanged(requests)
+        answers = self._exchanged(requests, enough)
         return [answers[name] for name in requests]
 
     def _present(self) -> set[int]:
@@ -169,17 +169,23 @@ class SitePool:
         return Sent(item.clients, row[None], weights, {}, {}, details.state, metrics, details.noisy_steps)
 
     def _measured(self, items: Sequence[Members], measuring: Measuring) -> Iterator[Tensors]:
-        """{metric: float64[n]} of each block; NaN of participants that did not answer."""
+        """{metric: float64[n]} of each block; NaN of participants that did not answer.
+
+        With secure sums each has the mean of all.
+        """
         alone = [
             Members(client[None], {name: value[place : place + 1] for name, value in item.client_state.items()})
             for item in items
             for place, client in enumerate(item.clients)
         ]
-        answers = self._answers(alone, measuring_asked(measuring))
-        values = {name: measures_of(answer) for name, answer in answers.items()}
+        if self._federation.experiment.privacy.sums == "secure":
+            values = self._sums.judged(alone, measuring)
+        else:
+            answers = self._answers(alone, measuring_asked(measuring))
+            values = {int(item.clients[0]): measures_of(answers[self._name(item)]) for item in alone}
         names = {name for by_metric in values.values() for name in by_metric}
         for item in items:
-            values_of_block = [values[self._charter.offer.names[client]] for client in item.clients.tolist()]
+            values_of_block = [values.get(client, {}) for client in item.clients.tolist()]
             yield {
                 name: torch.tensor([found.get(name, torch.nan) for found in values_of_block], dtype=torch.float64)
                 for name in sorted(names)
@@ -196,21 +202,27 @@ class SitePool:
             {self._name(item): Request(common, {**self._details(item), **more(self._name(item))}) for item in items}
         )
 
-    def _exchanged(self, requests: Mapping[str, Request]) -> dict[str, Answer | str]:
-        """The same of any requests. While too few have answered for a round, those that are lost are asked again."""
+    def _exchanged(self, requests: Mapping[str, Request], enough: int | None = None) -> dict[str, Answer | str]:
+        """The same of any requests. Until enough have answered, those that are lost are asked again.
+
+        enough: None for as many as a round needs.
+        """
+        if enough is None:
+            enough = min(len(requests), self._federation.experiment.fewest_of(len(requests)))
         deadline = monotonic() + self._timeout_s
         answers: dict[str, Answer | str] = {}
         while True:
             missing = [name for name in requests if isinstance(answers.get(name, ""), str)]
-            answers |= self._once({name: requests[name] for name in missing}, deadline)
+            needed = enough - (len(requests) - len(missing))
+            answers |= self._once({name: requests[name] for name in missing}, needed, deadline)
             heard = sum(isinstance(answer, Answer) for answer in answers.values())
-            if heard >= self._enough(len(requests)) or monotonic() + POLL_S > deadline:
+            if heard >= enough or monotonic() + POLL_S > deadline:
                 return answers
             sleep(POLL_S)
 
-    def _once(self, requests: Mapping[str, Request], deadline: float) -> dict[str, Answer | str]:
+    def _once(self, requests: Mapping[str, Request], enough: int, deadline: float) -> dict[str, Answer | str]:
         """Participants that do not know the charter get it first."""
-        here = self._awaited(list(requests), deadline)
+        here = self._awaited(list(requests), enough, deadline)
         answers: dict[str, Answer | str] = {name: "it is not connected" for name in requests if name not in here}
         answers |= self._joined(requests, [name for name in here if name not in self._members], deadline)
         answers |= self._answered({name: requests[name] for name in here if name in self._members}, deadline)
@@ -250,10 +262,6 @@ class SitePool:
         self._slow = (self._slow - answers.keys()) | silent
         return answers
 
-    def _enough(self, asked: int) -> int:
-        """Answers without which a round does not count."""
-        return min(asked, self._federation.experiment.fewest_of(asked))
-
     def _details(self, item: Members | Direct) -> dict[str, Any]:
         """What this participant alone is told."""
         client = int(item.clients[0])
@@ -261,9 +269,8 @@ class SitePool:
         token = int(item.client_state[TOKEN][0]) if TOKEN in item.client_state else 0
         return {**facts, "token": token - SHIFT} if token else facts
 
-    def _awaited(self, names: Sequence[str], deadline: float) -> list[str]:
-        """Those that are connected, as soon as there are enough for a round, or nobody waits any longer."""
-        enough = self._enough(len(names))
+    def _awaited(self, names: Sequence[str], enough: int, deadline: float) -> list[str]:
+        """Those that are connected, as soon as there are enough, or nobody waits any longer."""
         with awaiting(self._doing, "not connected") as waiting:
             while True:
                 here = {*self._post.present()}
