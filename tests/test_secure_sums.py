@@ -225,6 +225,14 @@ def test_a_sum_waits_for_no_more_than_it_needs(
     assert [entry.clients.admitted for entry in result.records] == [3, 2, 2, 2]
 
 
+def test_every_step_is_answered_again_where_the_answer_was_lost(joined: Joining, tmp_path: Path) -> None:  # noqa: F811
+    post = joined(sites.shared_out(experiment(), tmp_path))
+    usual = post.answered
+    post.answered = lambda name, request: usual(name, request) and usual(name, request)  # type: ignore[method-assign]
+    found = played(experiment(**SECURE), tmp_path, sites.sites_file(tmp_path))
+    assert found.sha256 == run(experiment(**SECURE), tmp_path / "simulated").sha256
+
+
 def test_a_killed_server_gets_no_second_sum_with_others_in_it(joined: Joining, tmp_path: Path) -> None:  # noqa: F811
     """The round in which it died is skipped, and the run goes on."""
     post = joined(sites.shared_out(experiment(), tmp_path))

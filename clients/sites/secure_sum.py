@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from secrets import token_bytes
@@ -72,23 +73,24 @@ class SecureSums:
     def __init__(self, key: Path, charter: Charter, gate: Gate) -> None:
         self._charter, self._gate = charter, gate
         self._private = private_key(key)
-        self._part: Part | None = None
+        self._parts: deque[Part] = deque(maxlen=2)  # the answer that opens one begins the next, and may be lost
 
     def begun(self, round: int, name: object) -> dict[str, Json]:
         """The first answer in a sum, before there is anything to add."""
         members = self._gate.members(round)
         fewest = self._gate.federation.experiment.fewest_of(len(members))
         terms = terms_of(self._charter, round, name, members, fewest)
-        if self._part is None or self._part.terms != terms:
+        if all(part.terms != terms for part in self._parts):
             publics = {member: public_key_of(self._charter.keys[member].encode()) for member in members}
-            self._part = Part(terms, self._gate.client, self._private, publics)
-        return self._part.begun
+            self._parts.append(Part(terms, self._gate.client, self._private, publics))
+        return self.part(round, name).begun
 
     def part(self, round: int, name: object) -> Part:
         """Raises Refused where the sum began in an earlier process."""
-        if self._part is None or self._part.terms.name != terms_of(self._charter, round, name, (), 0).name:
-            raise Refused("this site has begun anew since that sum began")
-        return self._part
+        for part in self._parts:
+            if part.terms.name == terms_of(self._charter, round, name, (), 0).name:
+                return part
+        raise Refused("this site has begun anew since that sum began")
 
     def masked(self, round: int, trained: Answer, numbers: Tensor, details: Mapping[str, Any]) -> Answer:
         """That to a request to train or to judge, with numbers that say nothing by themselves."""
