@@ -84,7 +84,7 @@ def rows_of(
         rows = rows[next(place for place, row in enumerate(rows) if not is_blank(row[1])) + 1 :]
     if blank_rows:
         rows = _without_spare_lines(rows, "\r\r\n" in lines, spare)
-    return [(line + skipped, cells) for line, cells in rows], separator
+    return [(line + skipped, cells) for line, cells in rows] if skipped else rows, separator
 
 
 def _is_alone(column: str, content: str) -> bool:
@@ -263,7 +263,8 @@ def framed(
 
     Raises SettingError where nothing is left, or the names are not as many as the columns.
     """
-    rows = [row for row in all_rows if not is_blank(row[1])]
+    blank = [row for row in all_rows if not (row[1] and row[1][0].strip()) and is_blank(row[1])]
+    rows = [row for row in all_rows if not is_blank(row[1])] if blank else all_rows
     if not rows:
         raise SettingError(f"{path} has no rows; expected one a sample")
     width = _width(rows)
@@ -272,7 +273,7 @@ def framed(
     remarks = [*_left_out(rows[:above], "above"), *_left_out(rows[below:], "below")]
     begin = rows[above][0] if header else rows[above - 1][0] if above else 0
     end = rows[below - 1][0] if below < len(rows) else all_rows[-1][0]
-    blank = [(line, [""] * width) for line, cells in all_rows if begin < line <= end and is_blank(cells)]
+    blank = [(line, [""] * width) for line, _ in blank if begin < line <= end]
     rows = rows[above:below]
     if header and len(rows) == 1 and not blank:
         raise SettingError(f"{path} has no rows below its header; expected one a sample")
@@ -337,7 +338,7 @@ def _in_order(rows: list[Row], blank: list[Row]) -> list[Row]:
 
 def _width(rows: Sequence[Row]) -> int:
     """The cells of most rows, without those at their end that no row has anything in."""
-    width = Counter(len(cells) for _, cells in rows).most_common(1)[0][0]
+    width = Counter(map(len, map(itemgetter(1), rows))).most_common(1)[0][0]
     while width > 1 and not any(len(cells) >= width and cells[width - 1].strip() for _, cells in rows):
         width -= 1
     return width
@@ -374,6 +375,8 @@ def _left_out(rows: Sequence[Row], side: str) -> list[str]:
 
 def _even(rows: list[Row], width: int, path: Path, mistakes: Mistakes) -> list[Row]:
     """Rows of equal length: some programs end a line with a separator, others leave out empty cells at its end."""
+    if {*map(len, map(itemgetter(1), rows))} == {width}:
+        return rows
     even = []
     for line, cells in rows:
         while len(cells) > width and not cells[-1].strip():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from decimal import Decimal
 
 import numpy as np
@@ -47,14 +47,13 @@ CODE = re.compile("0[0-9]+|[0-9]+[eE][0-9]+")
 """Digits that no program writes for a number, such as the ward 2E1 or the postal code 01067."""
 
 
-def are_codes(cells: Iterable[str]) -> bool:
+def are_codes(cells: Collection[str]) -> bool:
     """Whether cells that Python reads as numbers are names.
 
     >>> are_codes(["1E1", "1E2"]), are_codes(["01067", "8001"]), are_codes(["1e3", "0.5"]), are_codes(["10", "0"])
     (True, True, False, False)
     """
-    cells = [*cells]
-    return any(map(CODE.fullmatch, cells)) and all(map(str.isalnum, cells))
+    return all(map(str.isalnum, cells)) and any(map(CODE.fullmatch, cells))
 
 
 def spellings(*parts: Iterable[str]) -> dict[str, str]:

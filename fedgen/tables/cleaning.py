@@ -29,8 +29,7 @@ def complete(
     mistakes = Mistakes()
     for name in roles.used:
         cells = table.columns[name]
-        distinct = table.distinct(name)
-        without = {cell for cell in distinct if cell.lower() in empty}
+        without = table.absent(name, empty)
         no_answers = table.no_answers.get(name, ())
         if no_answers and (missing == "drop" or name not in roles.features):
             dropped.update(row for row, cell in enumerate(cells) if cell in no_answers)
@@ -43,7 +42,7 @@ def complete(
             continue
         if missing in FILLED:
             continue
-        texts = name in roles.categorical or not any(map(number, distinct - without))
+        texts = name in roles.categorical or not any(map(number, table.valued(name, empty)))
         if missing == "refuse" or not texts or name not in roles.features:
             instead = ""
             if name in roles.features:
@@ -118,9 +117,9 @@ def alike(table: Table, roles: Roles, test: NDArray[np.bool_], missing: Missing,
     for name, cells in table.columns.items():
         distinct = table.distinct(name)
         own_category = missing in OWN_CATEGORY and name in roles.features
-        without = {cell for cell in distinct if cell.lower() in empty} if own_category else set[str]()
+        without = table.absent(name, empty) if own_category else frozenset[str]()
         if name in (*roles.features, roles.label) and name not in roles.categorical:
-            named = not are_numbers(distinct - without)
+            named = not are_numbers(table.valued(name, empty) if own_category else distinct)
         else:  # by others than owners nobody divides so many
             named = name in (*roles.features, roles.client) or len(distinct) <= max(FEW, len(cells) / 2)
         if not named:

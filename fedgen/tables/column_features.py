@@ -199,7 +199,7 @@ def _any_numbers(table: Table, column: DeclaredColumn, empty: Collection[str]) -
     cells = table.columns[column.name]
     distinct = table.distinct(column.name)
     limited = column.low is not None or column.step is not None
-    if limited or any(cell.lower() in empty for cell in distinct) or not are_numbers(distinct):
+    if limited or table.absent(column.name, empty) or not are_numbers(distinct):
         return None
     return np.fromiter(map(float, cells), np.float64, len(cells))
 

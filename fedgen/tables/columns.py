@@ -65,7 +65,7 @@ class Number(Kind):
         return plain_numbers(table, names, hints)
 
     def form(self, cells: Collection[str], unit: str) -> CellForm | None:
-        return CellForm(unit=unit, decimals=max(map(decimals, cells))) if are_numbers(cells) else None
+        return CellForm(unit=unit, decimals=most_decimals(cells)) if are_numbers(cells) else None
 
     def cells(self, column: Column, x: Array) -> Array:
         values = x[:, 0]
@@ -88,6 +88,21 @@ def decimals(cell: str) -> int:
     if "e" in cell or "E" in cell:
         return max(0, -int(Decimal(cell).as_tuple().exponent))
     return len(cell.partition(".")[2])
+
+
+def most_decimals(cells: Collection[str]) -> int:
+    """The same of the number that has most.
+
+    >>> most_decimals(["12", "1.50", "0.5"]), most_decimals(["1.5", "2.5e-3"])
+    (2, 4)
+    """
+    text = " ".join(cells)
+    if "e" in text or "E" in text:
+        return max(map(decimals, cells))
+    digits = 0
+    while re.search(rf"\.\S{{{digits + 1}}}", text):
+        digits += 1
+    return digits
 
 
 def are_plain(cells: Collection[str]) -> bool:

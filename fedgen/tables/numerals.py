@@ -6,6 +6,7 @@ import re
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Literal
 
 from fedgen.tables.categories import SIGNS
@@ -43,6 +44,9 @@ BOUND = re.compile(r"^(?:[<>\u2264\u2265]=?|ca\.|~) ?(?=[-+.,0-9])")
 MINUS_BEHIND = re.compile(r"^([0-9][0-9.,' ]*)-$")
 """A number below 0, as SAP and mainframes write it."""
 
+SOME = 50
+"""Cells from all over a long column that tell at once that it has no numbers."""
+
 
 @dataclass(frozen=True)
 class Numerals:
@@ -64,6 +68,8 @@ class Numerals:
         >>> [Numerals.of([cell]).readings for cell in ("1.234,5", "1'000", "12 kg")]
         [{',': {'1.234,5': '1234.5'}}, {'.': {"1'000": '1000'}}, {'.': {'12 kg': '12'}}]
         """
+        if len(cells) > SOME**2 and not any(cls.of([cell]) for cell in islice(cells, 0, None, len(cells) // SOME)):
+            return None
         plain = {cell: MINUS_BEHIND.sub(r"-\1", keyed(cell)) for cell in cells}
         bounds = frozenset(cell for cell, text in plain.items() if BOUND.match(text))
         if 2 * len(bounds) <= len(plain):

@@ -54,7 +54,7 @@ def names_rows(name: str, cells: Sequence[str], codes: bool = False) -> bool:
     >>> names_rows("PatientID", ["17", "4", "9"]), names_rows("age", ["17", "4", "9"]), names_rows("id", ["1", "1"])
     (True, False, False)
     """
-    if codes and (names_things(name, {*cells}) or are_codes({*cells})):
+    if codes and (names_things(name, cells) or are_codes(cells)):
         return len({*cells}) > max(FEW, len(cells) / 2)
     if not _has_identifier_name(name):
         return False

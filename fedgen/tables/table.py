@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from array import array
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from itertools import compress, filterfalse
+from operator import itemgetter
 from pathlib import Path
+from typing import overload
 from unicodedata import normalize
 
 from fedgen.errors import Mistakes, SettingError, suggest
@@ -27,6 +31,9 @@ SHAPE = re.compile(r"[-+]?[0-9][0-9.,]*")
 ROWS_FOR_HEADER = 50
 """Rows that tell whether a header is one."""
 
+ROWS_TOGETHER = 1_000
+"""That become columns at a time."""
+
 TITLES = 20
 """Rows in which the names of the columns of a file with texts are looked for."""
 
@@ -36,8 +43,24 @@ def place_of(path: Path, line: int) -> str:
     return f"{path}, {'row' if path.suffix.lower() in SUFFIXES else 'line'} {line}"
 
 
-FEWER = 8
-"""Times as many cells as different ones has a column whose different ones are kept."""
+@dataclass(frozen=True)
+class Lines(Sequence[tuple[Path, int]]):
+    """(file, line) of rows of one file, in a tenth of the memory of such pairs."""
+
+    path: Path
+    lines: Sequence[int]
+
+    def __len__(self) -> int:
+        return len(self.lines)
+
+    @overload
+    def __getitem__(self, row: int) -> tuple[Path, int]: ...
+
+    @overload
+    def __getitem__(self, row: slice) -> Lines: ...
+
+    def __getitem__(self, row: int | slice) -> tuple[Path, int] | Lines:
+        return Lines(self.path, self.lines[row]) if isinstance(row, slice) else (self.path, self.lines[row])
 
 
 @dataclass(frozen=True)
@@ -77,27 +100,27 @@ class Table:
     )
 
     def distinct(self, name: str) -> Set[str]:
-        """The different cells of a column; those of long columns with few are kept, as every step asks for them."""
+        """The different cells of a column, which are kept, as every step asks for them.
+
+        They have the order of the rows, and so of memory, in which they are read much faster than in that of a set.
+        """
         cells = self.columns[name]
-        of_cells, distinct = self._distinct.get(name, ((), frozenset()))
-        if of_cells is cells:
-            return distinct
-        distinct = frozenset(cells)
-        if FEWER * len(distinct) < len(cells):
-            self._distinct[name] = cells, distinct
-        return distinct
+        if name not in self._distinct or self._distinct[name][0] is not cells:
+            self._distinct[name] = cells, dict.fromkeys(cells).keys()
+        return self._distinct[name][1]
 
     def valued(self, name: str, empty: Collection[str]) -> Set[str]:
         """Those that have a value; empty: cells without one, in small letters."""
         distinct = self.distinct(name)
-        of_distinct, of_empty, valued = self._valued.get(name, (frozenset(), (), frozenset()))
-        if of_distinct is distinct and of_empty == empty:
-            return valued
-        without = {cell for cell in distinct if cell.lower() in empty}
-        valued = distinct - without if without else distinct
-        if name in self._distinct:
-            self._valued[name] = distinct, empty, valued
-        return valued
+        of_distinct, of_empty, _ = self._valued.get(name, (None, None, None))
+        if of_distinct is not distinct or of_empty != {*empty}:
+            self._valued[name] = distinct, {*empty}, valued(distinct, empty)
+        return self._valued[name][2]
+
+    def absent(self, name: str, empty: Collection[str]) -> Set[str]:
+        """Those that have none."""
+        distinct, known = self.distinct(name), self.valued(name, empty)
+        return frozenset() if known is distinct else frozenset(filterfalse(known.__contains__, distinct))
 
     def place(self, row: int) -> str:
         return place_of(*self.places[row])
@@ -116,6 +139,12 @@ class Table:
         """Of these rows alone."""
         columns = {name: [cells[row] for row in rows] for name, cells in self.columns.items()}
         return replace(self, columns=columns, places=[self.places[row] for row in rows])
+
+
+def valued(cells: Set[str], empty: Collection[str]) -> Set[str]:
+    """Those that have a value; empty: cells without one, in small letters."""
+    without = {*compress(cells, map(frozenset(empty).__contains__, map(str.lower, cells)))}
+    return dict.fromkeys(filterfalse(without.__contains__, cells)).keys() if without else cells
 
 
 def matching_name(name: str, known: Iterable[str]) -> str:
@@ -188,7 +217,7 @@ def read_table(
     if path.suffix.lower() in SUFFIXES:
         columns, hidden, fractions = read_parquet(path)
         rows = len(next(iter(columns.values())))
-        places = [(path, row) for row in range(1, rows + 1)]
+        places = Lines(path, range(1, rows + 1))
         return Table(columns, places, hidden, separator="", typed=fractions)
     return table_of(read_text(path), path, header, mistakes, blank_rows=blank_rows, every_row=every_row)
 
@@ -230,14 +259,23 @@ def _framed_table(
         of_lines.check()
     else:
         mistakes.lines += of_lines.lines
-    cells = [plain_cells(column) for column in zip(*(cells for _, cells in frame.rows), strict=True)]
+    cells = _columns([*map(itemgetter(1), frame.rows)], len(frame.names))
     if header:
         _check_header(path, frame.rows[0][0], frame.names, cells)
     remarks = (*([remark] if remark else []), *frame.remarks)
     named = dict(zip(frame.names, cells, strict=True))
     unnamed = frozenset({""} if "" in named and len({*named[""]}) == len(frame.rows) else ())
-    places = [(path, line) for line, _ in frame.rows]
+    places = Lines(path, array("q", map(itemgetter(0), frame.rows)))
     return Table(named, places, unnamed, remarks, frame.units, separator=separator)
+
+
+def _columns(rows: Sequence[Sequence[str]], width: int) -> list[list[str]]:
+    """The `plain_cells` of each column; a few rows at a time stay in the processor's cache."""
+    columns: list[list[str]] = [[] for _ in range(width)]
+    for first in range(0, len(rows), ROWS_TOGETHER):
+        for column, cells in zip(columns, zip(*rows[first : first + ROWS_TOGETHER], strict=True), strict=True):
+            column += plain_cells(cells)
+    return columns
 
 
 def plain_cells(cells: Sequence[str]) -> list[str]:
