@@ -149,8 +149,6 @@ def test_groups_may_be_long_or_have_no_sums(
     beds: tuple[int, ...], without: tuple[int, ...], case: str, tmp_path: Path
 ) -> None:
     random = np.random.default_rng(2)
-    if without and case == "the number of beds":
-        pytest.skip("a row without an empty cell is known by the sums of all groups alone")
     samples, lines = [], []
     for place, count in enumerate(beds):
         rows = random.integers([20, 1], [90, 30], (count, 2))
@@ -159,3 +157,62 @@ def test_groups_may_be_long_or_have_no_sums(
         lines += own if place in without else [*own, ",".join(map(str, SUBTOTALS[case](f"ward {place}", rows)))]
     table = without_totals(read_table(write(tmp_path, "table.csv", ["ward,bed,age,stay", *lines])))
     assert [",".join(row) for row in zip(*table.columns.values(), strict=True)] == samples
+
+
+def kept(folder: Path, lines: Sequence[str]) -> list[str]:
+    """The lines of samples; the first one has names."""
+    table = without_totals(read_table(write(folder, "table.csv", lines)))
+    return [",".join(row) for row in zip(*table.columns.values(), strict=True)]
+
+
+@pytest.mark.parametrize("without", [(), (2,), (0, 4), (0, 1, 3, 4)])
+@pytest.mark.parametrize(
+    "case", ["below", "above", "a word", "no group", "all groups", "debts", "small groups", "numbered lines"]
+)
+def test_sums_need_no_empty_cell(case: str, without: tuple[int, ...], tmp_path: Path) -> None:
+    """Whatever texts stand beside them, and however few groups have some."""
+    random = np.random.default_rng(3)
+    lines, samples, every = [], [], []
+    for place, count in enumerate((2, 30, 25, 3, 1) if case == "small groups" else (12, 30, 15, 9, 20)):
+        if case == "small groups" and len(without) == 4:
+            count += 2
+        rows = random.integers([20, -900 if case == "debts" else 100, 1], [90, 999, 15], (count, 3))
+        ward = random.choice(["heart", "lung"]) if case == "no group" else f"ward {place}"
+        wards = random.choice(["heart", "lung"], count) if case == "no group" else [ward] * count
+        own = [
+            f"{name},{a},{b},{c},{random.choice(['ill', 'well'])}" for name, (a, b, c) in zip(wards, rows, strict=True)
+        ]
+        sums = "{},{},{},{},ill".format(f"{ward} together" if case == "a word" else ward, *rows.sum(0))
+        every += rows.tolist()
+        samples += own
+        lines += own if place in without else [sums, *own] if case == "above" else [*own, sums]
+    lines += ["all,{},{},{},ill".format(*np.sum(every, 0))] if case == "all groups" else []
+    head = "ward,age,cost,stay,sick"
+    if case == "numbered lines":
+        numbered = [f"{number},{line}" for number, line in enumerate(lines, 1)]
+        assert [line.partition(",")[2] for line in kept(tmp_path, [f"line,{head}", *numbered])] == samples
+    else:
+        assert kept(tmp_path, [head, *lines]) == samples
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("form", ["{:.0f},{:.2f},{:.0f}", ",{1:.0f},{2:.0f}", "all,{1:.2f},{2:.0f}"])
+@pytest.mark.parametrize("share", [1, 0.97, 1.04])
+def test_totals_may_be_rounded_out_of_date_or_come_first(
+    share: float, form: str, is_first: bool, tmp_path: Path
+) -> None:
+    rows = np.random.default_rng(4).uniform([20, 10, 1], [90, 900, 14], (100, 3))
+    samples = [f"{age:.0f},{cost:.2f},{stay:.0f}" for age, cost, stay in rows]
+    total = form.format(*share * np.array([line.split(",") for line in samples], float).sum(0))
+    assert kept(tmp_path, ["age,cost,stay", *([total, *samples] if is_first else [*samples, total])]) == samples
+
+
+def test_visits_of_patients_and_large_amounts_are_no_sums(tmp_path: Path) -> None:
+    for seed in range(90):
+        random = np.random.default_rng(seed)
+        patients = np.repeat(np.arange(60), random.integers(1, 6, 60))[: random.choice([15, 40, 200])]
+        shape = (len(patients), random.integers(1, 4))
+        numbers = (random.poisson(0.7, shape), random.lognormal(2, 1.5, shape).round(), random.integers(1, 9, shape))
+        rows = zip(patients, numbers[seed % 3], strict=True)
+        samples = [f"P{own},{2 * row[0]},{','.join(map(str, row))}" for own, row in rows]
+        assert kept(tmp_path, ["patient,twice,a,b,c"[: 13 + 2 * shape[1]], *samples]) == samples

@@ -1,0 +1,261 @@
+"""Rows that have the sums of a group of rows, though no word says so."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+from math import log10
+from operator import ne
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgen.arrays import Array
+from fedgen.lazy import lazy_property
+from fedgen.tables.schema import MISSING
+from fedgen.tables.sums import (
+    LEAST_ABOVE,
+    MOST_SUMMARIES,
+    ROWS_NEAR,
+    Amounts,
+    adds_up,
+    amounts_of,
+    is_absent,
+    told,
+)
+from fedgen.tables.table import Table
+
+LEAST_SUMS = 3
+"""Sums, and what rows with some lack, that are no chance."""
+
+LEAST_PARTS = 6
+"""Rows whose sums are no chance, though most groups have none."""
+
+CERTAIN = 4.5
+"""-log10 of a chance that is none."""
+
+LIKELY = 0.15
+"""A chance that tells nothing."""
+
+
+@dataclass(frozen=True)
+class NumberColumn:
+    """The numbers of a column by each decimal mark, if it has some; near: those of its first rows."""
+
+    cells: Sequence[str]
+
+    @lazy_property
+    def near(self) -> list[Amounts]:
+        return amounts_of(self.cells[:ROWS_NEAR])
+
+    @lazy_property
+    def by_mark(self) -> list[Amounts]:
+        return amounts_of(self.cells)
+
+
+def subtotals(table: Table) -> list[int]:
+    """The rows with the sums of groups; those of groups of groups are found once these are left out."""
+    columns = [NumberColumn(cells) for cells in table.columns.values()]
+    unrelated = _unrelated(columns)
+    return (
+        _sums_of_groups(table)
+        or _sums_of_blocks(table, columns)
+        or _sums_at_ends_of_groups(table, unrelated)
+        or _largest_sums(table, unrelated)
+    )
+
+
+def _unrelated(columns: Sequence[NumberColumn]) -> list[NumberColumn]:
+    """The columns of numbers; one of those that rise together, such as net and gross, whose sums are one chance."""
+    by_order = {column.near[0].values.argsort(kind="stable").tobytes(): column for column in columns if column.near}
+    return [*by_order.values()]
+
+
+def _sums_of_groups(table: Table) -> list[int]:
+    """The rows that alone lack a cell of some column, if each has the sums of rows right above it: of all since the one
+    before, or of the last group of these, where others have no such row."""
+    rows = len(table.places)
+    for name, cells in table.columns.items():
+        if not table.absent(name, MISSING):
+            continue
+        lacking = [row for row, cell in enumerate(cells) if is_absent(cell)]
+        ends: list[int] = []
+        known = 0
+        first = 0
+        for row in lacking if len(lacking) <= rows / 2 else ():
+            sums = adds_up(table, row, range(first, row))
+            if sums is None:
+                sums = adds_up(table, row, range(_begin_of_group(table, first, row), row))
+            if sums is None:
+                break
+            ends.append(row)
+            known += sums + (sums > 0)
+            first = row + 1
+        others = lacking[len(ends) :]  # such as totals of all groups
+        if len(ends) > 1 and known >= max(LEAST_SUMS, len(ends)) and others == [*range(rows - len(others), rows)]:
+            return ends
+    return []
+
+
+def _begin_of_group(table: Table, first: int, row: int) -> int:
+    """Where the rows begin, of those from the first on, that are alike in a column, up to a row."""
+    begins = []
+    for cells in table.columns.values():
+        begin = row - 1
+        while begin > first and cells[begin - 1] == cells[row - 1]:
+            begin -= 1
+        begins.append(begin)
+    return min((begin for begin in begins if first < begin), default=row)
+
+
+def _sums_of_blocks(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+    """The rows that each have the sums of those between them and the one before, if that holds for all of the table."""
+    rows = len(table.places)
+    for column in columns:
+        if any(_ends(table, near) or _may_end_later(near, column) for near in column.near):
+            for amounts in column.by_mark:
+                ends = _ends(table, amounts)
+                if ends and ends[-1] >= rows - 1 - MOST_SUMMARIES:
+                    return ends
+    return []
+
+
+def _may_end_later(near: Amounts, column: NumberColumn) -> bool:
+    """Whether a column has a number as large as the sum of its first rows; near: of these."""
+    if len(column.cells) <= ROWS_NEAR or np.nanmin(near.values, initial=0) < 0:
+        return False
+    least = 0.99 * np.nansum(near.values)
+    return any(np.nanmax(amounts.values, initial=0) >= least for amounts in column.by_mark)
+
+
+def _ends(table: Table, amounts: Amounts) -> list[int]:
+    """The last row of each block, as far as blocks follow one another from the first row on.
+
+    amounts: of one column, in the first rows at least.
+    """
+    values = np.nan_to_num(amounts.values)
+    sums = np.concatenate([[0.0], values.cumsum()])
+    before = sums[:-1] - values  # the sums up to where a block begins whose sum is in that row
+    order = before.argsort()
+    ordered = before[order]
+    largest = float(np.abs(values).max(initial=0))
+    near = amounts.step * len(values) ** 0.5 + 1e-6 * largest
+    blocks = {0: (0, 0)}  # {first row: (that of the block before, what tells by then that these are no chance)}
+    starts = [0]
+    for start in starts:
+        low, high = np.searchsorted(ordered, [sums[start] - near, sums[start] + near])
+        rows = np.sort(order[low:high])
+        rows = rows[rows > start]
+        likely = amounts.are_sums(values[rows], sums[rows] - sums[start], rows - start)
+        for row in rows[likely].tolist():
+            known = adds_up(table, row, range(start, row))
+            if known is not None and row + 1 not in blocks:
+                lacks = any(is_absent(cells[row]) for cells in table.columns.values())
+                blocks[row + 1] = start, blocks[start][1] + known + bool(known and lacks)
+                starts.append(row + 1)
+    start = max(blocks)
+    known = blocks[start][1]
+    ends = []
+    while start:
+        ends.append(start - 1)
+        start = blocks[start][0]
+    return ends[::-1] if len(ends) > 1 and known >= max(LEAST_SUMS, len(ends)) else []
+
+
+def _sums_at_ends_of_groups(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+    """The rows that begin, end or follow a group of rows which are alike in a column, and have its sums in
+    these columns.
+
+    They are no chance where half of the groups have one, or where most are larger than all numbers of other rows.
+    """
+    for cells in table.columns.values():
+        if 2 * len(_begins(cells[:ROWS_NEAR])) > len(cells[:ROWS_NEAR]):
+            continue
+        by_column = [column.by_mark for column in columns if column.by_mark]
+        begins = _begins(cells)
+        ends = np.append(begins[1:], len(cells))
+        alone = np.flatnonzero(ends[1:] - begins[1:] == 1)  # the next row is in no group
+        for rows, starts, stops in (
+            (ends - 1, begins, ends - 1),
+            (begins, begins + 1, ends),
+            (ends[alone], begins[alone], ends[alone]),
+        ):
+            if sums := _sums_among(by_column, rows, starts, stops):
+                return sums
+    return []
+
+
+def _begins(cells: Sequence[str]) -> NDArray[np.int64]:
+    """The rows whose cell is not that of the row above."""
+    return np.flatnonzero(np.fromiter(map(ne, cells, chain([None], cells)), np.bool_, len(cells)))
+
+
+def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Array, stops: Array) -> list[int]:
+    """Those of the rows[g] that have the sums of the rows from their start up to their stop, unless by chance."""
+    counts = stops - starts
+    sums = np.zeros(len(rows), np.int64)  # columns in which a row has the sum of several numbers
+    fits = counts > 0  # whether it says nothing of its own
+    summed = []
+    for by_mark in by_column:
+        own = np.zeros(len(rows), np.bool_)
+        is_told = np.zeros(len(rows), np.bool_)
+        for amounts in by_mark:
+            totals = amounts.values[rows]
+            parts = _between(np.nan_to_num(amounts.values), starts, stops)
+            is_sum = amounts.are_sums(totals, parts, counts)
+            own |= is_sum & (_between(np.abs(amounts.values) > 0, starts, stops) > 1)
+            is_mean = np.isclose(totals * counts, parts, rtol=0.01)
+            is_told |= is_sum | is_mean | (totals == counts) | np.isnan(totals)
+        sums += own
+        fits &= is_told
+        summed.append((by_mark[0].values, own))
+    found = (sums > 1) | (fits & (sums > 0))
+    if found.sum() >= max(2, (counts > 1).sum() / 2) and sums[found].sum() >= LEAST_SUMS + (not fits[found].all()):
+        return [*rows[found | (fits & (counts == 1))].tolist()]
+    towering = np.zeros(len(rows), np.int64)
+    for values, own in summed if found.any() else ():
+        others = np.delete(values, [*rows[found], -1])  # the last row may have the sums of all
+        largest = np.nanmax(np.abs(others), initial=0)
+        towering += own & (counts >= LEAST_ABOVE) & (np.abs(values[rows]) > largest)
+    is_certain = towering.sum() > 1 and 2 * (towering > 0).sum() >= found.sum() and counts[found].sum() >= LEAST_PARTS
+    return [*rows[found].tolist()] if is_certain else []
+
+
+def _between(values: Array, starts: Array, stops: Array) -> Array:
+    """The sums of values[s] from each start up to its stop."""
+    sums = np.concatenate([[0], values.cumsum()])
+    return np.asarray(sums[stops] - sums[starts])
+
+
+def _largest_sums(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+    """The rows with the largest numbers of one of the columns, as far as each has the sums of rows right above it."""
+    for column in columns:
+        if not any(np.nanmin(near.values, initial=0) >= 0 for near in column.near):
+            continue
+        for amounts in column.by_mark:
+            values = np.nan_to_num(amounts.values)
+            above = values.cumsum() - values
+            sums: list[int] = []
+            rareness = 0.0
+            for row in map(int, (-values).argsort()):
+                start = min(row, int(above.searchsorted(above[row] - values[row] - amounts.step / 2)))
+                parts = range(start, row)
+                is_sum = amounts.are_sums(values[row], above[row] - above[start], len(parts))
+                if len(parts) < LEAST_ABOVE or not is_sum:
+                    break
+                summed = [own.cells for own in columns if told(own.cells, row, parts)]
+                if len(summed) < 2 and adds_up(table, row, parts) is None:
+                    break
+                sums.append(row)
+                rareness += sum(_rareness(own[:ROWS_NEAR]) for own in summed) if rareness < CERTAIN else 0
+            if rareness >= CERTAIN:
+                return sums
+    return []
+
+
+def _rareness(cells: Sequence[str]) -> float:
+    """-log10 of the chance that a cell is a sum, which is about that of two being the same; 0 among a few numbers."""
+    chance = sum(count**2 for count in Counter(cells).values()) / len(cells) ** 2
+    return -log10(chance) if chance < LIKELY else 0.0

@@ -1,0 +1,135 @@
+"""Whether the numbers of a row are the sums of other rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import repeat
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgen.arrays import Array
+from fedgen.files.delimited import NUMERIC
+from fedgen.tables.columns import are_plain, most_decimals
+from fedgen.tables.numerals import Numerals
+from fedgen.tables.schema import MISSING
+from fedgen.tables.table import Table
+
+HAS_DIGIT = re.compile("[0-9]")
+
+MOST_SUMMARIES = 4
+"""Rows below a table, such as sums, means and extremes."""
+
+LEAST_ABOVE = 3
+"""Rows that make a sum below them one, and no chance."""
+
+ROWS_NEAR = 1000
+"""Rows that tell at once that most columns have no sums."""
+
+NEAR = 0.1
+"""Share by which a total may be out of date."""
+
+LARGER = 4
+"""Times the largest of its parts that such a total is."""
+
+
+def adds_up(table: Table, row: int, above: Sequence[int]) -> int | None:
+    """How many numbers of a row are the sums of several rows above; None where it says something of its own.
+
+    Means and counts may stand beside sums, and texts that all rows above have, or none.
+    """
+    filled = [cells for cells in table.columns.values() if not is_absent(cells[row])]
+    if not len(above) or not any(NUMERIC.match(cells[row]) for cells in filled):
+        return None
+    if len(above) > ROWS_NEAR:  # told at once
+        filled.sort(key=lambda cells: bool(NUMERIC.match(cells[row])))  # by texts, mostly
+        near = above[-ROWS_NEAR:]
+        may_be_sums = (_may_be_sum(amounts) for cells in filled for amounts in _amounts_with(cells, row, near))
+        if not any(may_be_sums):
+            return None
+    sums = 0
+    for cells in filled:
+        is_sum = told(cells, row, above)
+        if is_sum is None:
+            return None
+        sums += is_sum
+    return sums
+
+
+def told(cells: Sequence[str], row: int, above: Sequence[int]) -> int | None:
+    """1 where a cell is the sum of several rows above, 0 where it says nothing else of its own, such as their mean."""
+    by_mark = _amounts_with(cells, row, above) if HAS_DIGIT.search(cells[row]) else []
+    by_mark = [amounts for amounts in by_mark if amounts.values[0] == amounts.values[0]]
+    for amounts in by_mark:
+        total, known = amounts.values[0], amounts.values[1:]
+        known = known[~np.isnan(known)]
+        if len(known) and amounts.are_sums(total, known.sum(), np.array(len(known))):
+            return int((known != 0).sum() > 1)
+        if len(known) > 1 and (total == len(above) or np.isclose(known.mean(), total, rtol=0.01)):
+            return 0
+    if by_mark:
+        return None
+    is_own = cells[row] != cells[above[0]]
+    return 0 if all((cells[place] != cells[row]) == is_own for place in above) else None
+
+
+def is_near_sum(cells: Sequence[str], row: int, others: Sequence[int]) -> bool:
+    """Whether a cell is about the sum of those in other rows, and far larger than each of them."""
+    for rows in (others[:ROWS_NEAR], others):  # some tell at once that it is not
+        by_mark = [(each.values[0], np.nan_to_num(each.values[1:])) for each in _amounts_with(cells, row, rows)]
+        large = [(total, parts) for total, parts in by_mark if abs(total) > LARGER * np.abs(parts).max()]
+        if not large:
+            return False
+    return any(np.isclose(total, parts.sum(), rtol=NEAR) for total, parts in large)
+
+
+def _may_be_sum(amounts: Amounts) -> bool:
+    """Whether the first number may be a sum of which the others are a part."""
+    total, known = amounts.values[0], amounts.values[1:]
+    return bool(np.nanmin(known, initial=0) < 0 or np.nansum(known) <= total * 1.01)
+
+
+def is_absent(cell: str) -> bool:
+    return cell.lower() in MISSING
+
+
+@dataclass(frozen=True)
+class Amounts:
+    """values[s]: the numbers of a column, NaN where it has none.  step: the unit of their last digit."""
+
+    values: NDArray[np.float64]
+    step: float
+
+    def are_sums(self, totals: Array, sums: Array, counts: Array | int) -> NDArray[np.bool_]:
+        """Whether totals are the sums of so many numbers, but for what rounding each of them adds."""
+        share = 0.02 if self.step < 1 else 0.001
+        rounding = np.minimum(self.step * np.sqrt(counts), share * np.abs(totals))
+        return np.asarray(np.abs(totals - sums) <= np.maximum(rounding, 1e-6 * np.abs(totals)))
+
+
+def _amounts_with(cells: Sequence[str], row: int, above: Sequence[int]) -> list[Amounts]:
+    """The same of a row, and of those above it."""
+    return amounts_of([cells[row], *map(cells.__getitem__, above)])
+
+
+def amounts_of(cells: Sequence[str]) -> list[Amounts]:
+    """Of a column, by each decimal mark that it may have; none where it has no numbers."""
+    if cells and are_plain(cells):
+        return [Amounts(np.fromiter(map(float, cells), np.float64, len(cells)), 10.0 ** -most_decimals(cells))]
+    numeric = [*filter(HAS_DIGIT.search, dict.fromkeys(cells))]
+    if not any(map(NUMERIC.match, numeric)):
+        return []
+    if are_plain(numeric):
+        readings: Iterable[Mapping[str, str]] = [dict(zip(numeric, numeric, strict=True))]
+    else:
+        numerals = Numerals.of(numeric)
+        readings = numerals.readings.values() if numerals else ()
+    return [
+        Amounts(
+            np.fromiter(map(float, map(read.get, cells, repeat("nan"))), np.float64, len(cells)),
+            10.0 ** -most_decimals(read.values()),
+        )
+        for read in readings
+    ]
