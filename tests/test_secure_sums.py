@@ -11,6 +11,9 @@ import pytest
 import sites
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.ciphers import Cipher
+from cryptography.hazmat.primitives.ciphers.algorithms import AES
+from cryptography.hazmat.primitives.ciphers.modes import CTR
 from hypothesis import given
 from hypothesis import strategies as st
 from sites import Asking, MemoryPost, offer_to, site
@@ -18,9 +21,10 @@ from test_site_gate import write_samples
 from test_sites import events, experiment, joined, played  # noqa: F401
 
 from fedgen import Experiment, Observer, RoundRecord, resume, run
-from fedgen.clients.sites.masks import Part, Terms, without_masks
+from fedgen.clients.sites.masks import AT_ONCE, Part, Terms, add_mask, without_masks
 from fedgen.clients.sites.offer import Refused
 from fedgen.clients.sites.request import Answer, Request, asked
+from fedgen.clients.sites.seals import derived_key
 from fedgen.clients.sites.secure_sum import NUMBERS
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -118,6 +122,12 @@ def test_a_server_that_cheats_hears_nothing() -> None:
     assert (shares["own"].keys(), shares["pairs"].keys()) == ({"0", "1", "2"}, {"3"})
     with pytest.raises(Refused, match="opened the sum of others"):
         first.opened([0, 1, 2, 3], of_all)
+
+
+def test_a_long_mask_is_the_stream_of_its_cipher() -> None:
+    size = 2 * AT_ONCE + 5
+    stream = Cipher(AES(derived_key(b"seed", "mask")), CTR(bytes(16))).encryptor().update(bytes(8 * size))
+    assert add_mask(torch.zeros(size, dtype=torch.int64), b"seed").numpy().tobytes() == stream
 
 
 def test_whoever_was_sent_another_model_spoils_the_sum() -> None:

@@ -36,6 +36,9 @@ SEED_BYTES = 16
 
 KEY_BYTES = 32
 
+AT_ONCE = 1 << 14
+"""Numbers of a mask, which stay in the cache."""
+
 
 @dataclass(frozen=True)
 class Terms:
@@ -68,20 +71,20 @@ class Seeds:
         return hashlib.sha256(self.own).hexdigest()
 
 
-def mask(seed: bytes, size: int) -> Tensor:
-    """int64[size], even over all of them."""
-    numbers = bytearray(8 * size)
-    Cipher(AES(derived_key(seed, "mask")), CTR(bytes(16))).encryptor().update_into(bytes(8 * size), numbers)
-    return torch.frombuffer(numbers, dtype=torch.int64) if size else torch.empty(0, dtype=torch.int64)
+def add_mask(numbers: Tensor, seed: bytes, sign: int = 1) -> Tensor:
+    """int64[d], after numbers that are even over all of them were added in place, or taken away."""
+    stream = Cipher(AES(derived_key(seed, "mask")), CTR(bytes(16))).encryptor()
+    zeros, drawn = bytes(8 * AT_ONCE), bytearray(8 * AT_ONCE)
+    mask = torch.frombuffer(drawn, dtype=torch.int64)
+    for part in numbers.split(AT_ONCE):
+        stream.update_into(zeros, drawn)
+        part.add_(mask[: len(part)], alpha=sign)
+    return numbers
 
 
-def pair_mask(
-    mine: X25519PrivateKey, other: X25519PublicKey, numbers: tuple[int, int], asked: str, size: int
-) -> Tensor:
-    """int64[size] that the first of these two participants adds, and the other one takes away if it was asked alike."""
-    number, its = numbers
-    both = mask(mine.exchange(other) + asked.encode(), size)
-    return both if number < its else both.neg_()
+def pair_seed(mine: X25519PrivateKey, other: bytes, asked: str) -> bytes:
+    """Of the mask that the first of two participants adds, and the second takes away if it was asked alike."""
+    return mine.exchange(X25519PublicKey.from_public_bytes(other)) + asked.encode()
 
 
 @dataclass(frozen=True)
@@ -168,10 +171,10 @@ class Part:
             raise Refused(str(error)) from error
         self.masks, self.asked = masks, asked
         self.trusted = {**opened, self.number: self._shares[self.number]}
-        sent = numbers + mask(self.seeds.own, len(numbers))
+        sent = add_mask(numbers.clone(), self.seeds.own)
+        mine = self.seeds.pair_key
         for other, entrusted in opened.items():
-            key = X25519PublicKey.from_public_bytes(entrusted.key)
-            sent += pair_mask(self.seeds.pair_key, key, (self.number, other), asked, len(sent))
+            add_mask(sent, pair_seed(mine, entrusted.key, asked), 1 if self.number < other else -1)
         return sent, self._signed(sorted(self.trusted))
 
     def agreed(self, left: Sequence[int]) -> bytes:
@@ -244,16 +247,16 @@ def without_masks(
     def seed(kind: str, member: int) -> bytes:
         return brought_back({holder: bytes.fromhex(told[kind][str(member)]) for holder, told in opened.items()}, terms)
 
+    total = total.clone()
     for member in left:
         own = seed("own", member)
         if Seeds(own, b"").own_check != begun[member]["check"]:
             raise ValueError(f"the shares of participant {member} are wrong")
-        total = total - mask(own, len(total))
+        add_mask(total, own, -1)
     for member in begun.keys() - {*left}:
         key = Seeds(b"", seed("pairs", member)).pair_key
         if key.public_key().public_bytes_raw().hex() != begun[member]["key"]:
             raise ValueError(f"the shares of participant {member} are wrong")
         for other in left:
-            public = X25519PublicKey.from_public_bytes(bytes.fromhex(begun[other]["key"]))
-            total = total - pair_mask(key, public, (other, member), asked, len(total))
+            add_mask(total, pair_seed(key, bytes.fromhex(begun[other]["key"]), asked), -1 if other < member else 1)
     return total

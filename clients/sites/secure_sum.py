@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.clients.cohort import Sent, Training, admitted
 from fedgen.clients.sites.gate import Gate
 from fedgen.clients.sites.keys import private_key, public_key_of
-from fedgen.clients.sites.masks import SEED_BYTES, Part, Terms, mask
+from fedgen.clients.sites.masks import SEED_BYTES, Part, Terms, add_mask
 from fedgen.clients.sites.offer import Charter, Refused
 from fedgen.clients.sites.request import Answer
 from fedgen.errors import FedgenError
@@ -59,7 +59,7 @@ def judgement_of(gate: Gate, metrics: Tensors) -> tuple[Tensor, dict[str, Json]]
     lacking = ~(values.abs() <= LARGEST / gate.federation.facts.clients).repeat(2)
     numbers = on_grid(torch.cat([values, torch.zeros_like(values)])[None], torch.ones(1))
     facts: dict[str, Json] = {"weight": 1.0, "metrics": sorted(metrics), "noisy_steps": 0, "token": None}
-    return torch.where(lacking, mask(token_bytes(SEED_BYTES), len(numbers)), numbers), facts
+    return torch.where(lacking, add_mask(numbers.clone(), token_bytes(SEED_BYTES)), numbers), facts
 
 
 def terms_of(charter: Charter, round: int, name: object, members: Sequence[int], fewest: int) -> Terms:
