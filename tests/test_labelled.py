@@ -100,7 +100,7 @@ def test_numbers_are_predicted_in_their_own_unit(tmp_path: Path) -> None:
     path = write(tmp_path / "all.csv", ["x,price", *rows])
     server = OwnTable(path=str(path), kind="numbers").load(tmp_path)
     assert read(server, write(tmp_path / "own.csv", ["price,x", "4.5,3"])).y.tolist() == [4.5]
-    with pytest.raises(SettingError, match=r"line 2: column 'price' has 'dear', no number; correct it"):
+    with pytest.raises(SettingError, match=r"line 2: column 'price' has 'dear'; expected a number; correct it"):
         read(server, write(tmp_path / "own.csv", ["price,x", "dear,3"]))
 
 

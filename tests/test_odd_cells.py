@@ -88,7 +88,7 @@ NAMES: dict[str, tuple[str, list[str]]] = {
 def test_digits_that_are_names_stay_names(case: str, tmp_path: Path) -> None:
     name, cells = NAMES[case]
     column = first(tmp_path, table(name, cells))
-    assert (column.kind, column.categories) == ("category", tuple(sorted(cells)))
+    assert (column.kind, sorted(column.categories)) == ("category", sorted(cells))
 
 
 NUMBERS: dict[str, tuple[list[str], tuple[float, float]]] = {
@@ -106,6 +106,35 @@ def test_numbers_are_read(case: str, tmp_path: Path) -> None:
     assert (column.kind, column.low, column.high) == ("number", *(pytest.approx(end) for end in ends))
 
 
+@pytest.mark.parametrize(
+    ("cells", "ends"),
+    [
+        (["12.-", "40.-", "7.50"], (7.5, 40)),
+        (["1.200,-", "12,--", "3,\u2013"], (3, 1200)),
+        (["Fr. 12.-", "Fr. 1'400.-"], (12, 1400)),
+        (["12.50+", "3.00-"], (-3, 12.5)),
+        (["12,50 €", "3,00- €"], (-3, 12.5)),
+        (["170 cm", "171 cm", "999", "168 cm", "169 cm"], (168, 171)),
+        (["-1:30", "0:45", "2:00"], (-1.5, 2)),
+        (["Jan-00", "Jan-99", "Mai-99"], (-365 / 365.2425, 0)),
+        (["Sat, 1 Jan 00", "Fri, 1 Jan 99"], (-365 / 365.2425, 0)),
+        (["01-mrt-99", "01-jan-99", "01-jan-00"], (-365 / 365.2425, 0)),
+    ],
+)
+def test_cells_mean_what_people_mean(cells: list[str], ends: tuple[float, float], tmp_path: Path) -> None:
+    column = first(tmp_path, table("value", cells, ";"))
+    assert (column.low, column.high) == pytest.approx(ends)
+
+
+@pytest.mark.parametrize(
+    "cells", [[f"2021-W{week}" for week in range(1, 53)] * 3, ["120/80", "130/80", "130/90", "140/90", "110/70"]]
+)
+def test_categories_that_may_be_numbers_are_named(cells: list[str], tmp_path: Path) -> None:
+    write(tmp_path, "table.csv", table("value", cells))
+    assert any("set categorical = ['value']" in remark for remark in load(tmp_path, "table").remarks)
+    assert not load(tmp_path, "table", categorical=["value"]).remarks
+
+
 MIXED = [f"{day:02}.03.2024" for day in range(1, 20)] + [f"2024-04-{day:02}" for day in range(1, 20)]
 
 
@@ -119,13 +148,22 @@ REFUSED: dict[str, tuple[list[str], str]] = {
     "days and hours": ([f"{day}d {hour}h" for day in range(5) for hour in range(6)], "two numbers in a cell"),
     "weeks and days": ([f"{week}+{day}" for week in range(30, 36) for day in range(7)], "two numbers in a cell"),
     "lengths and widths": ([f"{row} x {row + 2} mm" for row in range(30)], "two numbers in a cell"),
-    "a bound in another form": (["<5 mg/l", *map(str, range(10, 40))], "and numbers elsewhere"),
+    "a bound in another form": (["<5 mg/l", *map(str, range(10, 40))], "and numbers such as '10' elsewhere"),
     "pressures with a unit": ([f"{100 + row} / {60 + row} mmHg" for row in range(30)], "two numbers in a cell"),
     "thousands and millions": ([f"{row}{unit}" for row in range(20) for unit in "KM"], "another unit"),
     "thousands": ([f"{row}K" for row in range(1, 30)], "a letter behind the number"),
     "pressures with a line": ([f"{100 + row}-{90 - row}" for row in range(30)], "two numbers in a cell"),
     "pressures with a blank": ([f"{100 + row} {60 + row}" for row in range(30)], "two numbers in a cell"),
     "two units": ([f"{row} {unit}" for row in range(20) for unit in ("mmol/l", "mg/dl")], "another unit"),
+    "pressures and words": ([*(f"{100 + row}/{60 + row}" for row in range(25)), *"abcde"], "two numbers in a cell"),
+    "pressures with a backslash": ([f"{100 + row}\\{60 + row}" for row in range(60)] * 2, "several numbers in a cell"),
+    "three sizes": ([f"{row} x 2 x {row % 7} cm" for row in range(60)] * 2, "several numbers in a cell"),
+    "counts and shares": ([f"{row} ({row % 9} %)" for row in range(60)] * 2, "several numbers in a cell"),
+    "two units and a word": (
+        [*(f"{row} {unit}" for row in range(20) for unit in ("mg", "ml")), "none"],
+        "another unit",
+    ),
+    "a unit and a word": ([*(f"{row} mg" for row in range(20)), "none"] * 3, "'none', and numbers elsewhere"),
     "two orders": (
         [f"{pair}/2024" for day in range(13, 28) for pair in (f"{day}/01", f"01/{day}")],
         "one form",

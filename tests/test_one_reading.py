@@ -125,6 +125,7 @@ def exported(trained: TrainedModel) -> Path:
     return write_model(trained.folder / "model", trained, (files, network), {**origin, "data": DATA}, {})
 
 
+@pytest.mark.filterwarnings("ignore:column 'crp' has '<5'")
 @pytest.mark.parametrize("gaps", [False, True])
 @pytest.mark.parametrize("name", COLUMNS)
 def test_a_table_is_read_alike_wherever_it_is_read(
@@ -165,6 +166,21 @@ def test_a_table_is_read_alike_wherever_it_is_read(
         assert data.schema is not None
         assert declared.schema.features == data.schema.features
         assert torch.equal(declared.x, data.x)
+
+
+@pytest.mark.parametrize("codes", [("01067", "80331"), ("1E1", "2E3"), ("038.9", "401.9")])
+def test_codes_that_a_frame_has_as_numbers_are_the_codes(codes: tuple[str, str], tmp_path: Path) -> None:
+    """As pandas reads the file; texts stay what they are."""
+    path = tmp_path / "table.csv"
+    path.write_text(text_of({"dx": lambda row: codes[row % 2]}, gaps=False), "utf-8")
+    trained = trained_on(path)
+    expected = trained.predicted({"dx": codes}).probabilities
+    numbers = {"dx": [*map(float, codes)]}
+    np.testing.assert_allclose(trained.predicted(numbers).probabilities, expected)
+    alone = load(exported(trained)).predict(numbers)
+    np.testing.assert_allclose([[*each["probabilities"].values()] for each in alone], expected, atol=1e-5)
+    with pytest.raises(ValueError, match="no such category"):
+        trained.predicted({"dx": str(int(float(codes[0])))})
 
 
 class RowOfFrame:

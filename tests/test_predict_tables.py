@@ -65,12 +65,12 @@ def table(tiny: Tiny, folder: Path) -> Result:
 
 
 def prepared(rows: Sequence[Sequence[str]]) -> Tensor:
-    """x[s, 5] of patients: age, ward (none, heart, kidney), years since 2000."""
+    """x[s, 5] of patients: age, ward (heart, kidney, none), years since 2000."""
     found = []
     for _, age, ward, _, seen, _ in rows:
         day, month, year = map(int, seen.split("."))
         days = (np.datetime64(f"{year}-{month:02}-{day:02}") - np.datetime64("2000-01-01")).astype(int)
-        found.append([float(age), *(float(ward == each) for each in ("", "heart", "kidney")), days / 365.2425])
+        found.append([float(age), *(float(ward == each) for each in ("heart", "kidney", "")), days / 365.2425])
     return torch.tensor(found, dtype=torch.float32)
 
 

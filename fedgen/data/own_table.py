@@ -200,10 +200,11 @@ class OwnTable(Source):
         if self.reading == 1:
             return first_dataset(table, roles, known, settings)
         table = alike(without_marks(table, settings.empty), roles, test, self.missing, settings.empty)
+        no_and_yes: tuple[str, ...] = ()
         if settings.reader.doubts and roles.label not in roles.categorical:
-            table = with_one_answer(table, roles.label)
+            table, no_and_yes = with_one_answer(table, roles.label)
         labels = self._labels(table, roles.label)
-        test = test_rows(known, labels, table, roles, column, settings)
+        test = test_rows(known, labels == no_and_yes[1] if no_and_yes else labels, table, roles, column, settings)
         gaps = Gaps(self.missing, settings.empty, ~test, settings.reader)
         x, used, declared = features(table, roles, self.path, gaps)
         classes: tuple[str, ...] = ()
@@ -215,7 +216,10 @@ class OwnTable(Source):
             classes, parts = classified(labels[~test], labels[test], f"{self.path}, column {roles.label!r}")
             labels = np.empty(len(test), np.int64)
             labels[~test], labels[test] = parts
-        remarks += unread((name, own.categories) for name, own in used.items() if name not in roles.categorical)
+            if classes[::-1] == no_and_yes:  # no is the class 0 in every language, as by a schema
+                classes, labels = no_and_yes, 1 - labels
+        inferred = [(name, own.categories) for name, own in used.items() if name not in roles.categorical]
+        remarks += unread(inferred, settings.reader.doubts)
         named = {name: own.categories for name, own in used.items()} | {roles.label: classes}
         if roles.client is not None:
             named[roles.client] = tuple(table.distinct(roles.client))

@@ -20,6 +20,7 @@ from fedgen.errors import Mistakes, SettingError, suggest
 from fedgen.files.toml_json import Json
 from fedgen.scaling import Scaling
 from fedgen.tables.categories import reading
+from fedgen.tables.column_kind import answers, says_yes
 from fedgen.tables.schema import Schema
 from fedgen.tables.table import NAMELESS, number, place_of
 
@@ -201,8 +202,9 @@ def labelled(preparation: Preparation, path: Path, folder: Path, schema: Schema 
             remarks |= dict.fromkeys(raw.remarks)
     except SettingError as error:
         mistakes.add(error)
+        is_told = f"column {preparation.target!r}" in str(error)
         with mistakes.noted():  # targets beside features that can be read
-            for raw in preparation.intake.read(path, True, folder):
+            for raw in () if is_told else preparation.intake.read(path, True, folder):
                 _targets(preparation, raw, path)
     instead = AGREED if preparation.target else "or leave such samples out"
     mistakes.lines = [line.replace(SKIP, instead).replace(NAMELESS, "") for line in mistakes.lines]
@@ -247,10 +249,11 @@ def _targets(preparation: Preparation, raw: RawSamples, path: Path) -> Tensor:
             if targets.kind == "classes"
             else "no number; correct it"
         )
-        mistakes.lines.append(f"{where}{more}: column {column!r} has {cell!r}, {known}")
+        problem = f"{cell!r}, {known}" if cell else "no value; fill it, or take the row out"
+        mistakes.lines.append(f"{where}{more}: column {column!r} has {problem}")
     mistakes.check()
     if targets.kind == "classes":
-        return torch.from_numpy(values.astype(np.int64))
+        return torch.from_numpy(np.nan_to_num(values).astype(np.int64))
     return torch.from_numpy(values.astype(np.float32)).view(-1, *preparation.answer)
 
 
@@ -270,7 +273,9 @@ def _cells(column: str, beside: Mapping[str, Sequence[object]], path: Path) -> l
 def _classes(cells: Sequence[str], names: Sequence[str]) -> np.typing.NDArray[np.float64]:
     """The number of each class, NaN for what is none."""
     places = {reading(name): place for place, name in enumerate(names)}
-    read = {cell: places.get(reading(cell), np.nan) for cell in {*cells}}
+    agreed = answers(names) if len(names) == 2 else None
+    by_answer: dict[bool | None, int] = {yes: names.index(name) for name, yes in (agreed or {}).items()}
+    read = {cell: places.get(reading(cell), by_answer.get(says_yes(cell), np.nan)) for cell in {*cells}}
     return np.array([read[cell] for cell in cells], np.float64)
 
 

@@ -26,7 +26,7 @@ from fedgen.tables.overview import summaries
 from fedgen.tables.roles import Roles, TableSettings
 from fedgen.tables.schema import filled
 from fedgen.tables.schema_file import Declaration
-from fedgen.tables.schema_match import AgreedRoles, declared_table, match_settings, with_kept_owners
+from fedgen.tables.schema_match import AgreedRoles, declared_table, match_settings, with_kept_owners, without_constants
 from fedgen.tables.table import Table, read_table
 from fedgen.tables.totals import samples_of
 
@@ -145,6 +145,7 @@ class DeclaredTable:
         total = len(test)
         if settings.reader.doubts:
             check_answers(table, self.declaration, settings.empty)
+            roles = without_constants(roles, self.declaration, settings)
         rows = rows_of(table, self.declaration, roles, frozenset(settings.empty))
         known = agreement.test if isinstance(agreement.test, float) else test[rows.file_rows]
         lost = tuple(lost_owners(table, rows.table, roles, column, settings))

@@ -20,7 +20,7 @@ from fedgen.tables.new_rows import TableForm
 from fedgen.tables.numerals import Mark
 from fedgen.tables.reader import READERS
 from fedgen.tables.roles import Roles, TableSettings
-from fedgen.tables.schema import OWN_CATEGORY, Column
+from fedgen.tables.schema import OWN_CATEGORY, Column, lacking
 from fedgen.tables.schema_file import DeclaredColumn
 from fedgen.tables.table import Table, are_numbers, read_table, table_blocks
 from fedgen.tables.totals import samples_of
@@ -76,6 +76,8 @@ class TableIntake(TableForm, Intake):
             for column in new_columns
         ]
         blank = np.zeros(len(table.places), np.bool_)
+        if labelled and self.drops_rows and READERS[self.reading].doubts and self.label in table.columns:
+            blank |= lacking(table.columns[self.label], [""])
         x = np.zeros((len(blank), sum(column.width for column in columns)))
         first_feature = 0
         for column in columns:
@@ -140,7 +142,10 @@ def intake_of(rows: Rows, roles: Roles, settings: TableSettings) -> TableIntake:
         became = next(own for own in rows.schema.columns if own.name == column.name)
         fill = became.filling.value if became.filling else None
         columns.append(replace(column, fill=fill, seen=_seen(became), near=None))
-    return replace(_intake(rows.table, roles, columns, settings), answers=replace(rows.answers, near=None))
+    answers = replace(rows.answers, near=None)
+    if settings.reader.doubts and answers.kind == "number" and not rows.schema.declared:
+        answers = replace(answers, seen=around(float(rows.labels.min()), float(rows.labels.max())))
+    return replace(_intake(rows.table, roles, columns, settings), answers=answers)
 
 
 def _seen(column: Column) -> tuple[float, float] | None:

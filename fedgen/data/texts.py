@@ -24,8 +24,8 @@ from fedgen.errors import Mistakes, SettingError
 from fedgen.files.folders import located
 from fedgen.files.text import read_text
 from fedgen.files.toml_json import Json
-from fedgen.tables.new_rows import Frame
 from fedgen.tables.table import place_of, placed_columns, read_columns, remarks_on
+from fedgen.tables.values import Frame
 
 
 class Tokenizer(ABC):

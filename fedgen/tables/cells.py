@@ -34,6 +34,8 @@ def cells_of(schema: Schema, x: Array, y: Array) -> dict[str, Array]:
         for column in schema.columns
         if column.role in ("feature", "target")
     }
+    constant = (column for column in schema.columns if column.role == "left out" and column.categories)
+    cells |= {column.name: np.full(len(x), column.categories[0]) for column in constant}
     numbers = computed(schema, x)
     cells |= {column.name: _feature(column, numbers[column.name]) for column in schema.columns if column.formula}
     cells |= {column.name: _derived(column.derived, cells) for column in schema.columns if column.derived}

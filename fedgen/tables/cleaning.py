@@ -16,7 +16,8 @@ from fedgen.files.folders import located
 from fedgen.files.toml_json import toml_value
 from fedgen.tables.categories import FEW, reading, spellings
 from fedgen.tables.column_kind import answers
-from fedgen.tables.roles import Roles, TableSettings
+from fedgen.tables.numerals import DIGIT, MANY
+from fedgen.tables.roles import ENTRY, Roles, TableSettings
 from fedgen.tables.schema import FILLED, OWN_CATEGORY, Missing, empty_line
 from fedgen.tables.table import Table, are_numbers, joined, number
 
@@ -133,13 +134,15 @@ def alike(table: Table, roles: Roles, test: NDArray[np.bool_], missing: Missing,
     return replace(table, columns={**table.columns, **changed}) if changed else table
 
 
-def with_one_answer(table: Table, name: str) -> Table:
-    """The table with one spelling of yes, and one of no, where a column of labels has several, such as Ja and ja."""
+def with_one_answer(table: Table, name: str) -> tuple[Table, tuple[str, ...]]:
+    """(the table with one spelling of no and one of yes in a column, such as Ja of Ja and ja; these two); none where it
+    has other cells."""
     says_yes = answers(table.distinct(name))
-    if says_yes is None or len(says_yes) == 2:
-        return table
-    spelled = {agreed: min(cell for cell, own in says_yes.items() if own == agreed) for agreed in (False, True)}
-    return replace(table, columns={**table.columns, name: [spelled[says_yes[cell]] for cell in table.columns[name]]})
+    if says_yes is None:
+        return table, ()
+    spelled = tuple(min(cell for cell, own in says_yes.items() if own == agreed) for agreed in (False, True))
+    cells = [spelled[says_yes[cell]] for cell in table.columns[name]]
+    return replace(table, columns={**table.columns, name: cells}), spelled
 
 
 def known_of(table: Table, roles: Roles, training: NDArray[np.bool_]) -> dict[str, Array]:
@@ -157,12 +160,28 @@ NUMBERED = re.compile(r"[-+(]?[€$£¥₹] ?[0-9].*|[0-9.,]+ ?(USD|EUR|GBP|CHF|
 """Prices and dates."""
 
 
-def unread(names: Iterable[tuple[str, Collection[str]]]) -> Iterator[str]:
-    """One sentence for each column whose categories look like prices or dates that could not be read as such."""
+PRESSURE = re.compile("[0-9]{2,3} ?/ ?[0-9]{2,3}")
+
+
+def _may_be_numbers(categories: Collection[str]) -> bool:
+    """Whether most are blood pressures; or many, most of them with digits, though not written as codes are."""
+    if len(categories) <= MANY:
+        return sum(bool(PRESSURE.match(name)) for name in categories) > max(2, len(categories) / 2)
+    return 2 * sum(bool(DIGIT.search(name)) and not ENTRY.fullmatch(name) for name in categories) > len(categories)
+
+
+def unread(names: Iterable[tuple[str, Collection[str]]], doubts: bool) -> Iterator[str]:
+    """One sentence for each column whose categories look like prices or dates that could not be read as such.
+
+    doubts: see `Reader`.
+    """
     for column, categories in names:
-        if len(categories) > 2 and all(map(NUMBERED.fullmatch, categories)):
+        if (len(categories) > 2 and all(map(NUMBERED.fullmatch, categories))) or (
+            doubts and _may_be_numbers(categories)
+        ):
+            example = min(filter(DIGIT.search, categories))
             yield (
-                f"column {column!r} has texts such as {min(categories)!r}, read as {len(categories)} categories; write "
+                f"column {column!r} has texts such as {example!r}, read as {len(categories)} categories; write "
                 f"all in one form to have numbers, or set categorical = [{column!r}]"
             )
 

@@ -127,11 +127,8 @@ class Worded(Kind):
                 if marks := {mark for mark in marks if reading(mark) not in known}:
                     no_answers[name] = marks
                     numbers = {cell: value for cell, value in numbers.items() if cell not in marks}
-                doubts[:0] = [
-                    _of_doubtful(name, cell, columns[name].count(cell))
-                    for cell in self.doubtful(name, numbers, unit)
-                    if reading(cell) not in known
-                ]
+                if doubtful := [cell for cell in self.doubtful(name, numbers, unit) if reading(cell) not in known]:
+                    doubts.insert(0, _of_doubtful(name, doubtful, columns[name]))
             if numbers:
                 written = {cell: repr(value) for cell, value in numbers.items()}
                 columns[name] = [written.get(cell, cell) for cell in columns[name]]
@@ -154,9 +151,12 @@ class Worded(Kind):
         return CellForm(unit=unit, decimals=self.decimals(np.array([*map(float, cells)]), unit))
 
 
-def _of_doubtful(name: str, cell: str, rows: int) -> str:
+def _of_doubtful(name: str, doubtful: Collection[str], cells: Iterable[str]) -> str:
+    cell = min(doubtful)
+    rows = sum(map({*doubtful}.__contains__, cells))
     return (
-        f"column {name!r} has {cell} in {rows:,} row{'s' * (rows > 1)}, which is still to come; correct it, or set "
+        f"column {name!r} has {cell}{' or the like' * (len(doubtful) > 1)} in {rows:,} row{'s' * (rows > 1)}, which is "
+        "still to come; correct it, or set "
         f'same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }} where nobody knows'
     )
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
+from math import floor, inf
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -38,7 +39,7 @@ from fedgen.tables.dates import (
 from fedgen.tables.hours import DAY, HOURS, clock, has_seconds, lengths_of
 from fedgen.tables.numerals import Mark, Numerals
 from fedgen.tables.roles import names_things
-from fedgen.tables.table import Table, are_numbers
+from fedgen.tables.table import Table, are_numbers, number
 
 if TYPE_CHECKING:
     from fedgen.tables.schema import Column
@@ -268,6 +269,20 @@ def date_numbers(
     return (dates.values, dates.unit) if dates else ({}, "")
 
 
+def _late_births(table: Table) -> Iterator[str]:
+    """A sentence on each column with births over a year after all other days of a table, though not after today."""
+    dated = [name for name, unit in table.units.items() if unit == SINCE and name in table.columns]
+    births = [name for name in dated if has_births(name)]
+    last = {name: max(map(float, filter(number, table.distinct(name))), default=0.0) for name in dated if births}
+    latest = max((name for name in last if name not in births), key=last.__getitem__, default=None)
+    for name in births:
+        if latest is not None and last[name] > last[latest] + 1 and not still_to_come(name, {name: last[name]}):
+            yield (
+                f"column {name!r} has days after all of {latest!r}, up to {2000 + floor(last[name])}; where they are a "
+                f"century earlier, write years with four digits, or set ignore = [{name!r}]"
+            )
+
+
 class Date(Worded):
     """However a column writes them."""
 
@@ -278,6 +293,10 @@ class Date(Worded):
         self, table: Table, name: str, cells: Collection[str], hints: ReadingHints
     ) -> tuple[Mapping[str, float], str]:
         return date_numbers(table, name, cells, hints)
+
+    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+        table = super().read(table, names, hints)
+        return replace(table, doubts=(*table.doubts, *_late_births(table))) if hints.reader.doubts else table
 
     def no_answers(self, cells: Collection[str], numbers: Mapping[str, float], unit: str) -> Collection[str]:
         return no_days(cells, numbers) if unit == SINCE else ()
@@ -329,13 +348,16 @@ class TimeSpan(Worded):
     plural = "time spans"
 
     def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
-        """Of columns with one that is longer than a day, or that had one in a table before."""
+        """Of columns with one that is longer than a day or below 0, or that had one in a table before."""
         before = {} if hints.like is None else hints.like.kinds
+        least = 0 if hints.reader.doubts else -inf
         longer = [
             name
             for name in names
             if before.get(name) == self.name
-            or any(hours > DAY or "day" in cell for cell, hours in lengths_of(table.distinct(name)).items())
+            or any(
+                not least <= hours <= DAY or "day" in cell for cell, hours in lengths_of(table.distinct(name)).items()
+            )
         ]
         return super().read(table, longer, hints)
 

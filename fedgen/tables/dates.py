@@ -170,7 +170,7 @@ class Shorthand:
     """What days mean that are not written out.
 
     last, last_beside_names: the last year that two digits may mean, alone and beside names of months.  months: whether
-    11/2024 is one.
+    11/2024 and May-24 are some, and further forms that readings 1 and 2 do not know.
     """
 
     last: int
@@ -278,14 +278,15 @@ MOST_AHEAD = 0.05
 
 
 def still_to_come(name: str, values: Mapping[str, float]) -> list[str]:
-    """Those few days of a column that are after today, where it has no plans; {cell: years since 2000}.
+    """The days of a column that are after today: births, or a few where it has no plans; {cell: years since 2000}.
 
     >>> still_to_come("birth", {f"{year}-01-01": year - 2000.0 for year in (*range(1950, 2000), 2999)})
     ['2999-01-01']
     """
     today = (datetime.now(UTC) - START).days / YEAR
     ahead = sorted(cell for cell, value in values.items() if value > today + 1.5 / YEAR)
-    return [] if len(ahead) > MOST_AHEAD * len(values) or _words(name) & PLANS else ahead
+    are_plans = len(ahead) > MOST_AHEAD * len(values) or _words(name) & PLANS
+    return [] if are_plans and not has_births(name) else ahead
 
 
 def whole_days(values: Array, unit: str) -> bool:
@@ -463,6 +464,12 @@ def _in_numbers(day: str, shorthand: Shorthand) -> str:
     """2025-05-03 of "Saturday, 3 May 2025"; one mark between the numbers of others."""
     words = re.findall(r"[^\W\d_]+", day)
     numbers = re.findall("[0-9]+", day)
+    if shorthand.months:
+        words = ["mrz" if word.lower() == "mrt" else word for word in words]  # of Dutch
+        if re.fullmatch(r"[^\W\d_]+\.?-[0-9]{2}", day):  # May-24, as spreadsheets show months
+            numbers = ["01", *numbers]
+        if len(words) == 2 and not _month(words[0]) and day.startswith(f"{words[0]},"):  # a day of the week
+            words = words[1:]
     month = next((place for word in words if (place := _month(word))), 0)
     long = [number for number in numbers if len(number) == 4]
     if month and len(words) <= 3 and len(numbers) <= 2 and long:

@@ -23,7 +23,7 @@ from fedgen.tables.column_features import (
 )
 from fedgen.tables.computed_columns import check_formulas
 from fedgen.tables.roles import Roles
-from fedgen.tables.schema import Column, Schema
+from fedgen.tables.schema import ONE_VALUE, Column, Schema
 from fedgen.tables.schema_file import Declaration
 from fedgen.tables.schema_keys import LEFT_OUT
 from fedgen.tables.table import Table
@@ -40,6 +40,9 @@ def rows_of(table: Table, declaration: Declaration, roles: Roles, empty: Collect
     for each in declared:
         with mistakes.noted():
             columns.append(code_column(table, each, empty, declaration.path))
+    for name in (name for name, why in roles.left.items() if why == ONE_VALUE):
+        with mistakes.noted():
+            code_column(table, declaration.columns[name], empty, declaration.path)
     mistakes.check()
     remarks = tuple(column.remark for column in columns if column.remark)
     whole = np.ones(len(table.places), np.bool_)
@@ -100,6 +103,8 @@ def _columns(
             columns[name] = Column(name, "derived", derived=column.derived, declared=True)
         elif column.type in LEFT_OUT:
             columns[name] = Column(name, "left out", why=LEFT_OUT[column.type])
+        elif name in roles.left:
+            columns[name] = Column(name, "left out", "category", categories=column.categories, why=roles.left[name])
     if roles.client is not None and roles.client not in roles.features:
         columns[roles.client] = Column(roles.client, "client", "category")
     if roles.test is not None:

@@ -17,7 +17,7 @@ from fedgen.tables.column_kind import Kind, ReadingHints, Worded
 from fedgen.tables.columns import CATEGORY
 from fedgen.tables.dates import dates_in, format_of
 from fedgen.tables.draft_columns import Cells, Facts, Keys, Steps, guess_keys
-from fedgen.tables.draft_rules import SuggestedRule, constants, related
+from fedgen.tables.draft_rules import SuggestedRule, related
 from fedgen.tables.formulas import Formula
 from fedgen.tables.no_answers import no_answers
 from fedgen.tables.numerals import Mark
@@ -140,8 +140,6 @@ def draft_of(
     )
     for name, keys in relations.follows.items():
         columns[name] = keys, f"follows from {keys['from']} in all {len(raw.places):,} rows"
-    for name, keys in constants(facts, {name: keys for name, (keys, _) in columns.items()}, label).items():
-        columns[name] = keys, f"the same in {facts[name].rows}"
     for name, formula in relations.near.items():
         columns[name] = {**columns[name][0], "near": str(formula)}, columns[name][1]
     roles = {"label": label, "client": client, "test": test, "decimal": table.decimal if table.decimal == "," else None}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress, islice
 from math import ceil, floor, log10
@@ -23,7 +23,7 @@ from fedgen.tables.numerals import in_two_forms
 from fedgen.tables.overview import ColumnSummary, most_frequent, span
 from fedgen.tables.schema import Column
 from fedgen.tables.schema_keys import LEFT_OUT
-from fedgen.tables.table import are_numbers, number
+from fedgen.tables.table import are_numbers, number, ordered
 
 
 @dataclass(frozen=True)
@@ -255,7 +255,8 @@ class Facts:
         """keys: of the column in a schema file."""
         kind = str(keys.get("type", "derived"))
         if kind in LEFT_OUT or "from" in keys:
-            becomes = f"follows from {keys['from']}" if "from" in keys else f"left out: {LEFT_OUT[kind]}"
+            why = LEFT_OUT.get(kind) if self.cells.known else "no value"
+            becomes = f"follows from {keys['from']}" if "from" in keys else f"left out: {why}"
             return ColumnSummary(
                 self.name, "nothing" if kind in LEFT_OUT else kind, empty=self.cells.absent, becomes=becomes
             )
@@ -314,12 +315,6 @@ def guess_keys(facts: Facts, label: bool = False) -> tuple[Keys, str]:
     if absent and "" not in facts.cells.names and not label:  # as the file writes what is not known
         categories = [*categories, min(absent)]
     return {"type": "category", "categories": categories, **missing}, f"from {facts.rows}{_rare(facts.cells)}"
-
-
-def ordered(categories: Iterable[str]) -> list[str]:
-    """Numbers by value, others as in a dictionary."""
-    names = sorted(categories)
-    return sorted(names, key=float) if are_numbers(names) else names
 
 
 def _rare(cells: Cells) -> str:

@@ -18,7 +18,6 @@ from fedgen.tables.formulas import Formula
 from fedgen.tables.roles import WORDS
 from fedgen.tables.rules import Condition, Rule
 from fedgen.tables.schema import Column
-from fedgen.tables.schema_keys import LEFT_OUT
 
 MOST = 1_000
 """Levels of a column that is compared with others."""
@@ -326,25 +325,6 @@ def related(facts: Mapping[str, Facts], keys: Mapping[str, Keys]) -> Relations:
         if not any(name in pair for pair in compared) or (amounts[name].is_amount and formula.multiplies)
     }
     return Relations(follows, close, [*above_0, *in_order, *implied(with_levels)])
-
-
-def constants(facts: Mapping[str, Facts], keys: Mapping[str, Keys], label: str | None) -> dict[str, Keys]:
-    """{column: its keys} of those with one value in all rows: no features, as they follow from any category.
-
-    None where that would leave no feature, or no column has categories.
-    """
-    names = [name for name in facts if name != label and facts[name].is_constant and "categories" in keys[name]]
-    free = [name for name in facts if name not in names and "from" not in keys[name]]
-    features = [name for name in free if name != label and keys[name]["type"] not in LEFT_OUT]
-    sources = [name for name in free if keys[name]["type"] in ("category", "yes/no") and not facts[name].cells.absent]
-    if not features or not sources:
-        return {}
-    source = min(sources, key=lambda name: name != label)
-    categories = keys[source].get("categories", ["no", "yes"])
-    assert isinstance(categories, list)
-    return {
-        name: {"from": source, "cells": dict.fromkeys(map(str, categories), facts[name].raw.known[0])} for name in names
-    }
 
 
 def _formula_keys(name: str, formula: Formula, keys: Mapping[str, Keys], amounts: Mapping[str, Amounts]) -> Keys:

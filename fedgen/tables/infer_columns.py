@@ -26,7 +26,7 @@ from fedgen.tables.roles import Roles, TableSettings, roles_of
 from fedgen.tables.same import Same
 from fedgen.tables.schema import FILLED, OWN_CATEGORY, Column, Missing, empty_line, filled, lacking
 from fedgen.tables.schema_file import DeclaredColumn
-from fedgen.tables.table import Table, matching_name, number
+from fedgen.tables.table import Table, matching_name, number, ordered
 
 
 @dataclass(frozen=True)
@@ -125,6 +125,7 @@ def _inferred(table: Table, name: str, categorical: bool, where: str, gaps: Gaps
     else:
         kind, form = _form(table, name, where, gaps)
     if kind is CATEGORY:
+        form = CellForm(tuple(ordered(form.categories, gaps.empty))) if gaps.reader.doubts else form
         without = gaps.missing in OWN_CATEGORY and any(category.lower() in gaps.empty for category in form.categories)
         becomes: Missing = "category" if without else "drop" if gaps.missing == "drop" else "refuse"
     elif gaps.missing in FILLED:
@@ -159,11 +160,14 @@ def _form(table: Table, name: str, where: str, gaps: Gaps) -> tuple[Kind, CellFo
         numeric = with_comma
     are_names = gaps.reader.doubts and len(distinct) <= FEW and 2 * len(numeric) < len(distinct)  # blood of A, B, AB, 0
     if numeric and not are_names:
-        other = [cell for cell in dict.fromkeys(cells) if cell not in numeric]
+        other = [cell for cell in distinct if cell not in numeric]
+        example = next(cell for cell in distinct if cell in numeric)
+        has_forms = gaps.reader.doubts and not reader and all(re.search("[0-9]", cell) for cell in other)
+        others = reader.plural if reader else f"numbers such as {example!r}" if has_forms else "numbers"
         raise Mistakes(
             *(
                 f"{table.place(cells.index(cell))}: column {name!r} has {cell!r}, and "
-                f"{reader.plural if reader else 'numbers'} elsewhere; correct it, or set categorical = [{name!r}]"
+                f"{others} elsewhere; correct it, or set categorical = [{name!r}]"
                 f"{_or_empty(name, cell, gaps.empty)}"
                 for cell in (other if len(other) < len(numeric) else other[:1])  # else they are what the column has
             )

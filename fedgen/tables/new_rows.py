@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf, nan
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from fedgen.errors import MOST_TOLD, Mistakes, SettingError, suggest
 from fedgen.files.toml_json import toml_key, toml_value
@@ -19,12 +19,13 @@ from fedgen.tables.column_kind import ReadingHints
 from fedgen.tables.columns import no_numbers, plain_numbers
 from fedgen.tables.no_answers import unlike_before
 from fedgen.tables.numerals import Mark
-from fedgen.tables.reader import READERS
+from fedgen.tables.reader import READERS, Reader
 from fedgen.tables.same import with_same, with_same_numbers
 from fedgen.tables.schema import FILLED
 from fedgen.tables.schema_file import DeclaredColumn
 from fedgen.tables.schema_match import declared_same, numbers_of
 from fedgen.tables.table import Table, matching_name, plain_cells
+from fedgen.tables.values import Frame, as_codes, cell_of, is_many
 
 
 @dataclass(frozen=True)
@@ -93,12 +94,15 @@ class TableForm:
         Raises SettingError for anything else.
         """
         values_by_column = self._columns_of(data)
-        columns = {name: plain_cells([*map(_text, values)]) for name, values in values_by_column.items()}
+        columns = {name: plain_cells([*map(cell_of, values)]) for name, values in values_by_column.items()}
         if len({*map(len, columns.values())}) > 1:
             raise SettingError("columns have different numbers of rows; give each one value a row")
         rows = max(map(len, columns.values()), default=0)
         if not rows:
             raise SettingError("the data have no rows; give one a sample")
+        for column in self.columns if READERS[self.reading].doubts else ():
+            if column.kind == "category" and (name := matching_name(column.name, columns)) in columns:
+                columns[name] = as_codes(columns[name], values_by_column[name], column.categories)
         places = [(Path("data"), row) for row in range(1, rows + 1)]
         typed = frozenset(
             name
@@ -111,17 +115,17 @@ class TableForm:
 
     def _columns_of(self, data: Any) -> dict[str, Sequence[object]]:
         if isinstance(data, Mapping):
-            return {str(name): values if _is_many(values) else [values] for name, values in data.items()}
+            return {str(name): values if is_many(values) else [values] for name, values in data.items()}
         if isinstance(data, Frame):
             return {str(name): [*data[name]] for name in data.columns}
         if hasattr(data, "to_dict"):  # a row of a frame
             return {str(name): [value] for name, value in data.to_dict().items()}
-        if _is_many(data) and len(data) and all(isinstance(row, Mapping) for row in data):
+        if is_many(data) and len(data) and all(isinstance(row, Mapping) for row in data):
             keys = dict.fromkeys(name for row in data for name in row)
             return {str(name): [row.get(name) for row in data] for name in keys}
         rows = data.tolist() if hasattr(data, "tolist") else data
         names = [column.name for column in self.columns]
-        if not _is_many(rows) or not all(_is_many(row) and len(row) == len(names) for row in rows):
+        if not is_many(rows) or not all(is_many(row) and len(row) == len(names) for row in rows):
             raise SettingError(
                 f"the model predicts from the columns {', '.join(names)}; give a data frame, rows "
                 f"{{column: value}}, or an array [rows, {len(names)}]; got {type(data).__name__}"
@@ -152,8 +156,31 @@ class TableForm:
         for declared in self.columns:
             with mistakes.noted():
                 columns.append(self._valued(read, table, declared, skip, instead))
+        if target is not None and reader.doubts:
+            with mistakes.noted():
+                read = self._with_labels(read, table, target, instead)
         mistakes.check()
         return read, columns
+
+    @property
+    def drops_rows(self) -> bool:
+        """Whether rows with gaps are left out. Where no feature says so, participants have not agreed to it."""
+        return any(column.missing == "drop" for column in self.columns)
+
+    def _with_labels(self, table: Table, original: Table, target: DeclaredColumn, instead: str) -> Table:
+        """The table with numbers to predict as their column allows them, and "" for labels that are missing.
+
+        Raises SettingError for other numbers.
+        """
+        cells = table.columns[target.name]
+        target = replace(target, missing="drop" if self.drops_rows else "refuse")
+        if target.kind == "number":
+            column = self._valued(table, original, target, False, instead)
+            labels = {cell: "" if value != value else repr(value) for cell, value in column.values.items()}
+            table = replace(table, doubts=(*table.doubts, column.remark)) if column.remark else table
+        else:
+            labels = dict.fromkeys(table.absent(target.name, self.empty) - {*target.categories}, "")
+        return replace(table, columns={**table.columns, target.name: [labels.get(cell, cell) for cell in cells]})
 
     def _named(self, table: Table) -> Table:
         """The table with the names that its columns had in training.
@@ -199,6 +226,8 @@ class TableForm:
                 beyond.add(cell)
         mistakes.check()
         remarks = [undeclared_remark(column, cells, beyond), _of_unit(column, [values[cell] for cell in cells])]
+        if column.kind == "number":
+            remarks.append(_of_bounds(original, column.name, READERS[self.reading]))
         if marked := [row for row, cell in enumerate(cells) if cell in no_answers]:
             shown = original.columns[column.name][marked[0]]
             rows = f"{len(marked):,} row{'s' * (len(marked) > 1)}"
@@ -216,6 +245,17 @@ def _as_value(column: DeclaredColumn, mark: str) -> str:
     """The setting by which a mark for "no answer" is a value."""
     same = f"{{ {toml_key(column.name)} = {{ {toml_key(mark)} = {toml_value(mark)} }} }}"
     return f"where it is a value, train with same = {same}"
+
+
+def _of_bounds(table: Table, name: str, reader: Reader) -> str:
+    """A sentence where a column has cells such as "<5"."""
+    bounds = {cell for cell in table.distinct(name) if reader.bare(cell) != cell}
+    if not bounds:
+        return ""
+    rows = sum(map(bounds.__contains__, table.columns[name]))
+    return (
+        f"column {name!r} has {min(bounds)!r} or the like in {rows:,} row{'s' * (rows > 1)}, read as the number alone"
+    )
 
 
 MOST = 0.9
@@ -312,34 +352,3 @@ def _expected(column: DeclaredColumn, cell: str) -> str:
         return f"expected {what}; correct it"
     low, high = column.range or (column.low, column.high)
     return f"expected {what} from {low} to {high}; correct it"
-
-
-@runtime_checkable
-class Frame(Protocol):
-    """Of pandas, or like one."""
-
-    columns: Any
-
-    def __getitem__(self, name: Any) -> Any: ...
-
-
-def _is_many(value: object) -> bool:
-    has_one = isinstance(value, str | bytes) or getattr(value, "ndim", 1) == 0  # of numpy and torch
-    return not has_one and hasattr(value, "__len__")
-
-
-NOTHING = ("nan", "nat", "<na>")
-"""What Python, numpy and pandas have for no value, as texts in small letters."""
-
-
-def _text(value: Any) -> str:
-    """As a file has it; a number so that nobody takes its point for one between thousands."""
-    if value is None or isinstance(value, str):
-        return value or ""
-    text = str(value.item() if hasattr(value, "detach") else value)  # of a tensor
-    if text.lower() in NOTHING:
-        return ""
-    whole, point, fraction = text.partition(".")
-    if not point or not fraction.isdecimal():
-        return text
-    return whole if fraction == "0" else f"{text}0" if len(fraction) == 3 else text

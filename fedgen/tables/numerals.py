@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Literal
 
-from fedgen.tables.categories import SIGNS
+from fedgen.tables.categories import FEW, SIGNS
 
 Mark = Literal[".", ","]
 
@@ -44,6 +44,16 @@ BOUND = re.compile(r"^(?:[<>\u2264\u2265]=?|ca\.|~) ?(?=[-+.,0-9])")
 MINUS_BEHIND = re.compile(r"^([0-9][0-9.,' ]*)-$")
 """A number below 0, as SAP and mainframes write it."""
 
+SIGN_BEHIND = re.compile(r"^([0-9][0-9.,' ]*[.,][0-9]{2}) ?([-+])(?= |$)")
+"""The same of amounts, which may have a plus, and a currency behind it."""
+
+NO_CENTS = re.compile("(?<=[0-9][.,])[-\u2013\u2014]{1,2}(?= |$)")
+"""The dash of 12.- francs, which is no minus."""
+
+DIGIT = re.compile("[0-9]")
+
+NINES = re.compile("-?9{2,}|-9")
+
 SOME = 50
 """Cells from all over a long column that tell at once that it has no numbers."""
 
@@ -70,7 +80,18 @@ class Numerals:
         """
         if len(cells) > SOME**2 and not any(cls.of([cell]) for cell in islice(cells, 0, None, len(cells) // SOME)):
             return None
-        plain = {cell: MINUS_BEHIND.sub(r"-\1", keyed(cell)) for cell in cells}
+        plain = {cell: _signed(keyed(cell)) for cell in cells}
+        if numerals := cls._of_plain(plain):
+            return numerals
+        words = sum(not DIGIT.search(text) for text in plain.values())
+        others = {cell: text for cell, text in plain.items() if DIGIT.search(text) and not NINES.fullmatch(text)}
+        most_words = (1 - MOSTLY) * len(plain) if len(plain) > FEW else 0  # a few cells are categories
+        lack_unit = 1 < len(others) < len(plain) and words <= most_words  # as "none" and 999 do
+        return cls._of_plain(others) if lack_unit else None
+
+    @classmethod
+    def _of_plain(cls, plain: Mapping[str, str]) -> Numerals | None:
+        """The same of {cell: how a keyboard writes it}."""
         bounds = frozenset(cell for cell, text in plain.items() if BOUND.match(text))
         if 2 * len(bounds) <= len(plain):
             plain = {cell: BOUND.sub("", text) for cell, text in plain.items()}
@@ -119,6 +140,17 @@ class Numerals:
         return mark if any("." in text or other in cell for cell, text in numbers.items()) else None
 
 
+def _signed(text: str) -> str:
+    """With its sign before it.
+
+    >>> [*map(_signed, ["50-", "3,00- €", "12.-", "50+"])]
+    ['-50', '-3,00 €', '12.00', '50+']
+    """
+    if "-" not in text and "+" not in text and text.isascii():
+        return text
+    return MINUS_BEHIND.sub(r"-\1", SIGN_BEHIND.sub(r"\2\1", NO_CENTS.sub("00", text)))
+
+
 def units_behind(texts: Iterable[str], behind: re.Pattern[str]) -> set[str]:
     return {unit.group().strip() if (unit := behind.search(text)) else "" for text in texts}
 
@@ -165,8 +197,19 @@ def _are_apart(cells: Collection[str]) -> bool:
     return all(len({pair[side] for pair in pairs if pair}) >= SEVERAL for side in (1, 2))
 
 
+MANY = 50
+"""Different cells with digits that are seldom names."""
+
+MEASURED = re.compile(r"(?!1:[0-9]+$)[-+]?[0-9][0-9.,]* ?[a-z]{0,3}(?:[ /\\|:;x×*±(]|(?<=[0-9])h)[ (]*[-+]?[0-9]")
+"""How cells with several numbers begin, but for titres, and names such as 12-04 or 3B1."""
+
+
 def in_two_forms(cells: Collection[str]) -> tuple[str, str] | None:
     """(what is to be done, a cell) of different cells that have numbers as nobody can use them; else None."""
+    with_digits = [*filter(DIGIT.search, cells)]
+    if 2 * len(with_digits) <= len(cells):
+        return None
+    cells = with_digits  # words such as "not done" stand among any numbers
     if sum(map(_has_two_numbers, cells)) > MOSTLY * len(cells) or _are_apart(cells):
         return "two numbers in a cell; write them into two columns", min(cells)
     cells_by_unit: dict[str, str] = {}
@@ -174,7 +217,8 @@ def in_two_forms(cells: Collection[str]) -> tuple[str, str] | None:
         numerals = Numerals.of([cell])
         behind = LETTER.fullmatch(cell)
         if numerals is None and behind is None:
-            return None
+            has_several = len(cells) > MANY and sum(bool(MEASURED.match(own)) for own in cells) > MOSTLY * len(cells)
+            return ("several numbers in a cell; write each into a column", cell) if has_several else None
         cells_by_unit.setdefault(numerals.unit if numerals else behind[1] if behind else "", cell)
     if len(cells_by_unit) < 2:
         alone = "a letter behind the number; write numbers alone"

@@ -58,7 +58,9 @@ def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
     becomes = "the label" if is_label else f"{column.width} features" if column.width > 1 else "1 feature"
     empty = int(features[:, 1].sum()) if column.gaps else column.filling.cells if column.filling else 0
     if column.filling is not None and column.filling.cells:
-        becomes += f", gaps are the {column.filling.by}, {span(column, column.filling.value, column.filling.value)}"
+        value = column.filling.value
+        shown = f"{100 * value:.0f} % {column.categories[1]}" if column.categories else span(column, value, value)
+        becomes += f", gaps are the {column.filling.by}, {shown}"
     if not column.categories:
         low, high = column.low, column.high  # which x may hold less exactly
         if column.declared or low is None or high is None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from fedgen.errors import Mistakes, SettingError, suggest
-from fedgen.tables.categories import FEW, are_codes
+from fedgen.tables.categories import FEW, are_codes, most_categories
 from fedgen.tables.numerals import Mark
 from fedgen.tables.reader import READERS, Reader
 from fedgen.tables.same import Same
@@ -45,6 +45,11 @@ ALONE = {
 }
 """Whole names of identifiers."""
 
+OF_PERSONS = re.compile(
+    r"(phone|telephone|telefon|tel|account|konto|iban|(mobile|card|policy|invoice)(?=.))(number|nummer|nr|no)?"
+)
+"""Further ones, in small letters without blanks, which readings 1 and 2 do not know."""
+
 
 def names_rows(name: str, cells: Sequence[str], codes: bool = False) -> bool:
     """Whether a column holds identifiers: its name says so, and its whole numbers or texts tell the rows apart.
@@ -54,9 +59,11 @@ def names_rows(name: str, cells: Sequence[str], codes: bool = False) -> bool:
     >>> names_rows("PatientID", ["17", "4", "9"]), names_rows("age", ["17", "4", "9"]), names_rows("id", ["1", "1"])
     (True, False, False)
     """
-    if codes and (names_things(name, cells) or are_codes(cells)):
+    if codes and names_things(name, cells):
+        return len({*cells}) > most_categories(len(cells))
+    if codes and are_codes(cells):
         return len({*cells}) > max(FEW, len(cells) / 2)
-    if not _has_identifier_name(name):
+    if not _has_identifier_name(name) and not (codes and OF_PERSONS.fullmatch("".join(WORDS.findall(name)).lower())):
         return False
     distinct = {*cells}
     many = len(distinct) == len(cells) or len(distinct) > max(FEW, len(cells) / 10)
@@ -82,6 +89,12 @@ NAMED_BY_NUMBERS |= {"room", "zimmer", "raum", "kostenstelle", "branch", "filial
 NAMED_BY_NUMBERS |= {"kanton", "canton", "commune", "npa", "postleitzahl", "blz"}
 """Last words in the names of columns whose whole numbers are names."""
 
+CATALOGUES = {"icd", "dx", "drg", "cpt", "snomed", "loinc", "ndc", "naics", "nace", "noga", "isco"}
+"""The same where names may have a point."""
+
+ENTRY = re.compile(r"[A-Z]?[0-9]+(\.[0-9]+)?")
+"""Of such a catalogue, such as 250.01 or V58.1."""
+
 
 def names_things(name: str, cells: Collection[str]) -> bool:
     """Whether whole numbers are names of what several rows have, such as a ward, because the column is called so.
@@ -90,6 +103,9 @@ def names_things(name: str, cells: Collection[str]) -> bool:
     (True, False)
     """
     words = [word.lower() for word in WORDS.findall(name)]
+    last = [word for word in words if not word.isdecimal() and word not in ("code", "cm")][-1:]
+    if CATALOGUES.intersection(last):
+        return all(map(ENTRY.fullmatch, cells))
     return bool(words) and words[-1] in NAMED_BY_NUMBERS and all(map(str.isdecimal, cells))
 
 

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 ColumnRole = Literal["feature", "target", "client", "part", "left out", "derived"]
 
+ONE_VALUE = "one value in every row"
+"""Why a column is left out; where a schema declares the value, it is its only category."""
+
 
 @dataclass(frozen=True)
 class Derivation:

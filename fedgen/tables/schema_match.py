@@ -16,6 +16,7 @@ from fedgen.tables.columns import WORDED, kind_of, plain_numbers
 from fedgen.tables.dates import BIRTHS, SERIALS, serials_of
 from fedgen.tables.roles import SHARE, Kind, Roles, TableSettings
 from fedgen.tables.same import Same, with_same, with_same_numbers
+from fedgen.tables.schema import ONE_VALUE
 from fedgen.tables.schema_file import Declaration, DeclaredColumn
 from fedgen.tables.schema_keys import LEFT_OUT
 from fedgen.tables.table import Table, matching_name, number
@@ -54,6 +55,19 @@ class AgreedRoles:
             {column.name: LEFT_OUT[column.type] for column in columns if column.type in LEFT_OUT},
             frozenset(column.name for column in columns if column.kind in ("category", "yes/no")),
         )
+
+
+def without_constants(roles: Roles, declaration: Declaration, settings: TableSettings) -> Roles:
+    """Without features that can have one value alone, unless the experiment keeps them, or there are no others."""
+    kept = {matching_name(name, declaration.columns) for name in (*settings.keep, *settings.categorical)}
+    constant = {
+        name: ONE_VALUE
+        for name in roles.features
+        if name not in kept and len(with_gap_categories(declaration.columns[name], settings.empty).categories) == 1
+        if declaration.columns[name].missing == "refuse"
+    }
+    features = tuple(name for name in roles.features if name not in constant)
+    return replace(roles, features=features, left={**roles.left, **constant}) if features else roles
 
 
 def with_kept_owners(declaration: Declaration, settings: TableSettings, table: Table) -> Declaration:

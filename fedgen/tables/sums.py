@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat
@@ -13,11 +12,9 @@ from numpy.typing import NDArray
 from fedgen.arrays import Array
 from fedgen.files.delimited import NUMERIC
 from fedgen.tables.columns import are_plain, most_decimals
-from fedgen.tables.numerals import Numerals
+from fedgen.tables.numerals import DIGIT, Numerals
 from fedgen.tables.schema import MISSING
 from fedgen.tables.table import Table
-
-HAS_DIGIT = re.compile("[0-9]")
 
 MOST_SUMMARIES = 4
 """Rows below a table, such as sums, means and extremes."""
@@ -60,7 +57,7 @@ def adds_up(table: Table, row: int, above: Sequence[int]) -> int | None:
 
 def told(cells: Sequence[str], row: int, above: Sequence[int]) -> int | None:
     """1 where a cell is the sum of several rows above, 0 where it says nothing else of its own, such as their mean."""
-    by_mark = _amounts_with(cells, row, above) if HAS_DIGIT.search(cells[row]) else []
+    by_mark = _amounts_with(cells, row, above) if DIGIT.search(cells[row]) else []
     by_mark = [amounts for amounts in by_mark if amounts.values[0] == amounts.values[0]]
     for amounts in by_mark:
         total, known = amounts.values[0], amounts.values[1:]
@@ -118,7 +115,7 @@ def amounts_of(cells: Sequence[str]) -> list[Amounts]:
     """Of a column, by each decimal mark that it may have; none where it has no numbers."""
     if cells and are_plain(cells):
         return [Amounts(np.fromiter(map(float, cells), np.float64, len(cells)), 10.0 ** -most_decimals(cells))]
-    numeric = [*filter(HAS_DIGIT.search, dict.fromkeys(cells))]
+    numeric = [*filter(DIGIT.search, dict.fromkeys(cells))]
     if not any(map(NUMERIC.match, numeric)):
         return []
     if are_plain(numeric):

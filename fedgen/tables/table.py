@@ -348,6 +348,18 @@ def are_numbers(cells: Collection[str]) -> bool:
     return largest < 3e38 and not any(sign in text for sign in "_nN")  # of 1_000, nan and inf
 
 
+def ordered(categories: Iterable[str], empty: Collection[str] = ()) -> list[str]:
+    """Numbers by value, others as in a dictionary, and behind them cells without a value, as a schema has them.
+
+    >>> ordered(["10", "", "2"], [""]), ordered(["b", "10", "2"])
+    (['2', '10', ''], ['10', '2', 'b'])
+    """
+    names = sorted(categories)
+    known = [name for name in names if name.lower() not in empty]
+    absent = [name for name in names if name.lower() in empty]
+    return [*(sorted(known, key=float) if are_numbers(known) else known), *absent]
+
+
 def read_columns(path: Path, columns: Sequence[str], reading: int = 2) -> list[list[str]]:
     """The columns of a file, without rows that have nothing in them; else as `placed_columns`."""
     return placed_columns(path, columns, reading)[0]

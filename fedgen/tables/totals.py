@@ -11,10 +11,10 @@ from itertools import pairwise
 import numpy as np
 
 from fedgen.files.delimited import IS_SAMPLE, NUMERIC, TOTALS
+from fedgen.tables.numerals import DIGIT
 from fedgen.tables.reader import Reader
 from fedgen.tables.subtotals import subtotals
 from fedgen.tables.sums import (
-    HAS_DIGIT,
     LEAST_ABOVE,
     MOST_SUMMARIES,
     ROWS_NEAR,
@@ -162,7 +162,7 @@ def _without_near_total(table: Table) -> Table:
     rows = len(table.places)
     for row in (rows - 1, 0) if rows > LEAST_OTHERS else ():
         others = range(row == 0, rows - (row != 0))
-        numeric = [cells for cells in table.columns.values() if HAS_DIGIT.search(cells[row])]
+        numeric = [cells for cells in table.columns.values() if DIGIT.search(cells[row])]
         near = [is_near_sum(cells, row, others) for cells in numeric]
         lacks = any(is_absent(cells[row]) for cells in table.columns.values())
         if any(near) and (lacks or sum(near) >= min(2, len(near))):
