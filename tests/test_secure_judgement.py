@@ -98,6 +98,13 @@ def test_personal_models_are_judged_together(study: Study) -> None:
     assert 0 < study.play(training={"method": "ditto"}).metrics["client_accuracy"] <= 1
 
 
+def test_a_run_that_stops_early_is_judged_then(study: Study) -> None:
+    stop = {"rounds": 20, "stop": {"on": "train_loss", "patience": 1, "min_delta": 9.0}}
+    result = study.play(federation=stop)
+    assert result.rounds < 20
+    assert result.metrics["client_accuracy"] == pytest.approx(np.mean([*map(study.here, NAMES)]))
+
+
 def test_whoever_comes_for_the_model_later_hears_the_mean_of_the_others(study: Study) -> None:
     def server(name: str, request: Request, ask: Callable[[str, Request], Answer | str]) -> Answer | str:
         study.post.silent = {"chur"} if measures(request) else study.post.silent

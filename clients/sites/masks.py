@@ -155,7 +155,7 @@ class Part:
 
         mail: what each other one of them has sealed for this one.  asked: a digest of what all of them were sent.
         """
-        masks = hashlib.sha256(numbers.contiguous().numpy()).digest(), asked, mail
+        masks = hashlib.sha256(numbers.contiguous().numpy().data).digest(), asked, mail
         if self.masks not in (None, masks):  # the same masks would cancel in the difference of both answers
             raise Refused("it has sent other numbers for this sum, or for others, and they are not masked again")
         if self.number in mail or not {*mail} <= {*self.terms.members} or len(mail) + 1 < self.terms.fewest:

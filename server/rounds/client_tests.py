@@ -27,17 +27,16 @@ MOST_POINTS = 200
 """Clients that a curve shows; of more, as many evenly spaced ones."""
 
 
-def measured_clients(session: Session, state: Tensors, block_states: Sequence[Kept]) -> Metrics:
+def measured_clients(session: Session, state: Tensors, block_states: Sequence[Kept], last: bool = True) -> Metrics:
     """Means and spread over the honest clients; the numbers of each client go to a file, and to the report.
 
-    state: after the round; block_states: client state that the round will commit.
-    Real participants with secure sums tell the mean of all alone, after the last round.
+    state: after the round; block_states: client state that the round will commit.  last: whether the run ends
+    with it; real participants with secure sums are asked only then, and tell the mean of all alone.
     """
     federation = session.federation
     hidden = federation.experiment.apart and federation.experiment.privacy.sums == "secure"
     blocks = _blocks(federation, session.held_back)
     if hidden and blocks:
-        last = session.standing.round + 1 == federation.experiment.federation.rounds
         blocks = [torch.arange(federation.facts.clients)] if last and not federation.facts.private else []
     if not blocks:
         return {}

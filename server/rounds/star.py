@@ -95,13 +95,14 @@ class Star(Loop):
         trust = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.apart
         clock.lap("aggregate")
         # 5. Evaluation on test and validation samples.
+        client_metrics = own_metrics(session, outcome.reports, weighted=True)
         held_back: Metrics = {}
         if evaluate:
             block_states = [] if skipped else outcome.kept
             held_back = measured_state(session, state) | assessed(session, state, block_states)
-            held_back |= measured_clients(session, state, block_states)
+            last = session.is_last(round, held_back | client_metrics)
+            held_back |= measured_clients(session, state, block_states, last)
         note_not_finite(session, held_back)
-        client_metrics = own_metrics(session, outcome.reports, weighted=True)
         ledger = ledger_after(session, broadcast, outcome.inbox, torch.cat([NOBODY, *blocks]), outcome.reports)
         clock.lap("evaluate")
         # 6. Commit, now that nothing can interrupt the round any more.
