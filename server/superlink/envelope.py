@@ -1,4 +1,8 @@
-"""Requests and answers as messages of Flower. Large ones travel in parts, and equal ones are stored once."""
+"""Requests and answers as messages of Flower. Large ones travel in parts, and equal ones are stored once.
+
+Every part is a request to the SuperLink of its sender and of its receiver, which costs it milliseconds. So a small
+message has its content in itself, and a random name as its only part, which nobody fetches.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,8 @@ import threading
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from secrets import token_hex
 
 import httpx
 
@@ -19,7 +25,18 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
     from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
+    from flwr.app.message import remove_content_from_message
     from flwr.common.constant import ErrorCode
+    from flwr.common.serde import message_from_proto, message_to_proto
+    from flwr.proto.message_pb2 import Message as ProtoMessage
+    from flwr.proto.message_pb2 import ObjectTree
+    from flwr.supercore.inflatable.inflatable_object import (
+        InflatableObject,
+        get_all_nested_objects,
+        get_object_tree,
+        iterate_object_tree,
+    )
+    from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
 
 BODY, TOLD = "body", "told"
 
@@ -33,13 +50,46 @@ LOST = {
 """What the SuperLink answers in the place of a participant."""
 
 
+PART_S, LONGEST_PART_S = 0.02, 0.25
+"""After which a part is asked for again that is still on its way; it grows."""
+
+
+@dataclass(frozen=True)
+class Packed:
+    """A message on its way.  head, tree: what the SuperLink is told first.  parts: what it gets then, by number."""
+
+    head: ProtoMessage
+    tree: ObjectTree
+    parts: dict[str, InflatableObject]
+
+    @classmethod
+    def of(cls, message: Message) -> Packed:
+        large = BODY in message.content
+        root = message if large else ConfigRecord({TOLD: token_hex(16)})
+        message.metadata.__dict__["_message_id"] = root.object_id
+        head = message_to_proto(remove_content_from_message(message) if large else message)
+        return cls(head, get_object_tree(root), get_all_nested_objects(root))
+
+
+def unpacked(head: ProtoMessage, tree: ObjectTree, pull: Callable[[str], bytes]) -> Message:
+    """pull: a part by its number.  Raises ObjectPullError where one does not arrive."""
+    if not tree.children:
+        return message_from_proto(head)
+    numbers = [part.object_id for part in iterate_object_tree(tree)]
+    parts = pull_objects(numbers, pull, max_tries_per_object=None, initial_backoff=PART_S, backoff_cap=LONGEST_PART_S)
+    message = inflate_object_from_contents(tree.object_id, parts)
+    assert isinstance(message, Message)
+    message.metadata.__dict__["_message_id"] = tree.object_id
+    return message
+
+
 def array_of(body: bytes) -> ArrayRecord | None:
-    """Of a body of more than 1 MiB, as flwr divides arrays alone into parts; None for a small one."""
-    return None if len(body) <= 1 << 20 else ArrayRecord({BODY: Array("uint8", (len(body),), "fedgen", body)})
+    """Of a body of more than 256 KiB, as flwr divides arrays alone into parts; None for a small one."""
+    return None if len(body) <= 1 << 18 else ArrayRecord({BODY: Array("uint8", (len(body),), "fedgen", body)})
 
 
 def content_of(body: bytes, text: str, array: ArrayRecord | None) -> RecordDict:
-    """As few records as possible, as each is a request of its own."""
+    """array: `array_of` the body."""
     if array is None:
         return RecordDict({TOLD: ConfigRecord({TOLD: text, BODY: body})})
     return RecordDict({TOLD: ConfigRecord({TOLD: text}), BODY: array})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 import warnings
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -18,20 +19,21 @@ from fedgen.clients.sites.request import Answer, Request
 from fedgen.errors import FedgenError
 from fedgen.machine.memory import free_heap, share_heap
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.superlink.envelope import Pulse, answer_in, sent
+from fedgen.server.superlink.envelope import Packed, Pulse, answer_in, sent, unpacked
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
     from flwr.app import Message
     from flwr.cli.build import build_fab_from_files
-    from flwr.common.serde import fab_to_proto, message_from_proto, run_from_proto
-    from flwr.proto.control_pb2 import RegisterNodeRequest, StartRunRequest
+    from flwr.common.serde import fab_to_proto, run_from_proto
+    from flwr.proto.control_pb2 import ListNodesRequest, RegisterNodeRequest, StartRunRequest
     from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
     from flwr.proto.message_pb2 import Message as ProtoMessage
     from flwr.proto.runtime_pb2 import (
         AcquireTaskRequest,
         PullAppMessagesRequest,
         PullTaskInputRequest,
+        PushAppMessagesRequest,
         PushTaskOutputRequest,
         SendTaskHeartbeatRequest,
     )
@@ -39,18 +41,18 @@ with warnings.catch_warnings():
     from flwr.supercore.control import ControlHttpClient
     from flwr.supercore.error import ApiErrorCode, FlowerError
     from flwr.supercore.fab import Fab
-    from flwr.supercore.inflatable.inflatable_object import iterate_object_tree
-    from flwr.supercore.inflatable.inflatable_protobuf_utils import make_pull_object_fn_protobuf
-    from flwr.supercore.inflatable.inflatable_utils import ObjectPullError, inflate_object_from_contents, pull_objects
+    from flwr.supercore.inflatable.inflatable_object import no_object_id_recompute
+    from flwr.supercore.inflatable.inflatable_protobuf_utils import (
+        make_pull_object_fn_protobuf,
+        make_push_object_fn_protobuf,
+    )
+    from flwr.supercore.inflatable.inflatable_utils import ObjectPullError, push_objects
     from flwr.supercore.interceptors import RuntimeTokenHttpInterceptor, RuntimeVersionHttpInterceptor
     from flwr.supercore.primitives.asymmetric import public_key_to_bytes
     from flwr.supercore.run import RunNotRunningException
     from flwr.supercore.runtime import RuntimeHttpClient
     from flwr.supercore.task_identity import TaskIdentity
     from flwr.superlink.grid import HttpGrid
-
-PART_S = 0.02
-"""After which a part of an answer is asked for again that is still on its way."""
 
 APP = {
     "pyproject.toml": b"""[project]
@@ -85,7 +87,7 @@ class Link:
         self._address = address
         self._root = root
         with reaching(address):
-            self._register(keys)
+            register(address, root, keys)
             token = self._token()
             self._client = RuntimeHttpClient.from_server_address(
                 address,
@@ -104,21 +106,10 @@ class Link:
         TaskIdentity.node_id = task.context.node_id
         self._grid.set_run(run_from_proto(task.run))
         self._run = task.run.run_id
+        self._group = str(len(keys))
+        self._done: deque[str] = deque()  # messages that are confirmed later, as no round has to wait for that
+        self._tidying = Pulse(self._tidy)
         self._pulse = Pulse(lambda: self._client.SendTaskHeartbeat(SendTaskHeartbeatRequest()))
-
-    def _register(self, keys: Mapping[str, bytes]) -> None:
-        """Let the SuperLink know participants by their public keys, if it does not yet."""
-        control = ControlHttpClient.from_server_address(self._address, False, self._root, interceptors=[])
-        try:
-            for name, key in keys.items():
-                try:
-                    control.RegisterNode(RegisterNodeRequest(public_key=key, name=name))
-                except httpx.HTTPStatusError as error:
-                    reason = FlowerError.from_json(error.response.text)
-                    if reason is None or reason.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
-                        raise
-        finally:
-            control.close()
 
     def _token(self) -> str:
         """Begin a run, and take the part of its ServerApp."""
@@ -150,13 +141,19 @@ class Link:
             return []
         contents = sent([*requests.values()])
         messages = [
-            Message(content, node, "query", ttl=timeout_s) for node, content in zip(requests, contents, strict=True)
+            Message(content, node, "query", ttl=timeout_s, group_id=self._group)
+            for node, content in zip(requests, contents, strict=True)
         ]
-        with reaching(self._address):
-            numbers = [*map(str, self._grid.push_messages(messages))]
-        del contents, messages
+        with reaching(self._address), no_object_id_recompute():
+            packed = [*map(Packed.of, messages)]
+            heads, trees = [each.head for each in packed], [each.tree for each in packed]
+            taken = self._client.PushMessages(PushAppMessagesRequest(messages_list=heads, message_object_trees=trees))
+            parts = {number: part for each in packed for number, part in each.parts.items()}
+            push = make_push_object_fn_protobuf(self._client.PushObject, self._grid.node, self._run, taken.session_id)
+            push_objects(parts, push, object_ids_to_push={*taken.objects_to_push})
+        del contents, messages, packed, parts
         free_heap()  # of the parts in which large messages went
-        return numbers
+        return [*taken.message_ids]
 
     def replies(self, numbers: list[str]) -> list[tuple[str, Answer | str]]:
         """(number of the request, answer) of those that have come."""
@@ -166,32 +163,59 @@ class Link:
 
     def _reply(self, reply: ProtoMessage, tree: ObjectTree) -> tuple[str, Answer | str]:
         request = reply.metadata.reply_to_message_id
-        if reply.HasField("error"):
-            return request, answer_in(message_from_proto(reply))
-        number = reply.metadata.message_id
+        self._done.append(request)
         pull = make_pull_object_fn_protobuf(self._client.PullObject, self._grid.node, self._run)
         try:
-            parts = pull_objects([part.object_id for part in iterate_object_tree(tree)], pull, initial_backoff=PART_S)
+            answer = answer_in(unpacked(reply, tree, pull))
         except ObjectPullError as error:
             return request, f"its answer did not arrive whole ({error})"
+        if tree.children:
+            self._confirm(tree.object_id)
+            free_heap()
+        else:  # whose only part may still be on its way
+            self._done.append(tree.object_id)
+        return request, answer
+
+    def _tidy(self) -> None:
+        for _ in range(len(self._done)):
+            self._confirm(self._done.popleft())
+
+    def _confirm(self, number: str) -> None:
+        """Let the SuperLink forget the parts of a message."""
         self._client.ConfirmMessageReceived(
             ConfirmMessageReceivedRequest(node=self._grid.node, run_id=self._run, message_object_id=number)
         )
-        large = len(parts) > 4
-        message = inflate_object_from_contents(number, parts)
-        assert isinstance(message, Message)
-        answer = answer_in(message)
-        if large:
-            del parts, message
-            free_heap()
-        return request, answer
 
     def close(self) -> None:
         """End the run of the SuperLink; without this it ends by itself, for want of heartbeats."""
         self._pulse.stop()
+        self._tidying.stop()
         with suppress(httpx.HTTPError, RunNotRunningException):
             self._client.PushTaskOutput(PushTaskOutputRequest(sub_status="completed", details=""))
         self._grid.close()
+
+
+def register(address: str, root: bytes, keys: Mapping[str, bytes]) -> list[str]:
+    """Let the SuperLink know participants by their public keys; returns the names of those that it did not yet."""
+    control = ControlHttpClient.from_server_address(address, False, root, interceptors=[])
+    try:
+        known = {node.public_key for node in control.ListNodes(ListNodesRequest()).nodes_info}
+        new = [name for name, key in keys.items() if key not in known]
+        for name in new:
+            try:
+                control.RegisterNode(RegisterNodeRequest(public_key=keys[name], name=name))
+            except httpx.HTTPStatusError as error:
+                reason = FlowerError.from_json(error.response.text)
+                if reason is None or reason.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
+                    raise
+    finally:
+        control.close()
+    return new
+
+
+def key_bytes(keys: Mapping[str, Path]) -> dict[str, bytes]:
+    """Public keys as a SuperLink has them, from their files."""
+    return {name: public_key_to_bytes(public_key(path)) for name, path in keys.items()}
 
 
 class Unreachable(FedgenError):
@@ -224,7 +248,7 @@ class SuperLinkPost:
     def __init__(self, address: str, certificate: Path, keys: Mapping[str, Path]) -> None:
         self._address = address
         self._root = read_certificate(certificate)
-        self._keys = {name: public_key_to_bytes(public_key(path)) for name, path in keys.items()}
+        self._keys = key_bytes(keys)
         self._link = Link(address, self._root, self._keys)
         self._nodes: dict[str, int] = {}
 

@@ -15,13 +15,11 @@ import httpx
 from fedgen.clients.sites.keys import private_key, read_certificate
 from fedgen.clients.sites.request import Answer
 from fedgen.machine.memory import share_heap
-from fedgen.server.superlink.envelope import INTERVAL_S, Pulse, opened, replied
+from fedgen.server.superlink.envelope import INTERVAL_S, Packed, Pulse, opened, replied, unpacked
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
     from flwr.app import Message
-    from flwr.app.message import remove_content_from_message
-    from flwr.common.serde import message_to_proto
     from flwr.proto.fleet_pb2 import (
         ActivateNodeRequest,
         DeactivateNodeRequest,
@@ -30,11 +28,9 @@ with warnings.catch_warnings():
     )
     from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
     from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
+    from flwr.proto.message_pb2 import Message as ProtoMessage
     from flwr.proto.node_pb2 import Node
     from flwr.supercore.inflatable.inflatable_object import (
-        get_all_nested_objects,
-        get_object_tree,
-        iterate_object_tree,
         no_object_id_recompute,
     )
     from flwr.supercore.inflatable.inflatable_protobuf_utils import (
@@ -43,8 +39,7 @@ with warnings.catch_warnings():
     )
     from flwr.supercore.inflatable.inflatable_utils import (
         ObjectPullError,
-        inflate_object_from_contents,
-        pull_objects,
+        ObjectPushError,
         push_objects,
     )
     from flwr.supercore.interceptors import RuntimeVersionHttpInterceptor
@@ -57,8 +52,8 @@ with warnings.catch_warnings():
 POLL_S, LONGEST_POLL_S = 0.08, 1.0
 """Between questions for requests; it grows while nothing comes."""
 
-PART_S = 0.02
-"""After which a part of a request is asked for again that is still on its way."""
+EACH_S, MOST_COUNTED = 0.02, 250
+"""Of that pause at least for each participant, up to so many: their questions would else keep the SuperLink busy."""
 
 AGAIN_S = 3.0
 """After which a connection that was lost is made anew."""
@@ -99,14 +94,24 @@ def why_lost(error: httpx.HTTPError, address: str) -> str:
         if error.response.status_code not in unknown_key:
             return f"{address} answers with {error.response.status_code}"
         return (
-            f"{address} does not take this site yet: it learns a new key when a run begins, once the administrator has "
-            "added it, and misses an earlier process of a site after 20 s (or the clocks of both machines differ)"
+            f"{address} does not take this site yet: it learns a key that its administrator has added with the next "
+            "run or `fedgen sites status`, and misses an earlier process of a site after 20 s (or the clocks of both "
+            "machines differ)"
         )
     if "CERTIFICATE_VERIFY_FAILED" in str(error):
         return (
             f"{address} has a certificate that root_certificates does not vouch for; ask its administrator for ca.crt"
         )
     return f"{address} cannot be reached ({str(error) or type(error).__name__})"
+
+
+def shortest_pause(group: str) -> float:
+    """Seconds between questions.  group: of a request; the server says there how many participants it has.
+
+    >>> shortest_pause("100"), shortest_pause("1000000"), shortest_pause("")
+    (2.0, 5.0, 0.0)
+    """
+    return EACH_S * min(int(group[:9]), MOST_COUNTED) if group.isdecimal() else 0.0
 
 
 class Connection:
@@ -123,41 +128,38 @@ class Connection:
     def serve(self) -> None:
         alive = SendNodeHeartbeatRequest(node=self._node, heartbeat_interval=INTERVAL_S)
         pulse = Pulse(lambda: self._client.SendNodeHeartbeat(alive))
-        pause = POLL_S
+        pause, shortest = POLL_S, 0.0
         try:
             while True:
                 came = self._client.PullMessages(PullMessagesRequest(node=self._node))
                 for message, tree in zip(came.messages_list, came.message_object_trees, strict=True):
-                    self._served(message.metadata.run_id, message.metadata.message_id, tree)
-                    pause = POLL_S
-                if not came.messages_list:
-                    time.sleep(pause)
-                    pause = min(1.1 * pause, LONGEST_POLL_S)
+                    self._served(message, tree)
+                    pause, shortest = POLL_S, shortest_pause(message.metadata.group_id)
+                time.sleep(max(pause, shortest))
+                pause = min(1.1 * pause, LONGEST_POLL_S)
         finally:
             pulse.stop()
             with suppress(httpx.HTTPError):
                 self._client.DeactivateNode(DeactivateNodeRequest(node_id=self._node.node_id))
 
-    def _served(self, run: int, number: str, tree: ObjectTree) -> None:
+    def _served(self, head: ProtoMessage, tree: ObjectTree) -> None:
         """Answer a request, unless its run has ended meanwhile."""
         try:
-            self._answer(run, number, tree)
-        except ObjectPullError:
-            self._say("Dropped a request that did not arrive whole.")
+            self._answer(head, tree)
+        except (ObjectPullError, ObjectPushError):
+            self._say("Dropped a request, or its answer, that did not arrive whole.")
         except httpx.HTTPStatusError as error:
             if error.response.status_code not in (httpx.codes.FORBIDDEN, httpx.codes.NOT_FOUND):
                 raise
             self._say("Dropped a request of a run that has ended.")
 
-    def _answer(self, run: int, number: str, tree: ObjectTree) -> None:
-        pull = make_pull_object_fn_protobuf(self._client.PullObject, self._node, run)
-        parts = pull_objects([part.object_id for part in iterate_object_tree(tree)], pull, initial_backoff=PART_S)
-        self._client.ConfirmMessageReceived(
-            ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=number)
-        )
-        message = inflate_object_from_contents(number, parts)
-        assert isinstance(message, Message)
-        message.metadata.__dict__["_message_id"] = number
+    def _answer(self, head: ProtoMessage, tree: ObjectTree) -> None:
+        run = head.metadata.run_id
+        message = unpacked(head, tree, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
+        if tree.children:  # the server confirms small ones
+            self._client.ConfirmMessageReceived(
+                ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
+            )
         TaskIdentity.run_id = TaskIdentity.task_id = run
         began = time.perf_counter()
         try:
@@ -168,16 +170,19 @@ class Connection:
         self._reply(run, Message(replied(answer), reply_to=message), time.perf_counter() - began)
 
     def _reply(self, run: int, reply: Message, seconds: float) -> None:
-        reply.metadata.__dict__["_message_id"] = reply.object_id
         with no_object_id_recompute():
-            objects = get_all_nested_objects(reply)
+            packed = Packed.of(reply)
             response = self._client.PushMessages(
                 PushMessagesRequest(
                     node=self._node,
-                    messages_list=[message_to_proto(remove_content_from_message(reply))],
-                    message_object_trees=[get_object_tree(reply)],
+                    messages_list=[packed.head],
+                    message_object_trees=[packed.tree],
                     clientapp_runtime_list=[seconds],
                 )
             )
             push = make_push_object_fn_protobuf(self._client.PushObject, self._node, run, response.session_id)
-            push_objects(objects, push, object_ids_to_push={*response.objects_to_push})
+            try:
+                push_objects(packed.parts, push, object_ids_to_push={*response.objects_to_push})
+            except (ObjectPushError, httpx.HTTPStatusError):
+                if packed.tree.children:  # else the server may have read it, and gone on
+                    raise
