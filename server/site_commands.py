@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,7 +53,7 @@ def add_site_commands(add: Add) -> None:
         ("reset", _site_reset, "forget the models that this participant keeps, and begin anew"),
     ):
         _part(site, name, function, help).add_argument("file", metavar="FILE", help="the participant's file")
-    model = _part(site, "model", _site_model, "write the participant's own model, as `fedgen export` does")
+    model = _part(site, "model", _site_model, "write the newest model of this participant, as `fedgen export` does")
     model.add_argument("file", metavar="FILE", help="the participant's file")
     model.add_argument("--out", metavar="FOLDER", required=True, help="a new folder, for `fedgen predict` or torch")
     accept = _part(site, "accept", _site_accept, "allow an experiment that was offered")
@@ -104,6 +106,7 @@ def _sites_status(parsed: argparse.Namespace) -> int:
 
 
 def _sites_ask(parsed: argparse.Namespace) -> int:
+    from fedgen.files.progress import heard_by
     from fedgen.methods.question import ANSWER
     from fedgen.server.run.start import run
     from fedgen.server.store.stored_run import StoredRun
@@ -118,7 +121,8 @@ def _sites_ask(parsed: argparse.Namespace) -> int:
         privacy={"sums": "secure"} if parsed.secure else {},
         runtime={"sites": parsed.sites},
     )
-    result = run(experiment, parsed.out)
+    with heard_by(cache(partial(print, file=sys.stderr))):  # for whom it waits, each once
+        result = run(experiment, parsed.out)
     (answer,) = (line for line in StoredRun(result.folder).lines(EXHIBITS) if line["name"] == ANSWER)
     cells = [["" if cell is None else str(cell) for cell in row] for row in answer["rows"]]
     print(f"{answer['caption']}\n\n{aligned([answer['heads'], *cells])}")

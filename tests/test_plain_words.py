@@ -68,3 +68,31 @@ def test_each_way_to_learn_has_its_words(tmp_path: Path, site: Site) -> None:
     assert "only the sum of 2 or more of the 3 participants" in secure["What protects it"]
     server = explained(site, privacy={"unit": "participant", "epsilon": 4.0})
     assert "not from the server" in server["What protects it"]
+
+
+def visits(path: Path, ages: range) -> dict[str, str]:
+    """A table, as the server names it."""
+    path.write_text("age,outcome\n" + "".join(f"{age},{('home', 'ward')[age % 2]}\n" for age in ages))
+    return {"name": "table", "path": str(path)}
+
+
+def test_a_check_shows_the_numbers_of_this_site(tmp_path: Path) -> None:
+    visits(tmp_path / "basel.csv", range(30, 70))
+    offer = sites.offer_to(sites.NAMES, visits(tmp_path / "test.csv", range(20, 91)))
+    said = "\n".join(tried(sites.site(tmp_path, "basel", data="basel.csv"), offer).sentences)
+    assert "30 to 69" in said
+
+
+def test_a_question_is_not_told_as_training(tmp_path: Path) -> None:
+    visits(tmp_path / "basel.csv", range(30, 70))
+    test = visits(tmp_path / "test.csv", range(20, 91))
+    site = sites.site(tmp_path, "basel", data="basel.csv")
+    before = sites.offer_to(sites.NAMES, test)
+    site.states.offered(before)
+    site.states.accept(before.digest)
+    question = sites.offer_to(sites.NAMES, test, training={"method": {"name": "question", "ask": "count"}}, model={})
+    trial = tried(site, question)
+    words = in_words(site, trial)
+    assert "train" not in " ".join([*trial.sentences, words["With whom"]]).lower()
+    assert words["What protects it"].startswith("Groups of fewer than 10 rows are left out")
+    assert words["What is new"].endswith("accepted last: all of it, as that one had the method 'sgd'.")

@@ -407,6 +407,7 @@ def test_everybody_gets_the_model_of_a_run(training: dict[str, Any], joined: Joi
         assert np.array_equal(predict(folder, samples).probabilities, expected)
         card = json.loads((folder / "card.json").read_text())
         assert 0 <= card["metrics"]["own_accuracy"] <= 1
+        assert card["data"]["training"] == sum(sites.common_of(post, name).charter.counts)
         assert card["metrics"]["accuracy"] == found.metrics["accuracy"]
         assert "on the samples held back here" in site.states.common().judged
 
@@ -481,6 +482,12 @@ def test_the_log_of_participants_can_be_replayed(joined: Joining, tmp_path: Path
     found = played(asked, tmp_path, sites.sites_file(tmp_path))
     again = replay(tmp_path / "sites")
     assert (again.sha256, again.confirmed) == (found.sha256, True)
+
+
+def test_those_who_are_awaited_are_named_by_reason(joined: Joining, tmp_path: Path) -> None:
+    joined(sites.shared_out(experiment(), tmp_path)).away = {"chur", "basel"}
+    with pytest.raises(FedgenError, match=r"\(basel, chur: not connected\)"):
+        played(experiment(), tmp_path, sites.sites_file(tmp_path, join_timeout_s=0.001))
 
 
 def test_all_who_refuse_are_named_at_once(joined: Joining, tmp_path: Path) -> None:

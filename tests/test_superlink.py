@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from heads import wait_for_port
 from sites import NAMES
 from sockets import listening
 from test_sites import CASES
@@ -45,6 +46,8 @@ def test_three_participants_come_to_the_model_of_the_simulation(studies: list[St
     study.link()
     for name in NAMES:
         study.join(name)
+    wait_for_port(study.port)
+    wait(lambda: study.fedgen("sites", "status", "--sites", str(study.sites)).count("connected since") == len(NAMES))
     study.run("played")
     expected = run(asked, tmp_path / "simulated")
     wait(lambda: study.rounds("played") > 0, "no round was played")

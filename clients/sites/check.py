@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import perf_counter
 
 import torch
@@ -44,12 +44,17 @@ class Trial:
     @property
     def sentences(self) -> Iterator[str]:
         """What was tried, one each."""
-        yield (
-            f"Experiment {self.offer.digest[:SHOWN]}: {self.training:,} samples to train on, {self.tested:,} to be "
-            "judged on."
-        )
+        yield f"Experiment {self.offer.digest[:SHOWN]}: {self.samples}."
         yield from self.remarks
-        yield f"Trained a round from random weights: it would send {self.sent_bytes:,} bytes."
+        done = "Tried an answer" if self.gate.counts else "Trained a round from random weights"
+        yield f"{done}: it would send {self.sent_bytes:,} bytes."
+
+    @property
+    def samples(self) -> str:
+        """How many there are here, and what for."""
+        if self.gate.counts:
+            return f"{self.training:,} rows"
+        return f"{self.training:,} samples to train on, {self.tested:,} to be judged on"
 
 
 def check(site: Site) -> Iterator[str]:
@@ -80,7 +85,8 @@ def tried(site: Site, offer: Offer) -> Trial:
     remarks = [*dataset.remarks]
     if dataset.schema is not None:
         x = (dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)).numpy()
-        remarks += lines(summaries(dataset.schema, x, dataset.y.numpy()))
+        unbounded = tuple(replace(column, low=None, high=None) for column in dataset.schema.columns)  # the server's
+        remarks += lines(summaries(replace(dataset.schema, columns=unbounded), x, dataset.y.numpy()))
         remarks += unlike(dataset.schema, x)
     client = offer.names.index(site.file.name)
     counts = torch.full((len(offer.names),), len(samples.training))

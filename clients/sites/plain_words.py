@@ -34,10 +34,7 @@ def in_words(site: Site, trial: Trial) -> dict[str, str]:
     words = {
         "What is asked": question and f"{question}. Nothing is trained.",
         "What is learned": "" if question else f"{_learned(trial.offer, traits)}, by the method {method!r}.",
-        "With whom": (
-            f"{_listed(trial.offer.names)}, each on samples of its own; here {trial.training:,} to train on, and "
-            f"{trial.tested:,} to be judged on."
-        ),
+        "With whom": f"{_listed(trial.offer.names)}, each on samples of its own; here {trial.samples}.",
         "What leaves this site": " ".join(_leaving(trial, traits)),
         "How often": f"{counted(len(gate.rounds), 'time')}{sizes}; it takes this machine {_duration(seconds)} in all.",
         "Who can read it": _readers(site, trial),
@@ -98,6 +95,10 @@ def _readers(site: Site, trial: Trial) -> str:
 def _protection(trial: Trial) -> str:
     """Secure sums, noise, or that there is neither."""
     gate = trial.gate
+    noise = _noise(gate)
+    if gate.federation.method.question and not noise:
+        smallest = gate.federation.experiment.training.method.params["smallest"]
+        noise = f"Groups of fewer than {smallest} rows are left out; two questions that differ by a row still show it."
     if gate.secure:
         members = len(trial.offer.names)
         fewest = gate.federation.experiment.fewest_of(members)
@@ -105,8 +106,8 @@ def _protection(trial: Trial) -> str:
             f"Masks: no answer can be read, only the sum of {fewest} or more of the {members} participants, unless as "
             f"many as {2 * fewest - members} of them help the server."
         )
-        return f"{sums} {_noise(gate) or 'What the sum says of few samples is not hidden.'}"
-    return _noise(gate) or "Nothing: an answer can say much about the samples, the more the fewer they are."
+        return f"{sums} {noise or 'What the sum says of few samples is not hidden.'}"
+    return noise or "Nothing: an answer can say much about the samples, the more the fewer they are."
 
 
 def _noise(gate: Gate) -> str:
@@ -151,6 +152,9 @@ def _news(site: Site, offer: Offer) -> str:
         for key in sorted(before.keys() | now.keys())
         if before.get(key) != now.get(key)
     ]
+    method = "training.method.name"
+    if before.get(method) != now.get(method) and "question" in (before.get(method), now.get(method)):
+        changes = [f"all of it, as that one had the method {before.get(method)!r}"]
     if last.names != offer.names:
         changes.insert(0, f"the participants were {_listed(last.names)}")
     if last.columns != offer.columns or last.preparation != offer.preparation:

@@ -171,8 +171,8 @@ class Site:
             digits = offer.digest[:SHOWN]
             raise Waiting(
                 offer.digest,
-                f"experiment {digits} waits for a person at this site: read {path}, then `fedgen site accept "
-                f"{self.file.path} {digits}`",
+                f"experiment {digits} waits for a person at this site: `fedgen site check {self.file.path}` explains "
+                f"it, {path} has its settings, and `fedgen site accept {self.file.path} {digits}` allows it",
             )
         return placed(experiment, self.file.keys)
 

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from fedgen.clients.sites.offer import allowed
+from fedgen.clients.sites.offer import Charter, allowed
 from fedgen.clients.sites.peer import PeerState
 from fedgen.clients.sites.site import START, Site
 from fedgen.clients.sites.states import round_of
@@ -266,11 +266,18 @@ def export_own_model(site: Site, folder: Path) -> Path:
         "client": None if common else site.file.name,
         "notice": NOTICE_OF_NOISE if privacy else NOTICE,
         "privacy": privacy or "none",
-        "data": {"dataset": ", ".join(charter.offer.names) if common else site.file.name, "sha256": None},
+        "data": {**(_learned_from(charter) if common else {"dataset": site.file.name}), "sha256": None},
         "metrics": metrics,
         "training": training,
     }
     return write_model(folder, trained, (files, described), origin, charter.offer.columns)
+
+
+def _learned_from(charter: Charter) -> dict[str, Json]:
+    """Who has taken part, and with how many samples; of those who could come later, the number is presumed."""
+    presumed = sum(charter.counts[client] for client in charter.later)
+    samples = {"training": sum(charter.counts) - presumed, **({"presumed": presumed} if presumed else {})}
+    return {"dataset": ", ".join(charter.offer.names), **samples}
 
 
 def _prefixed(metrics: Mapping[str, float]) -> dict[str, float]:

@@ -26,7 +26,7 @@ from fedgen.federation.resolve import on_device, suggested
 from fedgen.federation.samples import Loaded, loaded
 from fedgen.files.toml_json import Json
 from fedgen.server import experiment_file
-from fedgen.server.sites.answers import Post
+from fedgen.server.sites.answers import Post, by_reason
 from fedgen.server.sites.sites_file import SitesFile
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment, parse_experiment
@@ -187,7 +187,7 @@ def gathered(offer: Offer, post: Post, file: SitesFile, run: str, say: Callable[
     while awaited - replies.keys():
         missing = [name for name in offer.names if name not in replies]
         here = {*post.present()}
-        reasons = {name: "it is not connected" for name in missing if name not in here}
+        reasons = {name: "not connected" for name in missing if name not in here}
         refusals = []
         asked = {name: Request(request, {"client": offer.names.index(name)}) for name in missing if name in here}
         for name, answer in post.ask(asked, file.keys.answer_timeout_s, lambda: None):
@@ -200,7 +200,7 @@ def gathered(offer: Offer, post: Post, file: SitesFile, run: str, say: Callable[
         if refusals:
             raise FedgenError("\n".join(refusals))
         if awaited & reasons.keys():
-            waits = "; ".join(f"{name}: {reason}" for name, reason in reasons.items() if name in awaited)
+            waits = by_reason({name: reasons[name] for name in missing if name in awaited & reasons.keys()})
             if time.monotonic() > deadline:
                 raise FedgenError(f"not every participant has joined within join_timeout_s ({waits})")
             say(f"waiting for {waits}")

@@ -60,6 +60,25 @@ def reason_of(answer: Answer | str | BlockFailure) -> str:
     return str(reason)[:300]
 
 
+MOST_NAMED = 12
+
+
+def by_reason(reasons: Mapping[str, str]) -> str:
+    """Of {participant: reason}.
+
+    >>> by_reason({"basel": "late", "bern": "gone", "chur": "late"})
+    'basel, chur: late; bern: gone'
+    >>> by_reason(dict.fromkeys("abcdefghijklmn", "late"))
+    'a, b, c, d, e, f, g, h, i, j, k, l and 2 more: late'
+    """
+    parts = []
+    for reason in dict.fromkeys(reasons.values()):
+        names = [name for name in reasons if reasons[name] == reason]
+        more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
+        parts.append(f"{', '.join(names[:MOST_NAMED])}{more}: {reason}")
+    return "; ".join(parts)
+
+
 def measures_of(answer: Answer | str) -> dict[str, float]:
     """{metric: value} that a participant measured on its own samples; empty for any other answer."""
     if reason_of(answer) or not isinstance(answer, Answer):
@@ -129,7 +148,7 @@ def awaiting(doing: Doing, why: str) -> Iterator[Waiting]:
 
     def waiting(names: Collection[str]) -> None:
         nonlocal shown
-        what = f"waiting for {', '.join(names)}: {why}"
+        what = f"waiting for {by_reason(dict.fromkeys(names, why))}"
         if names and what != shown and monotonic() >= began + QUIET_S:
             shown = what
             doing(what)

@@ -20,7 +20,7 @@ from fedgen.clients.sites.secure_sum import MASKED, terms_of
 from fedgen.files.toml_json import Json
 from fedgen.parameters import Tensors
 from fedgen.privacy.secure_sums import off_grid
-from fedgen.server.sites.answers import RowDetails, reason_of
+from fedgen.server.sites.answers import RowDetails, by_reason, reason_of
 from fedgen.server.words import round_name
 from fedgen.settings.experiment import Experiment
 from fedgen.wire import Malformed, unbundle
@@ -204,8 +204,7 @@ class SecureSums:
         if len(by_member) < terms.fewest:
             names = self._charter.offer.names
             reasons = {names[member]: reason_of(answers[member]) for member in answers if member not in by_member}
-            said = "; ".join(f"{name}: {reason}" for name, reason in reasons.items())
-            self._note(f"a secure sum was not opened: {said}")
+            self._note(f"a secure sum was not opened: {by_reason(reasons)}")
         return by_member
 
     def _ask(self, common: bytes, details: Mapping[int, Mapping[str, Json]], enough: int) -> dict[int, Answer | str]:

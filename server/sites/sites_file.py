@@ -179,6 +179,7 @@ def begin_study(folder: Path, hosts: list[str]) -> str:
     return (
         f"Wrote {folder / 'sites.toml'}. Next:\n"
         f"1. Start the SuperLink:\n   {started}\n"
+        "   Participants on other machines reach it through a proxy on port 443: deploy/sites/README.md.\n"
         f"2. Give every participant {folder / 'ca.crt'}, and let it in by the key that it sends back:\n"
         f"   fedgen sites add basel.pub --sites {folder / 'sites.toml'}\n"
         f"3. Name your test samples in {folder / 'sites.toml'}.\n"
@@ -222,7 +223,7 @@ def begin_site(path: Path) -> str:
     return (
         f"Wrote {path}. Next:\n"
         f"1. Send {public} to the server's administrator, who sends ca.crt back; put it beside {path}.\n"
-        f"2. Name your data in {path}, and what experiments may do with them.\n"
+        f"2. Name the server and your data in {path}, and what experiments may do with them.\n"
         f"3. fedgen site join {path}\n"
         f"Keep {path.with_suffix('.key')} secret."
     )

@@ -10,17 +10,21 @@ from fedgen.clients.sites.keys import read_certificate
 from fedgen.server.sites.sites_file import SitesFile
 from fedgen.server.store.file_names import EVENTS
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.superlink.link import key_bytes, reaching, register
 from fedgen.server.superlink.presence import Presence, presences
 from fedgen.server.words import aligned, joined
 
 
 def status(file: SitesFile, run: Path | None) -> Iterator[str]:
-    """Lines for the person at the server.
+    """Lines for the person at the server; the SuperLink learns the keys that were added.
 
     Raises Unreachable where the SuperLink does not answer, SettingError where `run` is no run folder.
     """
     keys = file.keys
-    here = presences(keys.address, read_certificate(file.beside(keys.root_certificates)))
+    root = read_certificate(file.beside(keys.root_certificates))
+    with reaching(keys.address):
+        new = register(keys.address, root, key_bytes(file.public_keys))
+    here = presences(keys.address, root)
     stored = None if run is None else StoredRun(run)
     heads = ["participant", "now", *(["updates", "last lost"] if stored else [])]
     sent, lost = ({}, {}) if stored is None else _of_run(stored)
@@ -32,7 +36,9 @@ def status(file: SitesFile, run: Path | None) -> Iterator[str]:
     if stored:
         rounds = stored.setting("federation", "rounds")
         yield f"{run}: {len(stored.records)} of {rounds} rounds, {stored.state}."
-    if missing := [name for name in keys.names if name not in here or not here[name].connected]:
+    if new:
+        yield f"The SuperLink knows the keys of {joined(new)} from now on; ask again in some seconds."
+    if missing := [name for name in keys.names if name not in new and not (name in here and here[name].connected)]:
         files = joined(f"{name}.toml" for name in missing)
         yield f"Not connected: {joined(missing)}. There, start `fedgen site join` with {files}."
 
