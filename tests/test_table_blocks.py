@@ -54,3 +54,17 @@ def test_parquet_is_read_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert [len(each.places) for each in found] == [4, 4, 2]
     assert found[2].place(1).endswith("table.parquet, row 10")
     assert [cell for each in found for cell in each.columns["text"]] == [*"abcdefghij"]
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_pieces_of_a_text_and_of_its_rows_change_nothing(
+    end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fedgen.files.delimited.CHARACTERS_TOGETHER", 5)
+    monkeypatch.setattr("fedgen.tables.table.ROWS_TOGETHER", 3)
+    path = tmp_path / "notes.csv"
+    path.write_bytes(end.join(["age,note", *(f' {20 + row} ,"one{end}two {row}"' for row in range(10))]).encode())
+    table = read_table(path)
+    assert table.columns["age"] == [str(20 + row) for row in range(10)]
+    assert [cell.split() for cell in table.columns["note"]] == [["one", "two", str(row)] for row in range(10)]
+    assert [*table.places] == [(path, 2 + 2 * row) for row in range(10)]

@@ -5,16 +5,17 @@ from __future__ import annotations
 import csv
 import io
 import re
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from io import BytesIO, TextIOWrapper
 from itertools import islice, pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 from fedgen.errors import Mistakes, SettingError
+from fedgen.files.packed_rows import PackedRows, Row, widths_of
 from fedgen.files.progress import EVERY, tell
 from fedgen.files.toml_json import unfenced
 
@@ -36,11 +37,11 @@ CHARACTERS_FOR_SEPARATOR = 1 << 22
 MOST_CHARACTERS = 1 << 24
 """Of a cell: 16 million, the text of some books."""
 
+CHARACTERS_TOGETHER = 1 << 16
+"""That are cut into lines at a time."""
+
 MOST_KNOWN = 1 << 20
 """Texts that are looked up."""
-
-Row = tuple[int, list[str]]
-"""The line on which it begins, and its cells."""
 
 SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[^\S\r\n]*(?=[\r\n]|$)', re.IGNORECASE)
 """The line by which Excel is told what separates the columns."""
@@ -53,7 +54,7 @@ def rows_of(
     blank_rows: bool = False,
     spare: bool | None = None,
     text_column: str | None = None,
-) -> tuple[list[Row], str]:
+) -> tuple[Sequence[Row], str]:
     """(all rows of a text with anything in them, what separates their cells).
 
     literal: quotation marks of tab-separated texts are part of them, even where they enclose cells.  blank_rows: those
@@ -122,7 +123,7 @@ def _separator(content: str, words: bool = True) -> str:
     return likeliest
 
 
-def _read(content: str, separator: str, literal: bool, name: str, blank_rows: bool) -> list[Row]:
+def _read(content: str, separator: str, literal: bool, name: str, blank_rows: bool) -> Sequence[Row]:
     """Quotation marks of tab-separated files are part of the text, unless all enclose cells; name: of the file."""
     form: dict[str, Any] = {"delimiter": separator, "skipinitialspace": separator == " " or f'{separator} "' in content}
     if '\\"' in content:
@@ -130,25 +131,30 @@ def _read(content: str, separator: str, literal: bool, name: str, blank_rows: bo
     if separator == "\t" and '"' in content:
         try:
             if not literal:
-                return [*_numbered(csv.reader(_lines(content), strict=True, **form), name, blank_rows)]
+                return _numbered(csv.reader(_lines(content), strict=True, **form), name, blank_rows)
         except csv.Error:
             pass
         form["quoting"] = csv.QUOTE_NONE
-    return [*_numbered(csv.reader(_lines(content), **form), name, blank_rows)]
+    return _numbered(csv.reader(_lines(content), **form), name, blank_rows)
 
 
-def _numbered(reader: Any, name: str, blank_rows: bool) -> Iterator[Row]:
+def _numbered(reader: Any, name: str, blank_rows: bool) -> PackedRows:
     """Cells that read alike are one text in memory, as long as there are not too many others."""
     known: dict[str, str] = {}
+    every: list[str] = []
+    lines = array("q")
+    bounds = array("q", [0])
     line = 1
     for row, cells in enumerate(reader):
         if row and row % EVERY == 0:
             tell(name, f"{row:,} rows")
-        if any(map(LINE.search, cells)):
-            yield line, [*map(known.setdefault, cells, cells)] if len(known) < MOST_KNOWN else cells
-        elif blank_rows and max(map(len, map(str.strip, cells)), default=0) < 3:  # "--" is a mark, and "---" a line
-            yield line, cells
+        # "--" is a mark, and "---" a line
+        if any(map(LINE.search, cells)) or (blank_rows and max(map(len, map(str.strip, cells)), default=0) < 3):
+            every += map(known.setdefault, cells, cells) if len(known) < MOST_KNOWN else cells
+            lines.append(line)
+            bounds.append(len(every))
         line = reader.line_num + 1
+    return PackedRows(every, lines, bounds[:-1], bounds[1:])
 
 
 def is_blank(cells: Sequence[str]) -> bool:
@@ -163,7 +169,7 @@ def has_spare_lines(text: str) -> bool:
     return apart or "\r\r\n" in text
 
 
-def _without_spare_lines(rows: list[Row], doubled: bool, spare: bool | None) -> list[Row]:
+def _without_spare_lines(rows: Sequence[Row], doubled: bool, spare: bool | None) -> list[Row]:
     """Without empty lines at the end, and without those that some programs write behind every row.
 
     doubled: whether these show at the ends of lines; they do in a table whose rows all have one behind them.  spare: as
@@ -179,9 +185,13 @@ def _without_spare_lines(rows: list[Row], doubled: bool, spare: bool | None) -> 
     return [row for row, blank in zip(rows, empty, strict=False) if not (blank and doubled)]
 
 
-def _lines(content: str) -> Iterable[str]:
-    """With their ends, whichever they are."""
-    return TextIOWrapper(BytesIO(content.encode("utf-8", "surrogatepass")), "utf-8", "surrogatepass", newline="")
+def _lines(content: str) -> Iterator[str]:
+    """With their ends, whichever they are; piece by piece, as a copy of a long text is much memory."""
+    first = 0
+    while first < len(content):
+        end = content.find("\n", first + CHARACTERS_TOGETHER) + 1 or len(content)
+        yield from io.StringIO(content[first:end], newline="")
+        first = end
 
 
 FORMULA = ("=", "+", "-", "@", "\t", "\r")
@@ -238,7 +248,7 @@ class Frame:
     unit} from a row below the names."""
 
     names: list[str]
-    rows: list[Row]
+    rows: Sequence[Row]
     remarks: tuple[str, ...] = ()
     units: Mapping[str, str] = field(default_factory=dict)
 
@@ -248,7 +258,7 @@ IS_SAMPLE = "; where it is one, set every_row = true"
 
 
 def framed(
-    all_rows: list[Row],
+    all_rows: Sequence[Row],
     header: bool,
     path: Path,
     mistakes: Mistakes,
@@ -264,7 +274,7 @@ def framed(
     Raises SettingError where nothing is left, or the names are not as many as the columns.
     """
     blank = [row for row in all_rows if not (row[1] and row[1][0].strip()) and is_blank(row[1])]
-    rows = [row for row in all_rows if not is_blank(row[1])] if blank else all_rows
+    rows: Sequence[Row] = [row for row in all_rows if not is_blank(row[1])] if blank else all_rows
     if not rows:
         raise SettingError(f"{path} has no rows; expected one a sample")
     width = _width(rows)
@@ -287,7 +297,7 @@ def framed(
         return Frame(
             [*map(str, range(width))], _in_order(rows, blank), tuple(f"{path.name}: {remark}" for remark in remarks)
         )
-    first = rows.pop(0)[1]
+    first, rows = rows[0][1], rows[1:]
     again = [line for line, cells in rows if cells == first and not any(re.search("[0-9]", cell) for cell in cells)]
     if again and not every_row:
         rows = [(line, cells) for line, cells in rows if cells != first]
@@ -295,7 +305,8 @@ def framed(
     names = [*map(str.strip, first)]
     units = _units(rows) if rows and not every_row else {}
     if units:
-        remarks.append(f"line {rows.pop(0)[0]} has units ({', '.join(units.values())}), and is no sample{IS_SAMPLE}")
+        remarks.append(f"line {rows[0][0]} has units ({', '.join(units.values())}), and is no sample{IS_SAMPLE}")
+        rows = rows[1:]
     named = {names[place]: unit for place, unit in units.items() if re.search(r"\w|%", unit)}
     return Frame(names, _in_order(rows, blank), tuple(f"{path.name}: {remark}" for remark in remarks), named)
 
@@ -331,14 +342,14 @@ def _is_gap(cells: Sequence[str], others: Sequence[Row]) -> bool:
     return bool(NUMERIC.fullmatch(text)) if numeric else len(text.split()) <= longest
 
 
-def _in_order(rows: list[Row], blank: list[Row]) -> list[Row]:
+def _in_order(rows: Sequence[Row], blank: list[Row]) -> Sequence[Row]:
     """Of their lines."""
     return sorted([*rows, *blank], key=itemgetter(0)) if blank else rows
 
 
 def _width(rows: Sequence[Row]) -> int:
     """The cells of most rows, without those at their end that no row has anything in."""
-    width = Counter(map(len, map(itemgetter(1), rows))).most_common(1)[0][0]
+    width = Counter(widths_of(rows)).most_common(1)[0][0]
     while width > 1 and not any(len(cells) >= width and cells[width - 1].strip() for _, cells in rows):
         width -= 1
     return width
@@ -373,9 +384,9 @@ def _left_out(rows: Sequence[Row], side: str) -> list[str]:
     return [f"{lines} {side} the table ({said[:30]!r}{', ...' if len(rows) > 1 else ''}) left out{remedy}"]
 
 
-def _even(rows: list[Row], width: int, path: Path, mistakes: Mistakes) -> list[Row]:
+def _even(rows: Sequence[Row], width: int, path: Path, mistakes: Mistakes) -> Sequence[Row]:
     """Rows of equal length: some programs end a line with a separator, others leave out empty cells at its end."""
-    if {*map(len, map(itemgetter(1), rows))} == {width}:
+    if {*widths_of(rows)} == {width}:
         return rows
     even = []
     for line, cells in rows:

@@ -17,7 +17,8 @@ from typing import IO, Any
 from zipfile import BadZipFile, ZipFile
 
 from fedgen.errors import SettingError, suggest
-from fedgen.files.delimited import LINE, Row
+from fedgen.files.delimited import LINE
+from fedgen.files.packed_rows import Row
 from fedgen.files.progress import EVERY, tell
 from fedgen.files.text import MOST_BYTES
 

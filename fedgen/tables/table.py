@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from array import array
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
@@ -14,7 +13,8 @@ from typing import overload
 from unicodedata import normalize
 
 from fedgen.errors import Mistakes, SettingError, suggest
-from fedgen.files.delimited import Row, framed, has_spare_lines, is_blank, rows_of
+from fedgen.files.delimited import framed, has_spare_lines, is_blank, rows_of
+from fedgen.files.packed_rows import Row, lines_of
 from fedgen.files.parquet import SUFFIXES, parquet_blocks, read_parquet
 from fedgen.files.table_form import FileForm
 from fedgen.files.text import PIECE, Text, is_long, is_marked, pieces, read_text
@@ -243,7 +243,7 @@ def table_of(
 
 
 def _framed_table(
-    rows: list[Row],
+    rows: Sequence[Row],
     path: Path,
     header: bool,
     mistakes: Mistakes | None,
@@ -259,22 +259,23 @@ def _framed_table(
         of_lines.check()
     else:
         mistakes.lines += of_lines.lines
-    cells = _columns([*map(itemgetter(1), frame.rows)], len(frame.names))
+    cells = _columns(frame.rows, len(frame.names))
     if header:
         _check_header(path, frame.rows[0][0], frame.names, cells)
     remarks = (*([remark] if remark else []), *frame.remarks)
     named = dict(zip(frame.names, cells, strict=True))
     unnamed = frozenset({""} if "" in named and len({*named[""]}) == len(frame.rows) else ())
-    places = Lines(path, array("q", map(itemgetter(0), frame.rows)))
+    places = Lines(path, lines_of(frame.rows))
     return Table(named, places, unnamed, remarks, frame.units, separator=separator)
 
 
-def _columns(rows: Sequence[Sequence[str]], width: int) -> list[list[str]]:
+def _columns(rows: Sequence[Row], width: int) -> list[list[str]]:
     """The `plain_cells` of each column; a few rows at a time stay in the processor's cache."""
-    columns: list[list[str]] = [[] for _ in range(width)]
+    columns = [[""] * len(rows) for _ in range(width)]
     for first in range(0, len(rows), ROWS_TOGETHER):
-        for column, cells in zip(columns, zip(*rows[first : first + ROWS_TOGETHER], strict=True), strict=True):
-            column += plain_cells(cells)
+        some = slice(first, first + ROWS_TOGETHER)
+        for column, cells in zip(columns, zip(*map(itemgetter(1), rows[some]), strict=True), strict=True):
+            column[some] = plain_cells(cells)
     return columns
 
 
@@ -382,7 +383,7 @@ def placed_columns(
     """
     alone = columns[0] if len(columns) == 1 else None
     if is_workbook(path):
-        rows = sheet_rows(path, blank_rows).rows
+        rows: Sequence[Row] = sheet_rows(path, blank_rows).rows
     else:
         rows, _ = rows_of(read_text(path).content, path, reading == 1, blank_rows, text_column=alone)
     first = next((place for place, (_, cells) in enumerate(rows) if not is_blank(cells)), None)
