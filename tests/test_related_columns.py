@@ -104,6 +104,19 @@ def test_few_numbers_that_many_rows_have_come_in_steps(tmp_path: Path) -> None:
     assert "step" not in columns["age"]
 
 
+def test_an_age_before_or_after_the_birthday_is_near_the_year_of_birth(
+    tmp_path: Path, run_in: Callable[..., Result]
+) -> None:
+    """2023.5 - born gives it up to rounding, but would be rounded to even numbers alone."""
+    random = np.random.default_rng(0)
+    born = random.integers(1940, 2004, 600)
+    cells = {"born": born, "age": 2024 - born - random.integers(0, 2, 600), "ill": random.integers(0, 2, 600)}
+    cells["weight"] = random.integers(50, 100, 600)
+    table = rows_of(run_in(experiment(save(tmp_path / "ages.csv", cells))))
+    assert {*(table["born"] + table["age"]).tolist()} == {2023, 2024}
+    assert all(0.4 < (table[name] % 2).mean() < 0.6 for name in ("born", "age"))
+
+
 def kept(table: Cells) -> None:
     """What holds in rows of `stays`."""
     assert (table["age"] == 2024 - table["born"]).all()

@@ -329,7 +329,8 @@ def _holds(formula: Formula, column: Amounts, others: Sequence[Amounts]) -> bool
 
 def _says_all(formula: Formula, values: Numbers, column: Amounts, amounts: Mapping[str, Numbers]) -> bool:
     """Whether the column has all numbers that the formula gives: rows that were put together by chance are then as far
-    from the nearest ones.  Of two numbers whose quotient is whole in all rows, it says less than the rows."""
+    from the nearest ones.  Of two numbers whose quotient is whole in all rows, it says less than the rows; and
+    so does one that always lies halfway between two numbers, which leaves open which of them it is."""
     steps = [each / column.step for each in (formula(_turned(amounts)), values)]
     off, usual = (float(np.nanmean(np.abs(each - each.round()))) for each in steps)
-    return off <= 2 * usual + MOSTLY_ON
+    return off <= 2 * usual + MOSTLY_ON and usual < 0.5 - MOSTLY_ON
