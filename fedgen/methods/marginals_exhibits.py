@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import ceil, floor
 
 import numpy as np
 from torch import Tensor
@@ -104,6 +105,9 @@ def _numbers(figure: str, name: str, real: Array, drawn: Array, score: float) ->
     """Shares of the rows in equal parts of the range that nearly all have."""
     low, high = _most(real)
     edges = np.linspace(low, high if high > low else low + 1, 25)
+    if not np.nan_to_num(real % 1).any():  # each part has as many whole numbers
+        width = ceil((high - low + 1) / 24)
+        edges = floor(low) - 0.5 + width * np.arange(2 + (ceil(high) - floor(low)) // width)
     return _shares(figure, f"{name}: likeness {score:.3f}", name, (real, drawn), edges, (edges[1:] + edges[:-1]) / 2)
 
 
