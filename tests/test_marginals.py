@@ -12,6 +12,8 @@ import pytest
 
 import fedgen
 from fedgen.errors import SettingError
+from fedgen.exhibits import Curves
+from fedgen.methods.marginals_exhibits import exhibits_of
 from fedgen.server.samples.exported import load_generator
 from fedgen.server.samples.trained import generators_of_run
 from fedgen.server.store.journal import read_lines
@@ -274,3 +276,23 @@ def test_a_stored_run_goes_on_within_its_epsilon(tmp_path: Path) -> None:
     assert result.metrics["quality"] > 0.6
     assert 2.5 < result.privacy["epsilon"]["sample"] <= 3
     assert len(fedgen.sample(result, 9).y) == 9
+
+
+def test_runs_with_one_share_for_ranks_keep_their_bins_and_their_epsilon(tmp_path: Path) -> None:
+    """One is finished, the other was stopped after its second exchange."""
+    folder = Path(shutil.copytree(STORED.parents[1] / "0ffbfb4d" / "tables", tmp_path / "tables"))
+    for path in folder.rglob("resolved.toml"):
+        path.write_text(path.read_text().replace("/stored", str(STORED / "data")))
+    with np.load(folder / "private-rows.npz") as rows:
+        np.testing.assert_array_equal(fedgen.load_generator(folder / "private").sample(50, seed=3).x, rows["x"])
+    whole, resumed = (fedgen.resume(folder / name) for name in ("private", "stopped"))
+    charged = [{each["what"]: each for each in result.privacy["releases"]} for result in (whole, resumed)]
+    assert charged[0] == charged[1]
+    assert resumed.privacy["epsilon"]["sample"] == pytest.approx(3, abs=1e-3)
+    assert len(fedgen.sample(resumed, 9).y) == 9
+
+
+def test_a_picture_of_whole_numbers_has_no_peaks_that_they_lack() -> None:
+    rows = {"age": np.tile(np.arange(20, 81), 10), "ill": np.tile(["yes", "no"], 305)}
+    [picture] = [each for each in exhibits_of(rows, rows, "ill", "", []) if isinstance(each, Curves)]
+    assert len({*np.asarray(picture.curves[0].y)[:-1].round(6).tolist()}) == 1

@@ -10,11 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.marginals.bins import Bins, Pairs
-from fedgen.marginals.counts import PAIRS, ROWS, SKETCH, Budget, Counting, pooled
+from fedgen.marginals.counts import PAIRS, ROWS, SKETCH, Budget, Counting
 from fedgen.marginals.digits import undeclared, with_digits
 from fedgen.marginals.drawn_schema import drawn_schema, grids_of
-from fedgen.marginals.fit import ALIKE, Fit, Parts, Task
+from fedgen.marginals.fit import ALIKE, ALONE, Fit, Task
 from fedgen.marginals.grid import Grid
+from fedgen.marginals.parts import Parts
+from fedgen.marginals.pooling import pooled
 from fedgen.marginals.ranks import WEIGHT, Products
 from fedgen.marginals.row_sampler import Drawer, narrowed, spread
 from fedgen.marginals.sketch import Intervals, Sketch, sound
@@ -320,15 +322,16 @@ def test_one_liar_changes_little_of_what_is_pooled_by_medians() -> None:
     assert pooled(lied, "sum").sum() > 100 * plain.sum()
 
 
-@pytest.mark.parametrize("cut", [None, Parts(np.array([0, 0, 1, 2, 3, 4, 5, 5, 6, 7, 8]), np.arange(1.0, 12), 3.0)])
-def test_slopes_are_those_of_autograd(cut: Parts | None) -> None:
+@pytest.mark.parametrize("cut", [[], [[0, 0, 1, 2], [0, 1], [0, 0, 1, 2, 3]]])
+def test_slopes_are_those_of_autograd(cut: list[list[int]]) -> None:
     generator = torch.Generator().manual_seed(0)
     pairs = Pairs(2, (3, 2, 4))
     counts = pairs.matrices(np.random.default_rng(0).poisson(9, pairs.size).astype(float))
-    bins = np.arange(9) if cut is None else cut.bin
-    products = Products(torch.randn(len(bins), 2, generator=generator), torch.randn(2, 2, 2, generator=generator), 4.0)
-    products = replace(products, sums=products.sums + products.sums.mT)
-    task = replace(Task.of(counts, 2.0, pairs, cut), products=products)
+    parts = [Parts(np.array(own), np.full(len(own), 1 / len(own)), np.ones(own[-1] + 1)) for own in cut]
+    bins = np.array([0, 0, 1, 2, 3, 4, 5, 5, 6, 7, 8]) if cut else np.arange(9)
+    scores, sums = torch.randn(len(bins), 2, generator=generator), torch.randn(2, 2, 2, generator=generator)
+    products = Products(scores, sums + sums.mT, torch.full((2, 2), 4.0))
+    task = replace(Task.of(counts, 2.0, pairs, parts), products=products)
     unknowns = [torch.randn(2, 5, len(bins), generator=generator), torch.randn(2, 5, generator=generator)]
     for unknown in unknowns:
         unknown.requires_grad_()
@@ -341,14 +344,12 @@ def test_slopes_are_those_of_autograd(cut: Parts | None) -> None:
     loss = ((torch.from_numpy(counts) - expected).square() / (expected.detach() + 5) * upper).sum()
     means = laws @ products.scores
     rank_errors = ((means * weights[..., None]).mT @ means - products.sums)[:, 0, 1]
-    loss += WEIGHT * (rank_errors.square() / (4 + 1 + task.rows / 20)).sum()
+    loss += WEIGHT * (rank_errors.square() / (4 + 1 + task.rows**2 / 2000)).sum()
     rows = (laws * weights[..., None]).sum(1, keepdim=True)
     shares = weights[..., None] / task.rows[:, None, None]
     loss += ALIKE * 2 * (shares * laws * (laws * task.rows[:, None, None] / rows).log()).sum()
-    if cut is not None:
-        loss += ((rows[:, 0] - task.of_groups).square() / (task.of_groups + cut.deviation**2 / 2 + 1)).sum()
-        wanted = torch.from_numpy(cut.rows).float() * task.rows.sum() * 3 / cut.rows.sum()
-        torch.testing.assert_close(task.of_groups.sum(0), wanted)
+    loss += ALONE * ((rows[:, 0] - task.of_parts).square() / (task.of_parts + 1)).sum()
+    assert float(task.of_parts.sum()) == pytest.approx(3 * float(task.rows.sum()))
     (loss / upper.sum()).backward()
     mixture = task.mixture(*(unknown.detach() for unknown in unknowns))
     torch.testing.assert_close(mixture.laws, laws.detach())

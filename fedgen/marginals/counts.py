@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from math import isnan, sqrt
-from typing import Literal, TypeAlias
+from math import comb, isnan, sqrt
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -13,15 +13,21 @@ import torch
 from fedgen.lazy import lazy_property
 from fedgen.marginals.bins import Bins, Pairs
 from fedgen.marginals.digits import digits_counted, digits_of_most, size_of_digits
-from fedgen.marginals.fit import Fit, Mixture, Parts, Task, fitted
+from fedgen.marginals.fit import Fit, Mixture, Task, fitted
 from fedgen.marginals.grid import PARTS, SCALE, Grid, Numbers, Whole
+from fedgen.marginals.parts import Parts, averaged
 from fedgen.marginals.ranks import LARGEST, Ranks
+from fedgen.marginals.shrinking import Margins, shrunk
 from fedgen.marginals.sketch import Intervals, Sketch
 from fedgen.parameters import Array
 from fedgen.tables.schema import Column
 
-ROWS_SHARE, COLUMNS_SHARE, PAIRS_SHARE, RANKS_SHARE = 0.01, 0.3, 0.585, 0.105
-"""Shares of the budget: for the number of rows, single columns, pairs of them, and sums of products of their ranks."""
+ROWS_SHARE, COLUMNS_SHARE, PAIRS_SHARE = 0.01, 0.3, 0.69
+"""Shares of the budget: for the number of rows, single columns, and pairs of them."""
+
+RANKS_SHARE, LEAST_FOR_RANKS, MOST_FOR_RANKS = 0.4, 0.105, 0.25
+"""Of the budget that pairs leave to sums of products of ranks: times the share of pairs that have such a sum, within
+these bounds."""
 
 
 @dataclass(frozen=True)
@@ -122,7 +128,7 @@ class Counting:
     @lazy_property
     def of_pairs(self) -> Sums:
         columns = len(self.grids)
-        share = PAIRS_SHARE + (0 if self.ranked_columns else RANKS_SHARE)
+        share = PAIRS_SHARE - (self.ranks_share if self.ranked_columns else 0)
         return self.budget.sums("counts of pairs of values", share, max(columns * (columns - 1) // 2, 1))
 
     @lazy_property
@@ -130,7 +136,12 @@ class Counting:
         """Nothing where fewer than two columns have an order."""
         columns = len(self.ranked_columns)
         changed = columns * (columns - 1) // 2
-        return self.budget.sums("sums of products of ranks", RANKS_SHARE, changed, most=LARGEST**2)
+        return self.budget.sums("sums of products of ranks", self.ranks_share, changed, most=LARGEST**2)
+
+    @property
+    def ranks_share(self) -> float:
+        ranked = comb(len(self.ranked_columns), 2) / max(comb(len(self.grids), 2), 1)
+        return min(max(RANKS_SHARE * ranked, LEAST_FOR_RANKS), MOST_FOR_RANKS)
 
     @lazy_property
     def ranked_columns(self) -> list[int]:
@@ -222,7 +233,7 @@ class Counting:
             if left:
                 counted = counted.refined(least, again=noise > 0)
             elif within and noise and total > 0 and not grid.open:  # whose tail might end anywhere
-                counted = counted.with_tails(total, noise, gaps)
+                counted = counted.without_peaks(noise, gaps).with_tails(total, noise, gaps)
             columns.append(counted)
         return Sketch(tuple(columns), total, digits)
 
@@ -231,7 +242,6 @@ class Counting:
     def bins(self, sketch: Sketch) -> list[Bins]:
         """Of each column, after the last sketch."""
         noise = self.pair_noise
-        floor = max(min(FEWEST, sketch.total / 100), OVER_NOISE * noise)
         # With more bins, pairs of them would not stand out from noise: they have 4 deviations in common on average.
         stand_out = sqrt(max(1.0, sketch.total) / (self.groups * 4 * max(noise, 1.0)))
         most = int(np.clip(stand_out, FEWEST_BINS, MOST_BINS))
@@ -242,11 +252,18 @@ class Counting:
                 intervals.likely(sketch.total),
                 grid.named,
                 MOST_BINS if grid.size <= SCALE else most,
-                floor,
+                self.fewest(sketch.total, grid, most),
                 unseen,
             )
             for grid, intervals in zip(self.grids, sketch.columns, strict=True)
         ]
+
+    def fewest(self, total: float, grid: Grid, bins: int) -> float:
+        """Rows of a bin, of so many in all; numbers are to have so many bins.  The more columns there are, the more
+        counts tell of a bin together."""
+        noise = self.pair_noise * sqrt(FEWEST_BINS / max(len(self.grids) - 1, FEWEST_BINS))
+        fewest = max(min(FEWEST, total / 100), OVER_NOISE * noise)
+        return fewest if grid.named else min(fewest, max(total / bins, 1.0))
 
     def parts(self, sketch: Sketch) -> list[Bins]:
         """Those of which rows are drawn: bins of numbers are cut further, as ranks tell more than counts of pairs."""
@@ -282,29 +299,25 @@ class Counting:
     def mixture(self, sketch: Sketch, sums: Array, fit: Fit, seed: int) -> Mixture:
         """Fitted to the `pair_sums` of all rows, with their noise."""
         pairs = self.pairs(sketch)
-        bins = self.parts(sketch)
-        products = None
+        counts = certain = pairs.matrices(sums[: pairs.size])
+        parts = self.cut(sketch)
+        if noise := self.pair_noise:
+            ordered = [not grid.named for grid in self.grids] + [False] * (len(self.grids) == 1)
+            certain = shrunk(counts, pairs, ordered, noise)
+            if parts:  # whose intervals were counted twice
+                parts = averaged(parts, Margins.of(counts, pairs), 2 * (noise / self.sketch_noise) ** 2)
+        task = Task.of(certain, noise, pairs, parts)
         if self.ranked_columns:
-            deviation = self.of_ranks.deviation
-            products = self.ranks(sketch).products(bins, sums[pairs.size :], self.groups, deviation)
-        counts = pairs.matrices(sums[: pairs.size])
-        return fitted(Task.of(counts, self.pair_noise, pairs, self._cut(sketch, bins), products), fit, seed)
+            ranks = self.ranks(sketch)
+            products = ranks.products(self.parts(sketch), sums[pairs.size :], self.groups, self.of_ranks.deviation)
+            task = task.beside(products, counts) if noise else replace(task, products=products)
+        return fitted(task, fit, seed)
 
-    def _cut(self, sketch: Sketch, parts: Sequence[Bins]) -> Parts | None:
-        """None where no bin is cut."""
-        bins = self.bins(sketch)
-        if all(part.size == own.size for part, own in zip(parts, bins, strict=True)):
-            return None
-        first = np.cumsum([0, *(own.size for own in bins)])
-        places = [start + part.within(own) for start, part, own in zip(first, parts, bins, strict=False)]
-        rows = [
-            np.bincount(part.number, intervals.likely(sketch.total), part.size)
-            for part, intervals in zip(parts, sketch.columns, strict=True)
-        ]
-        if len(bins) == 1:  # and the one that it is paired with
-            places.append(first[-1:])
-            rows.append(np.array([sketch.total]))
-        return Parts(np.concatenate(places), np.concatenate(rows), self.sketch_noise)
+    def cut(self, sketch: Sketch) -> list[Parts]:
+        """Of each column of `pairs`."""
+        columns = zip(self.parts(sketch), self.bins(sketch), sketch.columns, strict=True)
+        parts = [Parts.of(*each, sketch.total) for each in columns]
+        return parts if len(parts) > 1 else [*parts, Parts(np.zeros(1, np.int64), np.ones(1), np.ones(1))]
 
     # Of some rows.
 
@@ -326,30 +339,3 @@ class Counting:
         for left in reversed(range(SKETCHES)):
             sketch = self.after(sketch, self.column_counts(sketch, x), left)
         return sketch
-
-
-Pooling = Literal["sum", "bounded", "median"]
-
-MOST = 2.0
-"""Times as many rows as the median participant that one may have."""
-
-
-def pooled(rows: Array, how: Pooling) -> Numbers:
-    """counts[c] of all participants from rows[n, c].
-
-    bounded: nobody counts for more than `MOST` times as many rows as the median participant.  median: of the shares of
-    each count, times all rows; what one participant alone has is lost.
-
-    >>> pooled(np.array([[1.0, 1], [2, 0], [90, 10]]), "bounded").tolist()
-    [6.6, 1.4]
-    """
-    rows = rows.astype(np.float64)
-    if how == "sum":
-        return np.asarray(rows.sum(0))
-    sizes = rows.sum(1)
-    median = float(np.median(sizes))
-    least = np.maximum(np.abs(sizes), 1.0)
-    if how == "bounded":
-        most = MOST * max(median, 0)
-        return np.asarray((np.minimum(1, most / least)[:, None] * rows).clip(-most, most).sum(0))
-    return np.asarray(np.median(rows / least[:, None], 0) * median * len(rows))

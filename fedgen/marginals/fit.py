@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import cos, pi
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.lazy import lazy_property
 from fedgen.marginals.bins import Pairs
-from fedgen.marginals.grid import Numbers, Whole
+from fedgen.marginals.grid import Numbers
+from fedgen.marginals.parts import Parts
 from fedgen.marginals.ranks import Products
 
-ALIKE = 5.0
+ALIKE = 3.0
 """How much it counts, for every two columns, that kinds of rows are alike, so that noise is not taken for relations."""
 
-FIRST, SECOND, TINY = 0.9, 0.999, 1e-8
-"""Decays of Adam's means of gradients and of their squares, and what it adds to a root."""
+ALONE = 10.0
+"""How much single columns count; with less, rows move to their ends, where they give larger products of ranks."""
+
+APART = 1.5
+"""Standard deviation of the logits with which kinds begin."""
+
+FIRST, SECOND, TINY = 0.9, 0.9, 1e-8
+"""Decays of Adam's means of gradients and of their squares, and what it adds to a root.  A longer memory of the first,
+large gradients keeps later steps too short."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +35,7 @@ class Fit:
 
     kinds: int = 256
     steps: int = 400
-    lr: float = 0.05
+    lr: float = 0.1
 
 
 @dataclass(frozen=True)
@@ -39,22 +48,13 @@ class Mixture:
 
 
 @dataclass(frozen=True)
-class Parts:
-    """The D parts into which bins are cut for the draw: part d lies in bin[d] and is to have rows[d], which are known
-    up to that deviation."""
-
-    bin: Whole
-    rows: Numbers
-    deviation: float
-
-
-@dataclass(frozen=True)
 class Task:
     """What a mixture is fitted to.
 
     counts[groups, C, C] of pairs of bins, symmetric, 0 within a column; between[C, C]: 1 where two bins are of
-    different columns.  deviation: of the noise in a count.  columns[D, c]: which parts each column has.  rows[groups]:
-    how many there are.  parts: None where bins are not cut.  products: of ranks, which the mixture is to have, too.
+    different columns.  deviation: of the noise in a count.  columns[D, c]: which parts of bins each column has.
+    rows[groups]: how many there are.  of_parts[groups, D]: the rows of each.  cut[D, C]: which parts each bin has; None
+    where bins are not cut.  products: of ranks, which the mixture is to have, too.
     """
 
     counts: Tensor
@@ -62,75 +62,45 @@ class Task:
     deviation: float
     columns: Tensor
     rows: Tensor
-    parts: Parts | None = None
+    of_parts: Tensor
+    cut: Tensor | None = None
     products: Products | None = None
 
     @classmethod
-    def of(
-        cls,
-        counts: Numbers,
-        deviation: float,
-        pairs: Pairs,
-        parts: Parts | None = None,
-        products: Products | None = None,
-    ) -> Task:
-        """counts: of `Pairs.matrices`."""
+    def of(cls, counts: Numbers, deviation: float, pairs: Pairs, parts: Sequence[Parts] = ()) -> Task:
+        """counts: of `Pairs.matrices`.  parts: of each column; without them, bins have the rows that the counts say."""
         column = torch.repeat_interleave(torch.arange(len(pairs.sizes)), torch.tensor(pairs.sizes))
-        matrices = torch.from_numpy(counts).float()
-        task = cls(
-            counts=matrices + matrices.transpose(1, 2),
+        both = counts + counts.transpose(0, 2, 1)
+        rows = counts.sum((1, 2)).clip(1) / len(pairs.of_columns)
+        of_parts = both.sum(2).clip(0) / (len(pairs.sizes) - 1)
+        bins = np.arange(len(column))
+        if parts:
+            columns = zip(parts, np.split(of_parts, pairs.offsets[1:-1], 1), strict=True)
+            of_parts = rows.sum() * np.hstack([own.of_groups(of_bins) for own, of_bins in columns])
+            bins = np.concatenate([first + own.bin for first, own in zip(pairs.offsets, parts, strict=False)])
+        return cls(
+            counts=torch.from_numpy(both).float(),
             between=(column[:, None] != column).float(),
             deviation=deviation,
-            columns=torch.eye(len(pairs.sizes))[column if parts is None else column[parts.bin]],
-            rows=matrices.sum((1, 2)).clamp_min(1) / max(len(pairs.of_columns), 1),
-            parts=parts,
+            columns=torch.eye(len(pairs.sizes))[column[bins]],
+            rows=torch.from_numpy(rows).float(),
+            of_parts=torch.from_numpy(of_parts).float(),
+            cut=torch.eye(len(column))[bins] if len(bins) > len(column) else None,
         )
-        if products is None:
-            return task
-        means = task.of_parts(task.of_bins) @ products.scores / task.rows[:, None]
-        return replace(task, products=products.certain(means, task.rows))
 
-    @lazy_property
-    def of_bins(self) -> Tensor:
-        """[groups, C]: the rows of each, as all counts with it say."""
-        return self.counts.sum(2).clamp_min(0) / max(self.columns.shape[1] - 1, 1)
-
-    @lazy_property
-    def cut(self) -> Tensor | None:
-        """[D, C]: which parts each bin has."""
-        return None if self.parts is None else torch.eye(self.counts.shape[1])[self.parts.bin]
-
-    @lazy_property
-    def alone(self) -> Tensor:
-        """[D]: the rows of each part, of as many as the counts have."""
-        assert self.parts is not None
-        rows = torch.from_numpy(self.parts.rows).float()
-        return rows * (self.rows.sum() * self.columns.shape[1] / rows.sum().clamp_min(1))
-
-    def of_parts(self, rows: Tensor) -> Tensor:
-        """[..., D]: of the rows[..., C] of each bin."""
-        if self.cut is None:
-            return rows
-        alone = self.alone.clamp_min(1e-3)
-        return (rows @ self.cut.T) * alone / (self.cut @ (self.cut.T @ alone))
-
-    @lazy_property
-    def of_groups(self) -> Tensor:
-        """[groups, D]: the rows of each part, of which groups have as much as of its bin."""
-        assert self.cut is not None
-        rows = self.of_bins + 1
-        return self.alone * ((rows / rows.sum(0)) @ self.cut.T)
+    def beside(self, products: Products, counts: Numbers) -> Task:
+        """With noisy products of ranks, of which the counts of `Pairs.matrices` with all their noise tell, too."""
+        cut = torch.eye(len(self.between)) if self.cut is None else self.cut
+        tensors = (each.double().numpy() for each in (self.of_parts, cut, self.columns, self.rows))
+        return replace(self, products=products.certain(counts, self.deviation, *tensors))
 
     def start(self, kinds: int, seed: int) -> tuple[Tensor, Tensor]:
-        """(logits, shares) of kinds that differ by chance."""
-        groups, bins = self.counts.shape[:2]
+        """(logits, shares) of kinds that differ by chance, and alike in all groups."""
         random = torch.Generator().manual_seed(seed)
-        spread = torch.randn(groups, kinds, bins, generator=random)
-        counts = self.of_bins + 1 + self.deviation / 4
+        spread = APART * torch.randn(kinds, len(self.between), generator=random)
         if self.cut is not None:
             spread = spread @ self.cut.T
-        logits = self.of_parts(counts).log()[:, None] + spread
-        return logits, torch.zeros(groups, kinds)
+        return (self.of_parts + 1).log()[:, None] + spread, torch.zeros(len(self.rows), kinds)
 
     def mixture(self, logits: Tensor, shares: Tensor) -> Mixture:
         """laws are the softmax of the logits[groups, K, D] of each column, weights that of shares[groups, K]."""
@@ -141,7 +111,7 @@ class Task:
         """Of the loss by logits and shares.
 
         loss = sum (counts - expected)^2 / (expected + deviation^2 + 1) over pairs of bins, the denominator held fixed,
-        and the like for products of ranks and for the rows of each part in each group,
+        + the like for products of ranks + ALONE sum (expected - of_parts)^2 / (of_parts + 1)
         + ALIKE (c - 1) sum_k share_k sum law_k log(law_k / mean law) for c columns
         """
         laws, weights = mixture.laws, mixture.weights
@@ -158,9 +128,7 @@ class Task:
         drawn = (weights[..., None] * laws).sum(1)
         apart = (laws / (drawn / self.rows[:, None])[:, None]).log_()
         apart *= ALIKE * (self.columns.shape[1] - 1) * scale / 2 / self.rows[:, None, None]
-        if self.parts is not None:
-            variance = self.parts.deviation**2 / len(drawn)
-            apart += ((drawn - self.of_groups) / (self.of_groups + variance + 1))[:, None] * scale
+        apart += (ALONE * scale * (drawn - self.of_parts) / (self.of_parts + 1))[:, None]
         by_weight += (apart * laws).sum(2)
         by_law = pulled.add_(apart).mul_(weights[..., None])
         own = by_law.mul_(laws)

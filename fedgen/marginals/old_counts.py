@@ -1,4 +1,4 @@
-"""Counts of runs that commit 305ab44 began, so that they are opened and go on."""
+"""Counts of runs that earlier commits began, so that they are opened and go on."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import torch
 
 from fedgen.lazy import lazy_property
 from fedgen.marginals.bins import Bins
-from fedgen.marginals.counts import FEWEST, OVER_NOISE, PART, SKETCHES, Counting, Sums
+from fedgen.marginals.counts import FEWEST, LEAST_FOR_RANKS, OVER_NOISE, PART, SKETCHES, Counting, Sums
 from fedgen.marginals.fit import Mixture
 from fedgen.marginals.grid import PARTS, Grid
+from fedgen.marginals.parts import Parts
 from fedgen.marginals.sketch import TOTAL, Sketch
 from fedgen.parameters import Array, Tensors
 from fedgen.tables.schema import Schema
@@ -25,8 +26,20 @@ QUIET = 2.0
 
 
 @dataclass(frozen=True)
+class SecondCounting(Counting):
+    """Up to commit 0ffbfb4d, ranks had one share of the budget in all tables, and bins as many rows."""
+
+    @property
+    def ranks_share(self) -> float:
+        return LEAST_FOR_RANKS
+
+    def fewest(self, total: float, grid: Grid, bins: int) -> float:
+        return max(min(FEWEST, total / 100), OVER_NOISE * self.pair_noise)
+
+
+@dataclass(frozen=True)
 class FirstCounting(Counting):
-    """Each exchange counted what was split after the one before; nobody had counted all rows."""
+    """At commit 305ab44, each exchange counted what was split after the one before; nobody had counted all rows."""
 
     @classmethod
     def of(cls, counting: Counting, schema: Schema) -> FirstCounting:
@@ -57,7 +70,7 @@ class FirstCounting(Counting):
         return Sketch(tuple(own.refined(least / 2, again=False) if left else own for own in columns), total)
 
     def bins(self, sketch: Sketch) -> list[Bins]:
-        floor = max(FEWEST, OVER_NOISE * self.pair_noise)
+        floor = max(FEWEST, LEAST_FOR_RANKS, OVER_NOISE * self.pair_noise)
         unseen = self.sketch_noise / 2
         return [
             Bins.of(intervals, np.maximum(intervals.rows, 0), grid.named, self._most, floor, unseen)
@@ -66,6 +79,9 @@ class FirstCounting(Counting):
 
     def parts(self, sketch: Sketch) -> list[Bins]:
         return self.bins(sketch)
+
+    def cut(self, sketch: Sketch) -> list[Parts]:
+        return []
 
     @property
     def _most(self) -> int:

@@ -12,13 +12,18 @@ from torch import Tensor
 from fedgen.lazy import lazy_property
 from fedgen.marginals.bins import Bins
 from fedgen.marginals.grid import Numbers, Whole
+from fedgen.marginals.shrinking import Noisy, across_groups
 from fedgen.marginals.sketch import Sketch
+from fedgen.parameters import Array
 
 LARGEST = 4
 """Ranks are whole numbers from -4 to 4, so that a row changes a sum of products by 16 at most."""
 
-WEIGHT = 4.0
+WEIGHT = 24.0
 """How much the error of such a sum counts, where that of a count of pairs has 1."""
+
+COARSE = 0.3
+"""By which share of what bins hide of a relation, the guess from their counts may be wrong."""
 
 TINY = 1e-9
 
@@ -28,39 +33,92 @@ class Products:
     """What a mixture is fitted to, beside counts of pairs.
 
     scores[D, r]: the mean rank, -1 to 1, of each bin in each of r columns.  sums[groups, r, r]: of the products of two
-    ranks, 0 within a column.  variance: of their noise.
+    ranks, 0 within a column.  variance[r, r]: of their noise.
     """
 
     scores: Tensor
     sums: Tensor
-    variance: float
+    variance: Tensor
 
-    def certain(self, means: Tensor, rows: Tensor) -> Products:
-        """With less of what may be noise: of relations, and of their differences between groups.
+    def certain(
+        self, counts: Numbers, deviation: float, of_parts: Numbers, cut: Numbers, columns: Numbers, rows: Numbers
+    ) -> Products:
+        """Averaged with what counts of pairs say of them, and with less of what may be noise.
 
-        means[groups, r]: of the ranks of each column; rows[groups].
-
-        Source: L. Breiman, Better subset regression using the nonnegative garrote, Technometrics 37 (1995).
+        counts: of `Pairs.matrices`, with noise of that deviation.  The others are those of a `Task`.
         """
+        scores, sums, variance = (each.double().numpy() for each in (self.scores, self.sums, self.variance))
+        own = columns @ columns.T @ np.abs(scores) > 0
+        means = of_parts @ scores / (of_parts @ own).clip(TINY)
         unrelated = rows[:, None, None] * means[:, :, None] * means[:, None]
-        related = (self.sums - unrelated) * (1 - torch.eye(means.shape[1]))
-        share = (rows / rows.sum())[:, None, None]
-        common = related.sum(0)
-        differing = related - share * common
-        noise_of_common = self.variance * len(rows)
-        pairs = means.shape[1] * (means.shape[1] - 1)
-        noise_of_differing = self.variance * pairs * (1 - 2 * share + len(rows) * share**2).sum()
-        common = common * (1 - noise_of_common / common.square().clamp_min(TINY)).clamp_min(0)
-        differing = differing * (1 - noise_of_differing / differing.square().sum().clamp_min(TINY)).clamp_min(0)
-        return replace(self, sums=unrelated + share * common + differing)
+        guessed, uncertain = _guessed(counts, deviation, scores, own, of_parts, cut, rows)
+        weight = variance / (variance + uncertain)
+        related = (weight * guessed + (1 - weight) * (sums - unrelated)) * (1 - np.eye(len(variance)))
+        variance = weight * uncertain
+        certain = unrelated + _without_noise(related, variance, rows)
+        return replace(self, sums=torch.from_numpy(certain).float(), variance=torch.from_numpy(variance).float())
 
     def pull(self, laws: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
         """[groups, K, D]: half the slope, by the law of each kind, of WEIGHT sum (sums - expected)^2 / (variance + 1 +
-        rows / 20) over pairs of columns; laws[groups, K, D], weights[groups, K], rows[groups]."""
+        slack) over pairs of columns; laws[groups, K, D], weights[groups, K], rows[groups].
+
+        slack = min(rows^2 / 2000, rows / 2): kinds that follow the sums more closely differ between groups by chance.
+        """
         means = laws @ self.scores
         short = (means * weights[..., None]).transpose(1, 2) @ means - self.sums
-        short *= WEIGHT * (1 - torch.eye(short.shape[1])) / (self.variance + 1 + 1 / 20 * rows[:, None, None])
+        slack = (rows * (rows / 2000).clamp_max(0.5))[:, None, None]
+        short *= WEIGHT * (1 - torch.eye(short.shape[1])) / (self.variance + 1 + slack)
         return (means @ short) @ self.scores.T
+
+
+def _guessed(
+    counts: Numbers, deviation: float, scores: Numbers, own: Array, of_parts: Numbers, cut: Numbers, rows: Numbers
+) -> tuple[Numbers, Numbers]:
+    """([groups, r, r]: what relations add to the sums of products, by the counts; [r, r]: the variance of its error).
+
+    own[D, r]: which parts each column has.  Bins see a share of the variance of ranks, and of a straight relation the
+    product of two such shares.
+    """
+    laws = own * (of_parts.sum(0) + TINY)[:, None]
+    laws /= laws.sum(0).clip(TINY)
+    centred = scores - (laws * scores).sum(0)
+    shares = cut.T @ laws
+    ranks = cut.T @ (laws * centred) / np.where(shares > 0, shares, 1)
+    seen = (shares * ranks**2).sum(0) / (laws * centred**2).sum(0).clip(TINY)
+    both = np.outer(seen, seen)
+    ranks = (ranks - ranks.sum(0) / (shares > 0).sum(0).clip(1)) * (shares > 0)  # noise in margins cancels
+    of_bins = of_parts @ cut
+    related = counts + counts.transpose(0, 2, 1) - of_bins[:, :, None] * of_bins[:, None] / rows[:, None, None]
+    guessed = ranks.T @ related @ ranks / both.clip(TINY)
+    squares = (ranks**2).sum(0)
+    noise = deviation**2 * np.outer(squares, squares) / both.clip(TINY) ** 2
+    return guessed, np.where(both > 1e-3, noise + (COARSE * (1 - both) * guessed.mean(0)) ** 2 + TINY, 1 / TINY**3)
+
+
+def _without_noise(related: Numbers, variance: Numbers, rows: Numbers) -> Numbers:
+    """related[groups, r, r], with noise of variance[r, r], in groups of so many rows.
+
+    What many columns have in common stands out from the noise where no single relation does, as a large eigenvalue.
+    Where noise is a small part of all, what groups have in common stays nearly as it is, and so keeps its size.
+
+    Source: M. Gavish, D. Donoho, Optimal shrinkage of singular values, arXiv 1405.7511 (2014), with half as much taken
+    away, as what is left over is judged pair by pair.
+    """
+    first, second = np.triu_indices(len(variance), 1)
+    share = rows / np.linalg.norm(rows)
+    of_all = np.tensordot(share, related, 1)
+    large = np.zeros_like(of_all)
+    for _ in range(3):  # a column with itself has no sum; 0 in its place would make all relations weaker
+        values, vectors = np.linalg.eigh(of_all + np.diag(large.diagonal()))
+        values = np.sqrt((values.clip(0) ** 2 - 2 * len(values) * variance[first, second].mean()).clip(0))
+        large = vectors * values @ vectors.T
+    common = share[:, None, None] * large
+    left = related - common
+    relations = [Noisy(left[:, i, j], np.ones(()), variance[i, j]) for i, j in zip(first, second, strict=True)]
+    common[:, first, second] += np.stack(across_groups(relations, rows), 1)
+    common[:, second, first] = common[:, first, second]
+    clear = max(1 - variance[first, second].sum() / (np.square(of_all[first, second]).sum() + TINY), 0) ** 4
+    return np.asarray(common + clear * share[:, None, None] * (of_all - np.tensordot(share, common, 1)))
 
 
 @dataclass(frozen=True)
@@ -108,7 +166,7 @@ class Ranks:
         return Products(
             torch.from_numpy(scores / LARGEST).float(),
             torch.from_numpy((matrices + matrices.transpose(0, 2, 1)) / LARGEST**2).float(),
-            (deviation / LARGEST**2) ** 2,
+            torch.full(matrices.shape[1:], (deviation / LARGEST**2) ** 2),
         )
 
 

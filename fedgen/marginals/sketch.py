@@ -102,6 +102,16 @@ class Intervals:
             np.repeat(np.where(wanted, self.start, -1), times),
         )
 
+    def without_peaks(self, noise: float, gaps: bool = False) -> Intervals:
+        """Without rows that may be noise of that deviation in single values between wide intervals, such as the ends of
+        a range: these have many rows, or hardly any.  gaps: as of `counted`."""
+        width = self.width[: len(self.width) - gaps]
+        beside = np.minimum(np.append(width[1:], WIDE), np.append(WIDE, width[:-1]))
+        single = np.flatnonzero((width == 1) & (beside >= WIDE))
+        rows = self.rows.copy()
+        rows[single] = np.where(rows[single] < PEAK * noise, rows[single].clip(None, 0), rows[single])
+        return replace(self, rows=rows)
+
     def likely(self, total: float) -> Numbers:
         """Rows in each interval, of so many in all; none beyond the ends."""
         inside = self.rows > -inf
@@ -167,6 +177,9 @@ class Sketch:
         cuts = first + np.cumsum([int(own.wanted.sum()) for own in self.columns])[:-1]
         return (float(counts[0]) if first else self.total), np.split(counts[first:], cuts - first)
 
+
+WIDE, PEAK = 8, 2.0
+"""Places of intervals beside which a single one has few rows, unless it holds so many deviations of noise."""
 
 CERTAIN = 4.0
 """Deviations of noise that an interval holds at the ends of a range that nobody knows, which is very wide."""
