@@ -70,8 +70,8 @@ class Files:
         return {"path": str(self.folder / "real.csv"), "schema": str(self.folder / "schema.toml"), "test": 0.01}
 
 
-def of_fedgen(files: Files, seed: int, epsilon: object, participants: int) -> tuple[Cells, float]:
-    """Synthetic rows, and the CPU seconds of the run."""
+def of_fedgen(files: Files, seed: int, epsilon: object, participants: int, rows: int = 0) -> tuple[Cells, float]:
+    """Synthetic rows, as many as the table has unless given, and the CPU seconds of the run."""
     experiment = Experiment(
         experiment={"seed": seed},
         data={"dataset": {"name": "table", **files.keys}, "clients": participants, "partition": "iid"},
@@ -84,7 +84,7 @@ def of_fedgen(files: Files, seed: int, epsilon: object, participants: int) -> tu
         run(experiment, Path(folder) / "run")
         spent = process_time() - began
         generator = load_generator(Path(folder) / "run")
-        return dict(generator.table(generator.sample(files.sample.rows, seed=seed))), spent
+        return dict(generator.table(generator.sample(rows or files.sample.rows, seed=seed))), spent
 
 
 class Prepared:

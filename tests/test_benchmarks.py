@@ -77,6 +77,10 @@ def test_tiny_preset_of_ordinary_tables_prints_its_table() -> None:
     prints("tables_beside", ("study | none | fedgen, 5", "people | 1.0 | fedgen, 100"))
 
 
+def test_tiny_preset_of_correlations_prints_its_table() -> None:
+    prints("tables_relations", ("visits | 600",))
+
+
 @pytest.mark.slow
 @pytest.mark.data("adult/adult.csv.gz")
 @pytest.mark.parametrize(
