@@ -7,6 +7,7 @@ import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -53,6 +54,9 @@ with warnings.catch_warnings():
     from flwr.supercore.runtime import RuntimeHttpClient
     from flwr.supercore.task_identity import TaskIdentity
     from flwr.superlink.grid import HttpGrid
+
+AT_ONCE = 16
+"""Keys that are registered: each waits behind the attempts of all participants to get in."""
 
 APP = {
     "pyproject.toml": b"""[project]
@@ -198,16 +202,20 @@ class Link:
 def register(address: str, root: bytes, keys: Mapping[str, bytes]) -> list[str]:
     """Let the SuperLink know participants by their public keys; returns the names of those that it did not yet."""
     control = ControlHttpClient.from_server_address(address, False, root, interceptors=[])
+
+    def let_in(name: str) -> None:
+        try:
+            control.RegisterNode(RegisterNodeRequest(public_key=keys[name], name=name))
+        except httpx.HTTPStatusError as error:
+            reason = FlowerError.from_json(error.response.text)
+            if reason is None or reason.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
+                raise
+
     try:
         known = {node.public_key for node in control.ListNodes(ListNodesRequest()).nodes_info}
         new = [name for name, key in keys.items() if key not in known]
-        for name in new:
-            try:
-                control.RegisterNode(RegisterNodeRequest(public_key=keys[name], name=name))
-            except httpx.HTTPStatusError as error:
-                reason = FlowerError.from_json(error.response.text)
-                if reason is None or reason.code != ApiErrorCode.PUBLIC_KEY_ALREADY_IN_USE:
-                    raise
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            list(pool.map(let_in, new))
     finally:
         control.close()
     return new

@@ -52,8 +52,8 @@ with warnings.catch_warnings():
 POLL_S, LONGEST_POLL_S = 0.08, 1.0
 """Between questions for requests; it grows while nothing comes."""
 
-EACH_S, MOST_COUNTED = 0.02, 250
-"""Of that pause at least for each participant, up to so many: their questions would else keep the SuperLink busy."""
+EACH_S, BUSY_S, LONGEST_REST_S = 0.02, 0.3, 10.0
+"""Of that pause at least for each participant; of a question that shows a busy SuperLink; the limit of both."""
 
 AGAIN_S = 3.0
 """After which a connection that was lost is made anew."""
@@ -105,13 +105,16 @@ def why_lost(error: httpx.HTTPError, address: str) -> str:
     return f"{address} cannot be reached ({str(error) or type(error).__name__})"
 
 
-def shortest_pause(group: str) -> float:
-    """Seconds between questions.  group: of a request; the server says there how many participants it has.
+def rest_s(group: str, took_s: float) -> float:
+    """The shortest pause after a question, as those of many would else keep the SuperLink from all other work.
 
-    >>> shortest_pause("100"), shortest_pause("1000000"), shortest_pause("")
-    (2.0, 5.0, 0.0)
+    group: of the last request; the server says there how many participants it has.
+
+    >>> rest_s("100", 0.1), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("3", 0.5)
+    (2.0, 10.0, 0.0, 5.0)
     """
-    return EACH_S * min(int(group[:9]), MOST_COUNTED) if group.isdecimal() else 0.0
+    of_many = EACH_S * int(group[:9]) if group.isdecimal() else 0.0
+    return min(max(of_many, 10 * took_s if took_s > BUSY_S else 0.0), LONGEST_REST_S)
 
 
 class Connection:
@@ -128,14 +131,16 @@ class Connection:
     def serve(self) -> None:
         alive = SendNodeHeartbeatRequest(node=self._node, heartbeat_interval=INTERVAL_S)
         pulse = Pulse(lambda: self._client.SendNodeHeartbeat(alive))
-        pause, shortest = POLL_S, 0.0
+        pause, group = LONGEST_POLL_S, ""
         try:
             while True:
+                began = time.monotonic()
                 came = self._client.PullMessages(PullMessagesRequest(node=self._node))
+                took_s = time.monotonic() - began
                 for message, tree in zip(came.messages_list, came.message_object_trees, strict=True):
                     self._served(message, tree)
-                    pause, shortest = POLL_S, shortest_pause(message.metadata.group_id)
-                time.sleep(max(pause, shortest))
+                    pause, group = POLL_S, message.metadata.group_id
+                time.sleep(max(pause, rest_s(group, took_s)))
                 pause = min(1.1 * pause, LONGEST_POLL_S)
         finally:
             pulse.stop()
