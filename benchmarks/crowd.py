@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 from fedgen.clients.sites.site import Site
@@ -15,7 +16,13 @@ def join(path: Path) -> None:
     """Take part until the process ends."""
     site = Site(SiteFile.read(path), say=lambda sentence: None)
     keys = site.file.keys
-    serve(keys.server, site.file.beside(keys.root_certificates), site.file.key, site.answer, site.log.say)
+    serve(
+        keys.server,
+        site.file.beside(keys.root_certificates),
+        site.file.key,
+        site.answer,
+        partial(print, site.file.name, flush=True),
+    )
 
 
 if __name__ == "__main__":

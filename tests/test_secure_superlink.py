@@ -102,7 +102,7 @@ def test_sums_are_right_whoever_dies(count: int, studies: list[Study], tmp_path:
     known = states.answer(last)
     assert known is not None
     numbers = known[1][NUMBERS]
-    sought = [part.numpy().tobytes() for part in numbers.split(4)[:-1] if part.all()][::10]
+    sought = [part.numpy().tobytes() for part in numbers.split(4)[:-1] if part.all()][::4]
     assert len(sought) > 5
     for name in ("long", "link"):
         assert in_memory(study.processes[name].pid, [*sought, second.encode()]) == {second.encode()}

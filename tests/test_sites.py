@@ -594,7 +594,7 @@ def test_a_run_that_goes_on_says_for_whom_it_waits(
     resume(tmp_path / "sites", rounds=4, observers=[Watching()])
     told = [what for what in said if what]
     assert told[0] == "waiting for chur: not connected"
-    assert told[1].startswith("waiting for basel, bern, chur: no answer yet; one that a killed server")
+    assert told[1].startswith("waiting for basel, bern, chur: no answer yet")
     assert said[-1] == ""
 
 

@@ -238,8 +238,7 @@ class SitePool:
         """Send them the charter; those that take part are members from now on."""
         charter = bundle({"kind": "charter", "charter": self._charter.record()}, {})
         joining = {name: Request(charter, {"client": requests[name].details["client"]}) for name in names}
-        busy = "no answer yet; one that a killed server was just asking is free again after a minute"
-        with awaiting(self._doing, busy) as waiting:
+        with awaiting(self._doing, "no answer yet") as waiting:
             answers = self._answered(joining, deadline, waiting)
         self._members = (self._members - answers.keys()) | {name for name in answers if not reason_of(answers[name])}
         return answers

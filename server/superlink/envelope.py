@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import os
+import ssl
 import threading
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
+from typing import TypeVar
 
 import httpx
 
@@ -37,6 +39,7 @@ with warnings.catch_warnings():
         iterate_object_tree,
     )
     from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
+    from flwr.supercore.protobuf.client import ProtobufClient, ProtobufClientInterceptor
 
 BODY, TOLD = "body", "told"
 
@@ -133,6 +136,26 @@ def answer_in(message: Message) -> Answer | str:
     except (ValueError, RecursionError):
         return "it answered with something else than fedgen's messages"
     return Answer(value, body) if isinstance(value, dict) else "it answered with something else than fedgen's messages"
+
+
+IDLE_S = 3.0
+"""After which a connection is not used again.  The SuperLink closes it after 5 s, as httpx does; a request that meets
+that moment fails, and its sender takes the SuperLink for lost."""
+
+Client = TypeVar("Client", bound=ProtobufClient)
+
+
+def client_of(
+    kind: type[Client], address: str, root: bytes, interceptors: Sequence[ProtobufClientInterceptor]
+) -> Client:
+    """One that is used for long.  root: the certificate of the SuperLink's authority."""
+    trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusted.load_verify_locations(cadata=root.decode("ascii"))
+    client = kind(f"https://{address}", interceptors=interceptors, verify=trusted)
+    usual = client._client
+    client._client = httpx.Client(verify=trusted, timeout=usual.timeout, limits=httpx.Limits(keepalive_expiry=IDLE_S))
+    usual.close()
+    return client
 
 
 INTERVAL_S = 10

@@ -20,7 +20,7 @@ from fedgen.clients.sites.request import Answer, Request
 from fedgen.errors import FedgenError
 from fedgen.machine.memory import free_heap, share_heap
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.superlink.envelope import Packed, Pulse, answer_in, sent, unpacked
+from fedgen.server.superlink.envelope import Packed, Pulse, answer_in, client_of, sent, unpacked
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
@@ -93,14 +93,9 @@ class Link:
         with reaching(address):
             register(address, root, keys)
             token = self._token()
-            self._client = RuntimeHttpClient.from_server_address(
-                address,
-                False,
-                root,
-                interceptors=[
-                    RuntimeVersionHttpInterceptor(component_name="flwr-serverapp"),
-                    RuntimeTokenHttpInterceptor(token=token),
-                ],
+            version = RuntimeVersionHttpInterceptor(component_name="flwr-serverapp")
+            self._client = client_of(
+                RuntimeHttpClient, address, root, [version, RuntimeTokenHttpInterceptor(token=token)]
             )
             self._grid = HttpGrid(address, False, root, token=token)
             self._grid._client = self._client  # its own would end this process where a SuperLink has begun anew

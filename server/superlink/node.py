@@ -15,7 +15,7 @@ import httpx
 from fedgen.clients.sites.keys import private_key, read_certificate
 from fedgen.clients.sites.request import Answer
 from fedgen.machine.memory import share_heap
-from fedgen.server.superlink.envelope import INTERVAL_S, Packed, Pulse, opened, replied, unpacked
+from fedgen.server.superlink.envelope import INTERVAL_S, Packed, Pulse, client_of, opened, replied, unpacked
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
@@ -52,8 +52,11 @@ with warnings.catch_warnings():
 POLL_S, LONGEST_POLL_S = 0.08, 1.0
 """Between questions for requests; it grows while nothing comes."""
 
-EACH_S, BUSY_S, LONGEST_REST_S = 0.02, 0.3, 10.0
-"""Of that pause at least for each participant; of a question that shows a busy SuperLink; the limit of both."""
+EACH_S, LONGEST_REST_S = 0.02, 10.0
+"""Of that pause at least for each participant, and the limit of that."""
+
+PRESUMED = 50
+"""Participants, until the server has said how many there are."""
 
 AGAIN_S = 3.0
 """After which a connection that was lost is made anew."""
@@ -71,7 +74,7 @@ def serve(address: str, certificate: Path, key: Path, answering: Answering, say:
     last_reason = ""
     while True:
         signed: list[ProtobufClientInterceptor] = [version, NodeAuthHttpInterceptor(private, public)]
-        client = FleetHttpClient.from_server_address(address, False, root, interceptors=signed)
+        client = client_of(FleetHttpClient, address, root, signed)
         try:
             connection = Connection(client, public_key_to_bytes(public), answering, say)
             say(f"Connected to {address}.")
@@ -108,13 +111,13 @@ def why_lost(error: httpx.HTTPError, address: str) -> str:
 def rest_s(group: str, took_s: float) -> float:
     """The shortest pause after a question, as those of many would else keep the SuperLink from all other work.
 
-    group: of the last request; the server says there how many participants it has.
+    group: of the last request, where the server says how many participants it has.  Ten of them ask at a time at most.
 
-    >>> rest_s("100", 0.1), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("3", 0.5)
-    (2.0, 10.0, 0.0, 5.0)
+    >>> rest_s("100", 0.1), rest_s("100", 0.5), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("2", 0.5)
+    (2.0, 5.0, 10.0, 1.0, 0.1)
     """
-    of_many = EACH_S * int(group[:9]) if group.isdecimal() else 0.0
-    return min(max(of_many, 10 * took_s if took_s > BUSY_S else 0.0), LONGEST_REST_S)
+    participants = int(group[:9]) if group.isdecimal() else PRESUMED
+    return min(participants * max(EACH_S, took_s / 10), LONGEST_REST_S)
 
 
 class Connection:
@@ -131,7 +134,7 @@ class Connection:
     def serve(self) -> None:
         alive = SendNodeHeartbeatRequest(node=self._node, heartbeat_interval=INTERVAL_S)
         pulse = Pulse(lambda: self._client.SendNodeHeartbeat(alive))
-        pause, group = LONGEST_POLL_S, ""
+        pause, group = POLL_S, ""
         try:
             while True:
                 began = time.monotonic()
