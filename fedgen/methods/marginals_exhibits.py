@@ -107,7 +107,7 @@ def _numbers(figure: str, name: str, real: Array, drawn: Array, score: float) ->
     edges = np.linspace(low, high if high > low else low + 1, 25)
     if not np.nan_to_num(real % 1).any():  # each part has as many whole numbers
         width = ceil((high - low + 1) / 24)
-        edges = floor(low) - 0.5 + width * np.arange(2 + (ceil(high) - floor(low)) // width)
+        edges = floor(low) - 0.5 + width * np.arange(2 + (ceil(high) - floor(low)) // width, dtype=np.float64)
     return _shares(figure, f"{name}: likeness {score:.3f}", name, (real, drawn), edges, (edges[1:] + edges[:-1]) / 2)
 
 
