@@ -100,7 +100,7 @@ def proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Study, i
     home = tmp_path_factory.mktemp("proxied")
     asked = Experiment(
         data={"clients": 2, "validation": 0.0},
-        model={"name": "mlp", "hidden": [20_000]},  # more than a part of 5 MB
+        model={"name": "mlp", "hidden": [30_000]},  # more than a part of 8 MiB
         federation={"rounds": 2, "cohort": 1.0},
         tracking={"report": False},
     )

@@ -1,7 +1,7 @@
 """Requests and answers as messages of Flower. Large ones travel in parts, and equal ones are stored once.
 
-Every part is a request to the SuperLink of its sender and of its receiver, which costs it milliseconds. So a small
-message has its content in itself, and a random name as its only part, which nobody fetches.
+Every part is a call of the SuperLink by its sender and by its receiver, which costs it milliseconds. So a message has
+all but a large body in itself. It needs one part by which it is named; that is random, and nobody fetches it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import ssl
 import threading
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
@@ -19,29 +19,26 @@ from typing import TypeVar
 
 import httpx
 
-from fedgen.clients.sites.request import Answer, Request
+from fedgen.clients.sites.request import Answer
 
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
-    from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
-    from flwr.app.message import remove_content_from_message
+    from flwr.app import ConfigRecord, Message, RecordDict
+    from flwr.app.message.arraychunk import ArrayChunk
     from flwr.common.constant import ErrorCode
-    from flwr.common.serde import message_from_proto, message_to_proto
+    from flwr.common.serde import message_to_proto
     from flwr.proto.message_pb2 import Message as ProtoMessage
     from flwr.proto.message_pb2 import ObjectTree
     from flwr.supercore.inflatable.inflatable_object import (
         InflatableObject,
-        get_all_nested_objects,
-        get_object_tree,
-        iterate_object_tree,
     )
-    from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
+    from flwr.supercore.inflatable.inflatable_utils import ObjectPushError, pull_objects, push_objects
     from flwr.supercore.protobuf.client import ProtobufClient, ProtobufClientInterceptor
 
-BODY, TOLD = "body", "told"
+BODY, TOLD, PARTS = "body", "told", "parts"
 
 LATE = "no answer in time"
 
@@ -53,85 +50,97 @@ LOST = {
 """What the SuperLink answers in the place of a participant."""
 
 
-PART_S, LONGEST_PART_S = 0.02, 0.25
+PART_S, LONGEST_PART_S = 0.05, 0.25
 """After which a part is asked for again that is still on its way; it grows."""
+
+
+SMALL_BYTES, PART_BYTES = 1 << 18, 8 << 20
+
+MOST_REPEATED = 200
+"""Equal parts of a body, such as zeros: a few bytes could else fill the memory of their receiver."""
+
+Parts = dict[str, InflatableObject]
+"""By their numbers."""
+
+
+@dataclass(frozen=True)
+class Body:
+    """Bytes as they travel.  inside: the message itself.  order: numbers of the parts of larger ones."""
+
+    inside: bytes
+    order: list[str]
+    parts: Parts
+
+    @classmethod
+    def of(cls, body: bytes) -> Body:
+        if len(body) <= SMALL_BYTES:
+            return cls(body, [], {})
+        parts = [ArrayChunk(memoryview(body)[first : first + PART_BYTES]) for first in range(0, len(body), PART_BYTES)]
+        order = [part.object_id for part in parts]
+        return cls(b"", order, dict(zip(order, parts, strict=True)))
+
+    def content(self, text: str) -> RecordDict:
+        return RecordDict({TOLD: ConfigRecord({TOLD: text, BODY: self.inside, PARTS: " ".join(self.order)})})
 
 
 @dataclass(frozen=True)
 class Packed:
-    """A message on its way.  head, tree: what the SuperLink is told first.  parts: what it gets then, by number."""
+    """A message on its way.  head, tree: what the SuperLink is told first.  parts: what it gets then."""
 
     head: ProtoMessage
     tree: ObjectTree
-    parts: dict[str, InflatableObject]
+    parts: Parts
 
     @classmethod
-    def of(cls, message: Message) -> Packed:
-        large = BODY in message.content
-        root = message if large else ConfigRecord({TOLD: token_hex(16)})
-        message.metadata.__dict__["_message_id"] = root.object_id
-        head = message_to_proto(remove_content_from_message(message) if large else message)
-        return cls(head, get_object_tree(root), get_all_nested_objects(root))
+    def of(cls, message: Message, body: Body) -> Packed:
+        name = ConfigRecord({TOLD: token_hex(16)})
+        message.metadata.__dict__["_message_id"] = name.object_id
+        tree = ObjectTree(object_id=name.object_id, children=[ObjectTree(object_id=number) for number in body.parts])
+        return cls(message_to_proto(message), tree, {name.object_id: name, **body.parts})
 
 
-def unpacked(head: ProtoMessage, tree: ObjectTree, pull: Callable[[str], bytes]) -> Message:
-    """pull: a part by its number.  Raises ObjectPullError where one does not arrive."""
-    if not tree.children:
-        return message_from_proto(head)
-    numbers = [part.object_id for part in iterate_object_tree(tree)]
-    parts = pull_objects(numbers, pull, max_tries_per_object=None, initial_backoff=PART_S, backoff_cap=LONGEST_PART_S)
-    message = inflate_object_from_contents(tree.object_id, parts)
-    assert isinstance(message, Message)
-    message.metadata.__dict__["_message_id"] = tree.object_id
-    return message
+def push_parts(packed: Sequence[Packed], wanted: Collection[str], push: Callable[[str, bytes], None]) -> None:
+    """Those that the SuperLink wants.  Raises ObjectPushError."""
+    names = {each.tree.object_id for each in packed}
+
+    def pushed(number: str, content: bytes) -> None:
+        try:
+            push(number, content)
+        except (ObjectPushError, httpx.HTTPStatusError):
+            if number not in names:  # whose message may have been read and confirmed already
+                raise
+
+    parts = {number: part for each in packed for number, part in each.parts.items()}
+    push_objects(parts, pushed, object_ids_to_push={*wanted})
 
 
-def array_of(body: bytes) -> ArrayRecord | None:
-    """Of a body of more than 256 KiB, as flwr divides arrays alone into parts; None for a small one."""
-    return None if len(body) <= 1 << 18 else ArrayRecord({BODY: Array("uint8", (len(body),), "fedgen", body)})
+def opened(message: Message, pull: Callable[[str], bytes]) -> tuple[bytes, str]:
+    """(bytes, text) of `Body.content`.  pull: a part by its number.
 
-
-def content_of(body: bytes, text: str, array: ArrayRecord | None) -> RecordDict:
-    """array: `array_of` the body."""
-    if array is None:
-        return RecordDict({TOLD: ConfigRecord({TOLD: text, BODY: body})})
-    return RecordDict({TOLD: ConfigRecord({TOLD: text}), BODY: array})
-
-
-def opened(message: Message) -> tuple[bytes, str]:
-    """(bytes, text) of `content_of`.
-
-    Raises ValueError for any other message.
+    Raises ValueError for any other message, ObjectPullError where a part does not arrive.
     """
     try:
-        content = message.content
-        record = content[TOLD]
-        body = content[BODY][BODY] if BODY in content else record[BODY]
-        body = body.data if isinstance(body, Array) else body
-        if not isinstance(body, bytes):
-            raise TypeError
-        return body, str(record[TOLD])
+        record = message.content[TOLD]
+        body, order, text = record[BODY], str(record[PARTS]).split(), str(record[TOLD])
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError("the message is none of fedgen's") from error
+    if not isinstance(body, bytes) or len(order) > 2 * len({*order}) + MOST_REPEATED:
+        raise ValueError("the message is none of fedgen's")
+    if not order:
+        return body, text
+    parts = pull_objects(
+        [*dict.fromkeys(order)], pull, max_tries_per_object=None, initial_backoff=PART_S, backoff_cap=LONGEST_PART_S
+    )
+    chunks = {number: ArrayChunk.inflate(parts.pop(number)).data for number in [*parts]}
+    return b"".join(chunks[number] for number in order), text
 
 
-def sent(requests: Sequence[Request]) -> list[RecordDict]:
-    """What several have in common is one record for all of them."""
-    bodies = {id(request.common): request.common for request in requests}
-    arrays = {key: array_of(body) for key, body in bodies.items()}
-    return [content_of(request.common, request.details_text, arrays[id(request.common)]) for request in requests]
-
-
-def replied(answer: Answer) -> RecordDict:
-    return content_of(answer.message, json.dumps(answer.reply), array_of(answer.message))
-
-
-def answer_in(message: Message) -> Answer | str:
+def answer_in(message: Message, pull: Callable[[str], bytes]) -> Answer | str:
     """An answer, or why there is none."""
     if message.has_error():
         return LOST.get(message.error.code) or f"{message.error.reason or 'error'} ({message.error.code})"
     try:
-        body, told = opened(message)
+        body, told = opened(message, pull)
         value = json.loads(told)
     except (ValueError, RecursionError):
         return "it answered with something else than fedgen's messages"

@@ -20,13 +20,13 @@ from fedgen.clients.sites.request import Answer, Request
 from fedgen.errors import FedgenError
 from fedgen.machine.memory import free_heap, share_heap
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.superlink.envelope import Packed, Pulse, answer_in, client_of, sent, unpacked
+from fedgen.server.superlink.envelope import Body, Packed, Pulse, answer_in, client_of, push_parts
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
     from flwr.app import Message
     from flwr.cli.build import build_fab_from_files
-    from flwr.common.serde import fab_to_proto, run_from_proto
+    from flwr.common.serde import fab_to_proto, message_from_proto, run_from_proto
     from flwr.proto.control_pb2 import ListNodesRequest, RegisterNodeRequest, StartRunRequest
     from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
     from flwr.proto.message_pb2 import Message as ProtoMessage
@@ -42,12 +42,11 @@ with warnings.catch_warnings():
     from flwr.supercore.control import ControlHttpClient
     from flwr.supercore.error import ApiErrorCode, FlowerError
     from flwr.supercore.fab import Fab
-    from flwr.supercore.inflatable.inflatable_object import no_object_id_recompute
     from flwr.supercore.inflatable.inflatable_protobuf_utils import (
         make_pull_object_fn_protobuf,
         make_push_object_fn_protobuf,
     )
-    from flwr.supercore.inflatable.inflatable_utils import ObjectPullError, push_objects
+    from flwr.supercore.inflatable.inflatable_utils import ObjectPullError
     from flwr.supercore.interceptors import RuntimeTokenHttpInterceptor, RuntimeVersionHttpInterceptor
     from flwr.supercore.primitives.asymmetric import public_key_to_bytes
     from flwr.supercore.run import RunNotRunningException
@@ -138,21 +137,20 @@ class Link:
         """Send them to their nodes; returns their numbers in order."""
         if not requests:
             return []
-        contents = sent([*requests.values()])
-        messages = [
-            Message(content, node, "query", ttl=timeout_s, group_id=self._group)
-            for node, content in zip(requests, contents, strict=True)
-        ]
-        with reaching(self._address), no_object_id_recompute():
-            packed = [*map(Packed.of, messages)]
-            heads, trees = [each.head for each in packed], [each.tree for each in packed]
+        bodies = {common: Body.of(common) for common in {request.common for request in requests.values()}}
+        packed = [self._packed(node, request, bodies[request.common], timeout_s) for node, request in requests.items()]
+        heads, trees = [each.head for each in packed], [each.tree for each in packed]
+        with reaching(self._address):
             taken = self._client.PushMessages(PushAppMessagesRequest(messages_list=heads, message_object_trees=trees))
-            parts = {number: part for each in packed for number, part in each.parts.items()}
             push = make_push_object_fn_protobuf(self._client.PushObject, self._grid.node, self._run, taken.session_id)
-            push_objects(parts, push, object_ids_to_push={*taken.objects_to_push})
-        del contents, messages, packed, parts
-        free_heap()  # of the parts in which large messages went
+            push_parts(packed, taken.objects_to_push, push)
+        if any(len(body.order) > 1 for body in bodies.values()):
+            free_heap()  # of the parts in which they went
         return [*taken.message_ids]
+
+    def _packed(self, node: int, request: Request, body: Body, timeout_s: float) -> Packed:
+        content = body.content(request.details_text)
+        return Packed.of(Message(content, node, "query", ttl=timeout_s, group_id=self._group), body)
 
     def replies(self, numbers: list[str]) -> list[tuple[str, Answer | str]]:
         """(number of the request, answer) of those that have come."""
@@ -165,13 +163,13 @@ class Link:
         self._done.append(request)
         pull = make_pull_object_fn_protobuf(self._client.PullObject, self._grid.node, self._run)
         try:
-            answer = answer_in(unpacked(reply, tree, pull))
+            answer = answer_in(message_from_proto(reply), pull)
         except ObjectPullError as error:
             return request, f"its answer did not arrive whole ({error})"
-        if tree.children:
+        if len(tree.children) > 1:
             self._confirm(tree.object_id)
             free_heap()
-        else:  # whose only part may still be on its way
+        else:
             self._done.append(tree.object_id)
         return request, answer
 

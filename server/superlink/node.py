@@ -15,11 +15,12 @@ import httpx
 from fedgen.clients.sites.keys import private_key, read_certificate
 from fedgen.clients.sites.request import Answer
 from fedgen.machine.memory import share_heap
-from fedgen.server.superlink.envelope import INTERVAL_S, Packed, Pulse, client_of, opened, replied, unpacked
+from fedgen.server.superlink.envelope import INTERVAL_S, Body, Packed, Pulse, client_of, opened, push_parts
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
     from flwr.app import Message
+    from flwr.common.serde import message_from_proto
     from flwr.proto.fleet_pb2 import (
         ActivateNodeRequest,
         DeactivateNodeRequest,
@@ -30,9 +31,6 @@ with warnings.catch_warnings():
     from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
     from flwr.proto.message_pb2 import Message as ProtoMessage
     from flwr.proto.node_pb2 import Node
-    from flwr.supercore.inflatable.inflatable_object import (
-        no_object_id_recompute,
-    )
     from flwr.supercore.inflatable.inflatable_protobuf_utils import (
         make_pull_object_fn_protobuf,
         make_push_object_fn_protobuf,
@@ -40,7 +38,6 @@ with warnings.catch_warnings():
     from flwr.supercore.inflatable.inflatable_utils import (
         ObjectPullError,
         ObjectPushError,
-        push_objects,
     )
     from flwr.supercore.interceptors import RuntimeVersionHttpInterceptor
     from flwr.supercore.primitives.asymmetric import public_key_to_bytes
@@ -163,34 +160,31 @@ class Connection:
 
     def _answer(self, head: ProtoMessage, tree: ObjectTree) -> None:
         run = head.metadata.run_id
-        message = unpacked(head, tree, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
-        if tree.children:  # the server confirms small ones
-            self._client.ConfirmMessageReceived(
-                ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
-            )
+        message = message_from_proto(head)
         TaskIdentity.run_id = TaskIdentity.task_id = run
         began = time.perf_counter()
         try:
-            body, told = opened(message)
+            body, told = opened(message, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
+            if tree.children:  # the server confirms small ones
+                self._client.ConfirmMessageReceived(
+                    ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
+                )
             answer = self._answering(body, json.loads(told))
         except ValueError:
             answer = Answer({"refused": "the request is none of fedgen's"})
-        self._reply(run, Message(replied(answer), reply_to=message), time.perf_counter() - began)
+        self._reply(message, answer, time.perf_counter() - began)
 
-    def _reply(self, run: int, reply: Message, seconds: float) -> None:
-        with no_object_id_recompute():
-            packed = Packed.of(reply)
-            response = self._client.PushMessages(
-                PushMessagesRequest(
-                    node=self._node,
-                    messages_list=[packed.head],
-                    message_object_trees=[packed.tree],
-                    clientapp_runtime_list=[seconds],
-                )
+    def _reply(self, request: Message, answer: Answer, seconds: float) -> None:
+        body = Body.of(answer.message)
+        packed = Packed.of(Message(body.content(json.dumps(answer.reply)), reply_to=request), body)
+        taken = self._client.PushMessages(
+            PushMessagesRequest(
+                node=self._node,
+                messages_list=[packed.head],
+                message_object_trees=[packed.tree],
+                clientapp_runtime_list=[seconds],
             )
-            push = make_push_object_fn_protobuf(self._client.PushObject, self._node, run, response.session_id)
-            try:
-                push_objects(packed.parts, push, object_ids_to_push={*response.objects_to_push})
-            except (ObjectPushError, httpx.HTTPStatusError):
-                if packed.tree.children:  # else the server may have read it, and gone on
-                    raise
+        )
+        run = request.metadata.run_id
+        push = make_push_object_fn_protobuf(self._client.PushObject, self._node, run, taken.session_id)
+        push_parts([packed], taken.objects_to_push, push)
