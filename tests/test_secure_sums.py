@@ -150,7 +150,7 @@ def test_wrong_shares_open_no_sum() -> None:
     begun = {part.number: part.begun for part in everyone}
     sent = {part.number: part.masked(numbers_of(part), mail_for(part, begun), MODEL) for part in everyone}
     signatures = {number: signature for number, (_, signature) in sent.items()}
-    opened = {part.number: part.opened([0, 1, 2], signatures) for part in everyone}
+    opened = {part.number: part.opened([0, 1, 2], signatures) for part in everyone[:2]}
     opened[0]["own"]["2"] = opened[0]["own"]["1"]
     total = sent[0][0] + sent[1][0] + sent[2][0]
     with pytest.raises(ValueError, match="shares of participant 2 are wrong"):

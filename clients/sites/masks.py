@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import torch
+import numpy as np
 from Crypto.Protocol.SecretSharing import Shamir
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -75,10 +75,11 @@ def add_mask(numbers: Tensor, seed: bytes, sign: int = 1) -> Tensor:
     """int64[d], after numbers that are even over all of them were added in place, or taken away."""
     stream = Cipher(AES(derived_key(seed, "mask")), CTR(bytes(16))).encryptor()
     zeros, drawn = bytes(8 * AT_ONCE), bytearray(8 * AT_ONCE)
-    mask = torch.frombuffer(drawn, dtype=torch.int64)
-    for part in numbers.split(AT_ONCE):
+    mask, whole = np.frombuffer(drawn, dtype=np.int64), numbers.numpy()
+    for first in range(0, len(whole), AT_ONCE):
         stream.update_into(zeros, drawn)
-        part.add_(mask[: len(part)], alpha=sign)
+        part = whole[first : first + AT_ONCE]
+        (np.add if sign > 0 else np.subtract)(part, mask[: len(part)], out=part)
     return numbers
 
 
@@ -196,7 +197,7 @@ class Part:
 
     def opened(self, left: Sequence[int], signatures: Mapping[int, bytes]) -> dict[str, Json]:
         """Shares of the own masks of those that are in the sum, and of the pairs of those that have gone: never both of
-        one participant, and only if as many have signed the same list."""
+        one participant, and only if as many have signed the same list.  With them its own seed, which they tell too."""
         if not self.trusted or [*left] not in ([*(self.left or ())], sorted(self.trusted)):
             raise Refused("it has not signed that list of those that are in the sum")
         if self.opened_for not in (None, left):
@@ -213,7 +214,7 @@ class Part:
         self.opened_for = left
         stay = {str(member): self.trusted[member].own.hex() for member in left}
         gone = {str(member): each.pairs.hex() for member, each in self.trusted.items() if member not in left}
-        return {"own": stay, "pairs": gone}
+        return {"own": stay, "pairs": gone, "seed": self.seeds.own.hex()}
 
 
 def listed(left: Sequence[int], asked: str) -> bytes:
@@ -249,7 +250,7 @@ def without_masks(
 
     total = total.clone()
     for member in left:
-        own = seed("own", member)
+        own = bytes.fromhex(opened[member]["seed"]) if member in opened else seed("own", member)
         if Seeds(own, b"").own_check != begun[member]["check"]:
             raise ValueError(f"the shares of participant {member} are wrong")
         add_mask(total, own, -1)

@@ -6,6 +6,7 @@ import hashlib
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 from cryptography.exceptions import InvalidSignature, InvalidTag
 from cryptography.hazmat.primitives import hashes
@@ -100,7 +101,12 @@ def derived_key(secret: bytes, about: str) -> bytes:
 
 
 def _shared(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePublicKey, about: str) -> bytes:
-    return derived_key(private.exchange(ec.ECDH(), public), about)
+    return derived_key(_exchanged(private, public.public_numbers()), about)
+
+
+@lru_cache(maxsize=4096)  # a secure sum needs that with every other participant twice
+def _exchanged(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePublicNumbers) -> bytes:
+    return private.exchange(ec.ECDH(), public.public_key())
 
 
 def _digest(body: bytes, about: str) -> bytes:
