@@ -122,25 +122,26 @@ def secure(tiny: bool) -> list[str]:
     asked = {"plain": plain, "secure": plain.replace(privacy={"sums": "secure"})}
     seconds: dict[str, list[float]] = {kind: [] for kind in asked}
     sent: dict[str, float] = {}
-    for _ in range(1 if tiny else 2):
-        for kind, each in asked.items():
-            with study(each, counted=True, names=names) as (begun, counter):
-                assert counter is not None
-                begun.run("played")
-                assert begun.ended("played") == 0, begun.said("played")
-                seconds[kind] += seconds_of(begun, "played")[1:]
-                sent[kind] = counter.up / size / each.federation.rounds
-    spent = {kind: median(each) for kind, each in seconds.items()}
+    with study(plain, counted=True, names=names) as (begun, counter):
+        assert counter is not None
+        for turn in range(1 if tiny else 3):
+            for kind, each in asked.items():
+                before, out = counter.up, f"{kind}{turn}"
+                begun.run(out, each)
+                assert begun.ended(out) == 0, begun.said(out)
+                seconds[kind] += seconds_of(begun, out)[1:]
+                sent[kind] = (counter.up - before) / size / each.federation.rounds
+    spent = {kind: f"{median(each):.2f} ({min(each):.2f} to {max(each):.2f})" for kind, each in seconds.items()}
     return [
         f"{len(names)} participants, {size / 4e6:.1f} million weights, plain and secure: seconds of a round; bytes "
         "sent, over those of an update",
-        f"{spent['plain']:.2f}, {spent['secure']:.2f}; {sent['plain']:.2f}, {sent['secure']:.2f}",
+        f"{spent['plain']}, {spent['secure']}; {sent['plain']:.2f}, {sent['secure']:.2f}",
     ]
 
 
-def crowd(tiny: bool) -> list[str]:
+def crowd(tiny: bool, count: int = 100) -> list[str]:
     """Small models, 25 participants in a process.  What limits it is whose processor seconds grow with their number."""
-    names = [f"site{number}" for number in range(6 if tiny else 100)]
+    names = [f"site{number}" for number in range(6 if tiny else count)]
     rounds = 2 if tiny else 10
     chosen = experiment([16], rounds).replace(data={"clients": len(names), "partition": "iid"})
     with tempfile.TemporaryDirectory() as home:
@@ -221,4 +222,4 @@ PARTS = {"rounds": rounds, "bytes": transferred, "secure": secure, "crowd": crow
 
 if __name__ == "__main__":
     words = [word for word in sys.argv[1:] if word != "--tiny"]
-    print(table(("three participants", "value"), [PARTS[word]("--tiny" in sys.argv) for word in words or PARTS]))
+    print(table(("measure", "value"), [PARTS[word]("--tiny" in sys.argv) for word in words or PARTS]))
