@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 
 import pytest
 
@@ -39,3 +40,22 @@ def test_equal_parts_travel_once_and_fill_no_memory() -> None:
     endless = Carried(Body(b"", body.order * envelope.MOST_REPEATED, body.parts))
     with pytest.raises(ValueError, match="none of fedgen's"):
         opened(endless, endless.pull)  # type: ignore[arg-type]
+
+
+def test_nothing_is_sent_once_a_pulse_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its connection is closed then, and a file that is opened next may get its number."""
+    monkeypatch.setattr(envelope, "EVERY_S", 0.0)
+    began, stopped = threading.Event(), threading.Event()
+    late: list[bool] = []
+
+    def beat() -> None:
+        began.set()
+        late.append(stopped.wait(0.1))
+
+    pulse = envelope.Pulse(beat)
+    began.wait()
+    pulse.stop()
+    ended = [*late]
+    stopped.set()
+    assert ended
+    assert not any(ended)

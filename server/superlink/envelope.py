@@ -188,4 +188,6 @@ class Pulse:
                 self._beat()
 
     def stop(self) -> None:
+        """Returns after the last beat, which would else write into whatever gets the number of a closed socket."""
         self._ended.set()
+        self._thread.join()

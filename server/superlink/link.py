@@ -106,6 +106,7 @@ class Link:
         self._run = task.run.run_id
         self._group = str(len(keys))
         self._done: deque[str] = deque()  # messages that are confirmed later, as no round has to wait for that
+        self._closing = False
         self._tidying = Pulse(self._tidy)
         self._pulse = Pulse(lambda: self._client.SendTaskHeartbeat(SendTaskHeartbeatRequest()))
 
@@ -166,15 +167,16 @@ class Link:
             answer = answer_in(message_from_proto(reply), pull)
         except ObjectPullError as error:
             return request, f"its answer did not arrive whole ({error})"
-        if len(tree.children) > 1:
+        if tree.children:
             self._confirm(tree.object_id)
-            free_heap()
         else:
             self._done.append(tree.object_id)
+        if len(tree.children) > 1:
+            free_heap()
         return request, answer
 
     def _tidy(self) -> None:
-        for _ in range(len(self._done)):
+        while self._done and not self._closing:
             self._confirm(self._done.popleft())
 
     def _confirm(self, number: str) -> None:
@@ -185,6 +187,7 @@ class Link:
 
     def close(self) -> None:
         """End the run of the SuperLink; without this it ends by itself, for want of heartbeats."""
+        self._closing = True
         self._pulse.stop()
         self._tidying.stop()
         with suppress(httpx.HTTPError, RunNotRunningException):

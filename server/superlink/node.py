@@ -49,7 +49,7 @@ with warnings.catch_warnings():
 POLL_S, LONGEST_POLL_S = 0.08, 1.0
 """Between questions for requests; it grows while nothing comes."""
 
-EACH_S, LONGEST_REST_S = 0.02, 10.0
+EACH_S, LONGEST_REST_S = 0.02, 5.0
 """Of that pause at least for each participant, and the limit of that."""
 
 PRESUMED = 50
@@ -110,8 +110,8 @@ def rest_s(group: str, took_s: float) -> float:
 
     group: of the last request, where the server says how many participants it has.  Ten of them ask at a time at most.
 
-    >>> rest_s("100", 0.1), rest_s("100", 0.5), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("2", 0.5)
-    (2.0, 5.0, 10.0, 1.0, 0.1)
+    >>> rest_s("100", 0.1), rest_s("100", 0.4), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("2", 0.5)
+    (2.0, 4.0, 5.0, 1.0, 0.1)
     """
     participants = int(group[:9]) if group.isdecimal() else PRESUMED
     return min(participants * max(EACH_S, took_s / 10), LONGEST_REST_S)
