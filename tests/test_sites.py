@@ -551,6 +551,18 @@ def wards(folder: Path, **test: str) -> Path:
     return sites.write(path, path.read_text().replace('test = "digits"', f"test = {{ {table} }}"))
 
 
+def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_path: Path) -> None:
+    file, titles = wards(tmp_path), []
+    rows = (tmp_path / "test.csv").read_text()
+    for name in sites.NAMES:
+        sites.write(tmp_path / f"{name}.csv", rows)
+    joined(MemoryPost({name: sites.site(tmp_path, name, data=f"{name}.csv") for name in sites.NAMES}))
+    watching = Observer()
+    watching.start = lambda plan: titles.append(plan.data[0])
+    run(experiment(federation={"rounds": 1}, runtime={"sites": str(file)}), tmp_path / "sites", observers=[watching])
+    assert titles == ["test: 60 test samples"]
+
+
 def test_marginals_are_told_where_participants_have_their_schema(tmp_path: Path) -> None:
     private = experiment(training={"method": {"name": "marginals", "noise": "each"}, "steps": None})
     place = r'test = \{ name = "table", path = "\.\.\.", schema = "\.\.\." \} in the file of --sites'

@@ -230,7 +230,8 @@ class Life:
             return ()
         dropped = 0 if data.schema is None else data.schema.dropped
         left_out = f"; {dropped:,} rows with empty cells left out" if dropped else ""
-        title = f"{data.name}: {len(data.y):,} training and {len(data.test_y):,} test samples{left_out}"
+        training = f"{len(data.y):,} training and " if self.sites is None else ""  # participants have these
+        title = f"{data.name}: {training}{len(data.test_y):,} test samples{left_out}"
         return title, *lines(data.overview, MOST_COLUMNS)
 
     def _backend(self, standing: Standing) -> Backend:
