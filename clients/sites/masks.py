@@ -74,8 +74,10 @@ class Seeds:
 def add_mask(numbers: Tensor, seed: bytes, sign: int = 1) -> Tensor:
     """int64[d], after numbers that are even over all of them were added in place, or taken away."""
     stream = Cipher(AES(derived_key(seed, "mask")), CTR(bytes(16))).encryptor()
-    zeros, drawn = bytes(8 * AT_ONCE), bytearray(8 * AT_ONCE)
-    mask, whole = np.frombuffer(drawn, dtype=np.int64), numbers.numpy()
+    zeros = bytes(8 * AT_ONCE)
+    drawn = bytearray(zeros)
+    mask = np.frombuffer(drawn, dtype=np.int64)
+    whole = numbers.numpy()
     for first in range(0, len(whole), AT_ONCE):
         stream.update_into(zeros, drawn)
         part = whole[first : first + AT_ONCE]
@@ -83,9 +85,9 @@ def add_mask(numbers: Tensor, seed: bytes, sign: int = 1) -> Tensor:
     return numbers
 
 
-def pair_seed(mine: X25519PrivateKey, other: bytes, asked: str) -> bytes:
+def pair_seed(mine: X25519PrivateKey, other: bytes, request: str) -> bytes:
     """Of the mask that the first of two participants adds, and the second takes away if it was asked alike."""
-    return mine.exchange(X25519PublicKey.from_public_bytes(other)) + asked.encode()
+    return mine.exchange(X25519PublicKey.from_public_bytes(other)) + request.encode()
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,7 @@ class Part:
     private: ec.EllipticCurvePrivateKey
     publics: Mapping[int, ec.EllipticCurvePublicKey]
     seeds: Seeds = field(default_factory=Seeds)
-    asked: str = ""
+    request: str = ""
     masks: tuple[bytes, str, Mapping[int, bytes]] | None = None
     trusted: dict[int, Entrusted] = field(default_factory=dict)
     left: Sequence[int] | None = None
@@ -151,12 +153,12 @@ class Part:
     def _letter(self, sender: int, receiver: int) -> str:
         return f"{self.terms.name} from {sender} to {receiver}"
 
-    def masked(self, numbers: Tensor, mail: Mapping[int, bytes], asked: str) -> tuple[Tensor, bytes]:
+    def masked(self, numbers: Tensor, mail: Mapping[int, bytes], request: str) -> tuple[Tensor, bytes]:
         """(numbers int64[d] with the masks of all who have begun, the signature under the list of all of them).
 
-        mail: what each other one of them has sealed for this one.  asked: a digest of what all of them were sent.
+        mail: what each other one of them has sealed for this one.  request: a digest of what all of them were sent.
         """
-        masks = hashlib.sha256(numbers.contiguous().numpy().data).digest(), asked, mail
+        masks = hashlib.sha256(numbers.contiguous().numpy().data).digest(), request, mail
         if self.masks not in (None, masks):  # the same masks would cancel in the difference of both answers
             raise Refused("it has sent other numbers for this sum, or for others, and they are not masked again")
         if self.number in mail or not {*mail} <= {*self.terms.members} or len(mail) + 1 < self.terms.fewest:
@@ -170,12 +172,12 @@ class Part:
             }
         except Malformed as error:
             raise Refused(str(error)) from error
-        self.masks, self.asked = masks, asked
+        self.masks, self.request = masks, request
         self.trusted = {**opened, self.number: self._shares[self.number]}
         sent = add_mask(numbers.clone(), self.seeds.own)
         mine = self.seeds.pair_key
         for other, entrusted in opened.items():
-            add_mask(sent, pair_seed(mine, entrusted.key, asked), 1 if self.number < other else -1)
+            add_mask(sent, pair_seed(mine, entrusted.key, request), 1 if self.number < other else -1)
         return sent, self._signed(sorted(self.trusted))
 
     def agreed(self, left: Sequence[int]) -> bytes:
@@ -193,7 +195,7 @@ class Part:
         return self._signed(left)
 
     def _signed(self, left: Sequence[int]) -> bytes:
-        return signed(listed(left, self.asked), self.private, self.terms.name)
+        return signed(listed(left, self.request), self.private, self.terms.name)
 
     def opened(self, left: Sequence[int], signatures: Mapping[int, bytes]) -> dict[str, Json]:
         """Shares of the own masks of those that are in the sum, and of the pairs of those that have gone: never both of
@@ -206,7 +208,7 @@ class Part:
             if signer not in left:
                 raise Refused(f"participant {signer} is not in the sum")
             try:
-                check_signed(listed(left, self.asked), signature, self.publics[signer], self.terms.name)
+                check_signed(listed(left, self.request), signature, self.publics[signer], self.terms.name)
             except Malformed as error:
                 raise Refused(f"participant {signer} has not signed the same list") from error
         if len(signatures) < self.terms.fewest:
@@ -217,9 +219,9 @@ class Part:
         return {"own": stay, "pairs": gone, "seed": self.seeds.own.hex()}
 
 
-def listed(left: Sequence[int], asked: str) -> bytes:
+def listed(left: Sequence[int], request: str) -> bytes:
     """As it is signed."""
-    return json.dumps([asked, *left]).encode()
+    return json.dumps([request, *left]).encode()
 
 
 def brought_back(shares: Mapping[int, bytes], terms: Terms) -> bytes:
@@ -236,11 +238,11 @@ def without_masks(
     begun: Mapping[int, Mapping[str, Any]],
     left: Sequence[int],
     opened: Mapping[int, Any],
-    asked: str,
+    request: str,
 ) -> Tensor:
     """int64[d]: the sum of the numbers of those `left`.
 
-    total[d]: of what they sent.  begun, opened: as in `Part`, by participant.  asked: as there.
+    total[d]: of what they sent.  begun, opened: as in `Part`, by participant.  request: as there.
 
     Raises ValueError where shares are wrong, so that nobody can tell the sum.
     """
@@ -259,5 +261,5 @@ def without_masks(
         if key.public_key().public_bytes_raw().hex() != begun[member]["key"]:
             raise ValueError(f"the shares of participant {member} are wrong")
         for other in left:
-            add_mask(total, pair_seed(key, bytes.fromhex(begun[other]["key"]), asked), -1 if other < member else 1)
+            add_mask(total, pair_seed(key, bytes.fromhex(begun[other]["key"]), request), -1 if other < member else 1)
     return total

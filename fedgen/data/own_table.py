@@ -217,7 +217,8 @@ class OwnTable(Source):
             labels = np.empty(len(test), np.int64)
             labels[~test], labels[test] = parts
             if classes[::-1] == no_and_yes:  # no is the class 0 in every language, as by a schema
-                classes, labels = no_and_yes, 1 - labels
+                classes = no_and_yes
+                labels = 1 - labels
         inferred = [(name, own.categories) for name, own in used.items() if name not in roles.categorical]
         remarks += unread(inferred, settings.reader.doubts)
         named = {name: own.categories for name, own in used.items()} | {roles.label: classes}

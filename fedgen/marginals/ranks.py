@@ -72,14 +72,14 @@ class Products:
 
 
 def _guessed(
-    counts: Numbers, deviation: float, scores: Numbers, own: Array, of_parts: Numbers, cut: Numbers, rows: Numbers
+    counts: Numbers, deviation: float, scores: Numbers, parts: Array, of_parts: Numbers, cut: Numbers, rows: Numbers
 ) -> tuple[Numbers, Numbers]:
     """([groups, r, r]: what relations add to the sums of products, by the counts; [r, r]: the variance of its error).
 
-    own[D, r]: which parts each column has.  Bins see a share of the variance of ranks, and of a straight relation the
+    parts[D, r]: which parts each column has.  Bins see a share of the variance of ranks, and of a straight relation the
     product of two such shares.
     """
-    laws = own * (of_parts.sum(0) + TINY)[:, None]
+    laws = parts * (of_parts.sum(0) + TINY)[:, None]
     laws /= laws.sum(0).clip(TINY)
     centred = scores - (laws * scores).sum(0)
     shares = cut.T @ laws

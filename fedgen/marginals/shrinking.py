@@ -125,11 +125,11 @@ class Margins:
     def certain(self, shapes: Sequence[Shapes], variance: float) -> list[Numbers]:
         """`of_bins` with less of what may be noise in the differences between groups.  variance: of a count."""
         labels = Shapes.of(self.rows, ordered=False).vectors
-        unrelated = [np.outer(self.rows / self.rows.sum(), own.sum(0)) for own in self.of_bins]
+        unrelated = [np.outer(self.rows / self.rows.sum(), of_column.sum(0)) for of_column in self.of_bins]
         related = expected(
             [
-                Noisy(labels.T @ (own - alike) @ shape.vectors, shape.plain, variance * part)
-                for own, alike, shape, part in zip(self.of_bins, unrelated, shapes, self.variances, strict=True)
+                Noisy(labels.T @ (of_column - alike) @ shape.vectors, shape.plain, variance * part)
+                for of_column, alike, shape, part in zip(self.of_bins, unrelated, shapes, self.variances, strict=True)
             ]
         )
         return [a + labels @ b @ shape.vectors.T for a, b, shape in zip(unrelated, related, shapes, strict=True)]

@@ -217,8 +217,11 @@ class Model:
 TOKENS = 4096
 """Tokens that a model reads at once in evaluation: those of more samples leave the cache, and fill gigabytes."""
 
-PIXELS, IMAGES_LEAST = 1 << 17, 32
-"""The same for images; with fewer of them, reading the weights takes longer than using them."""
+PIXELS = 1 << 17
+"""The same for the numbers of images."""
+
+IMAGES_LEAST = 32
+"""With fewer at once, reading the weights takes longer than using them."""
 
 
 def draw_xavier(module: nn.Module) -> None:

@@ -59,11 +59,11 @@ class AgreedRoles:
 
 def without_constants(roles: Roles, declaration: Declaration, settings: TableSettings) -> Roles:
     """Without features that can have one value alone, unless the experiment keeps them, or there are no others."""
-    kept = {matching_name(name, declaration.columns) for name in (*settings.keep, *settings.categorical)}
+    wanted = {matching_name(name, declaration.columns) for name in (*settings.keep, *settings.categorical)}
     constant = {
         name: ONE_VALUE
         for name in roles.features
-        if name not in kept and len(with_gap_categories(declaration.columns[name], settings.empty).categories) == 1
+        if name not in wanted and len(with_gap_categories(declaration.columns[name], settings.empty).categories) == 1
         if declaration.columns[name].missing == "refuse"
     }
     features = tuple(name for name in roles.features if name not in constant)

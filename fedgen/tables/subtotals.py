@@ -199,28 +199,32 @@ def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Arr
     fits = counts > 0  # whether it says nothing of its own
     summed = []
     for by_mark in by_column:
-        own = np.zeros(len(rows), np.bool_)
+        of_several = np.zeros(len(rows), np.bool_)
         is_told = np.zeros(len(rows), np.bool_)
         for amounts in by_mark:
             totals = amounts.values[rows]
             parts = _between(np.nan_to_num(amounts.values), starts, stops)
             is_sum = amounts.are_sums(totals, parts, counts)
-            own |= is_sum & (_between(np.abs(amounts.values) > 0, starts, stops) > 1)
+            of_several |= is_sum & (_between(np.abs(amounts.values) > 0, starts, stops) > 1)
             is_mean = np.isclose(totals * counts, parts, rtol=0.01)
             is_told |= is_sum | is_mean | (totals == counts) | np.isnan(totals)
-        sums += own
+        sums += of_several
         fits &= is_told
-        summed.append((by_mark[0].values, own))
-    found = (sums > 1) | (fits & (sums > 0))
-    if found.sum() >= max(2, (counts > 1).sum() / 2) and sums[found].sum() >= LEAST_SUMS + (not fits[found].all()):
-        return [*rows[found | (fits & (counts == 1))].tolist()]
+        summed.append((by_mark[0].values, of_several))
+    totalling = (sums > 1) | (fits & (sums > 0))
+    if totalling.sum() >= max(2, (counts > 1).sum() / 2) and sums[totalling].sum() >= LEAST_SUMS + (
+        not fits[totalling].all()
+    ):
+        return [*rows[totalling | (fits & (counts == 1))].tolist()]
     towering = np.zeros(len(rows), np.int64)
-    for values, own in summed if found.any() else ():
-        others = np.delete(values, [*rows[found], -1])  # the last row may have the sums of all
+    for values, of_several in summed if totalling.any() else ():
+        others = np.delete(values, [*rows[totalling], -1])  # the last row may have the sums of all
         largest = np.nanmax(np.abs(others), initial=0)
-        towering += own & (counts >= LEAST_ABOVE) & (np.abs(values[rows]) > largest)
-    is_certain = towering.sum() > 1 and 2 * (towering > 0).sum() >= found.sum() and counts[found].sum() >= LEAST_PARTS
-    return [*rows[found].tolist()] if is_certain else []
+        towering += of_several & (counts >= LEAST_ABOVE) & (np.abs(values[rows]) > largest)
+    is_certain = (
+        towering.sum() > 1 and 2 * (towering > 0).sum() >= totalling.sum() and counts[totalling].sum() >= LEAST_PARTS
+    )
+    return [*rows[totalling].tolist()] if is_certain else []
 
 
 def _between(values: Array, starts: Array, stops: Array) -> Array:
@@ -245,11 +249,11 @@ def _largest_sums(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
                 is_sum = amounts.are_sums(values[row], above[row] - above[start], len(parts))
                 if len(parts) < LEAST_ABOVE or not is_sum:
                     break
-                summed = [own.cells for own in columns if told(own.cells, row, parts)]
+                summed = [other.cells for other in columns if told(other.cells, row, parts)]
                 if len(summed) < 2 and adds_up(table, row, parts) is None:
                     break
                 sums.append(row)
-                rareness += sum(_rareness(own[:ROWS_NEAR]) for own in summed) if rareness < CERTAIN else 0
+                rareness += sum(_rareness(cells[:ROWS_NEAR]) for cells in summed) if rareness < CERTAIN else 0
             if rareness >= CERTAIN:
                 return sums
     return []

@@ -119,7 +119,8 @@ class Table:
 
     def absent(self, name: str, empty: Collection[str]) -> Set[str]:
         """Those that have none."""
-        distinct, known = self.distinct(name), self.valued(name, empty)
+        distinct = self.distinct(name)
+        known = self.valued(name, empty)
         return frozenset() if known is distinct else frozenset(filterfalse(known.__contains__, distinct))
 
     def place(self, row: int) -> str:

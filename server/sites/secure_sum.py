@@ -175,8 +175,8 @@ class SecureSums:
             details = {member: {"sum": begun.name} for member in here}
             begun.begin(self._ask(sum_asked("sum begins", begun.round), details, needed))
 
-    def _opened(self, begun: Sum, terms: Terms, asked: str) -> Tensor | None:
-        """int64[d]: the sum of the updates; None where too few open it.  asked: as in `Part`."""
+    def _opened(self, begun: Sum, terms: Terms, request: str) -> Tensor | None:
+        """int64[d]: the sum of the updates; None where too few open it.  request: as in `Part`."""
         left = begun.left
         signatures: Mapping[int, Any] = {member: update.signature for member, update in begun.updates.items()}
         if left != sorted(begun.masks):  # they have signed the list of all who had begun
@@ -192,7 +192,7 @@ class SecureSums:
             return None
         assert begun.total is not None
         try:
-            return without_masks(begun.total, terms, begun.masks, left, shares, asked)
+            return without_masks(begun.total, terms, begun.masks, left, shares, request)
         except (KeyError, TypeError, ValueError) as error:
             self._note(f"{round_name(begun.round)}: a secure sum cannot be told: {error}")
             return None

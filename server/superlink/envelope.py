@@ -101,7 +101,7 @@ class Packed:
 
 def push_parts(packed: Sequence[Packed], wanted: Collection[str], push: Callable[[str, bytes], None]) -> None:
     """Those that the SuperLink wants.  Raises ObjectPushError."""
-    names = {each.tree.object_id for each in packed}
+    names = {message.tree.object_id for message in packed}
 
     def pushed(number: str, content: bytes) -> None:
         try:
@@ -121,7 +121,9 @@ def opened(message: Message, pull: Callable[[str], bytes]) -> tuple[bytes, str]:
     """
     try:
         record = message.content[TOLD]
-        body, order, text = record[BODY], str(record[PARTS]).split(), str(record[TOLD])
+        body = record[BODY]
+        order = str(record[PARTS]).split()
+        text = str(record[TOLD])
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError("the message is none of fedgen's") from error
     if not isinstance(body, bytes) or len(order) > 2 * len({*order}) + MOST_REPEATED:

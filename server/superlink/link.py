@@ -142,12 +142,12 @@ class Link:
         packed = [self._packed(node, request, bodies[request.common], timeout_s) for node, request in requests.items()]
         heads, trees = [each.head for each in packed], [each.tree for each in packed]
         with reaching(self._address):
-            taken = self._client.PushMessages(PushAppMessagesRequest(messages_list=heads, message_object_trees=trees))
-            push = make_push_object_fn_protobuf(self._client.PushObject, self._grid.node, self._run, taken.session_id)
-            push_parts(packed, taken.objects_to_push, push)
+            receipt = self._client.PushMessages(PushAppMessagesRequest(messages_list=heads, message_object_trees=trees))
+            push = make_push_object_fn_protobuf(self._client.PushObject, self._grid.node, self._run, receipt.session_id)
+            push_parts(packed, receipt.objects_to_push, push)
         if any(len(body.order) > 1 for body in bodies.values()):
             free_heap()  # of the parts in which they went
-        return [*taken.message_ids]
+        return [*receipt.message_ids]
 
     def _packed(self, node: int, request: Request, body: Body, timeout_s: float) -> Packed:
         content = body.content(request.details_text)

@@ -131,7 +131,8 @@ class Connection:
     def serve(self) -> None:
         alive = SendNodeHeartbeatRequest(node=self._node, heartbeat_interval=INTERVAL_S)
         pulse = Pulse(lambda: self._client.SendNodeHeartbeat(alive))
-        pause, group = POLL_S, ""
+        pause = POLL_S
+        group = ""
         try:
             while True:
                 began = time.monotonic()
@@ -139,7 +140,8 @@ class Connection:
                 took_s = time.monotonic() - began
                 for message, tree in zip(came.messages_list, came.message_object_trees, strict=True):
                     self._served(message, tree)
-                    pause, group = POLL_S, message.metadata.group_id
+                    pause = POLL_S
+                    group = message.metadata.group_id
                 time.sleep(max(pause, rest_s(group, took_s)))
                 pause = min(1.1 * pause, LONGEST_POLL_S)
         finally:
@@ -164,12 +166,12 @@ class Connection:
         TaskIdentity.run_id = TaskIdentity.task_id = run
         began = time.perf_counter()
         try:
-            body, told = opened(message, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
+            body, details = opened(message, make_pull_object_fn_protobuf(self._client.PullObject, self._node, run))
             if tree.children:  # the server confirms small ones
                 self._client.ConfirmMessageReceived(
                     ConfirmMessageReceivedRequest(node=self._node, run_id=run, message_object_id=tree.object_id)
                 )
-            answer = self._answering(body, json.loads(told))
+            answer = self._answering(body, json.loads(details))
         except ValueError:
             answer = Answer({"refused": "the request is none of fedgen's"})
         self._reply(message, answer, time.perf_counter() - began)
@@ -177,7 +179,7 @@ class Connection:
     def _reply(self, request: Message, answer: Answer, seconds: float) -> None:
         body = Body.of(answer.message)
         packed = Packed.of(Message(body.content(json.dumps(answer.reply)), reply_to=request), body)
-        taken = self._client.PushMessages(
+        receipt = self._client.PushMessages(
             PushMessagesRequest(
                 node=self._node,
                 messages_list=[packed.head],
@@ -186,5 +188,5 @@ class Connection:
             )
         )
         run = request.metadata.run_id
-        push = make_push_object_fn_protobuf(self._client.PushObject, self._node, run, taken.session_id)
-        push_parts([packed], taken.objects_to_push, push)
+        push = make_push_object_fn_protobuf(self._client.PushObject, self._node, run, receipt.session_id)
+        push_parts([packed], receipt.objects_to_push, push)
