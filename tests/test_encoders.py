@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgen import Experiment, registry, run
+from fedgen.data.archive import StoredEmbeddings, store_embeddings
 from fedgen.data.digits import Digits
 from fedgen.data.encoded import Encoded
 from fedgen.data.features import Features
@@ -184,3 +185,14 @@ def test_batches_of_an_encoder_are_one_after_another(
     monkeypatch.setattr("fedgen.data.encoded.TOGETHER", 100)
     parts: Tensor = Encoded(dataset="digits", encoder="own_encoder:Halves").load(tmp_path / "b").x
     torch.testing.assert_close(parts, whole.x)
+
+
+def test_embeddings_are_not_kept_in_a_folder_that_is_to_be_read(tmp_path: Path) -> None:
+    """Nor by root, whom the system would let."""
+    embeddings = StoredEmbeddings(torch.ones(3, 2), torch.ones(1, 2), {})
+    tmp_path.chmod(0o555)
+    assert store_embeddings(tmp_path / "encoded" / "some.npz", embeddings) is embeddings
+    assert not [*tmp_path.iterdir()]
+    tmp_path.chmod(0o755)
+    store_embeddings(tmp_path / "encoded" / "some.npz", embeddings)
+    assert (tmp_path / "encoded" / "some.npz").exists()

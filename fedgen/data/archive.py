@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.errors import SettingError, suggest
-from fedgen.files.atomic import Unwritable, whole
+from fedgen.files.atomic import Unwritable, is_read_only, whole
 from fedgen.parameters import Array, Tensors
 from fedgen.scaling import single
 
@@ -104,8 +104,10 @@ def stored_embeddings(path: Path, learned: Sequence[str] = ()) -> StoredEmbeddin
 def store_embeddings(path: Path, embeddings: StoredEmbeddings) -> StoredEmbeddings:
     """The same, written to a file whole or not at all."""
     arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in embeddings.learned.items()}
-    with suppress(Unwritable), whole(path) as scratch, scratch.open("wb") as file:
-        np.savez(file, x_train=embeddings.x.numpy(), x_test=embeddings.test_x.numpy(), **arrays)
+    with suppress(Unwritable, OSError):
+        if not is_read_only(path):
+            with whole(path) as scratch, scratch.open("wb") as file:
+                np.savez(file, x_train=embeddings.x.numpy(), x_test=embeddings.test_x.numpy(), **arrays)
     return embeddings
 
 

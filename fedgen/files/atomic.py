@@ -43,6 +43,12 @@ def writing(path: Path) -> Iterator[None]:
         ) from error
 
 
+def is_read_only(path: Path) -> bool:
+    """Whether the nearest folder above `path` is to be read only, which the system does not tell root."""
+    home = next(folder for folder in path.absolute().parents if folder.exists())
+    return not home.stat().st_mode & 0o222
+
+
 def sync(path: Path) -> None:
     """Wait until a file or folder is on disk."""
     descriptor = os.open(path, os.O_RDONLY)

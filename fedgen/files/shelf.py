@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedgen.files.atomic import is_read_only
+
 
 @dataclass(eq=False)
 class Shelf:
@@ -29,9 +31,8 @@ class Shelf:
 
     def _opened(self) -> sqlite3.Connection:
         if self._connection is None or self._process != os.getpid():  # a copied process needs its own
-            home = next(folder for folder in self.path.parents if folder.exists())
-            if not home.stat().st_mode & 0o222:  # which the system does not tell root
-                raise PermissionError(f"{home} is to be read only")
+            if is_read_only(self.path):
+                raise PermissionError(f"{self.path} is to be read only")
             self.path.parent.mkdir(parents=True, exist_ok=True)
             connection = sqlite3.connect(self.path, timeout=30, isolation_level=None, check_same_thread=False)
             connection.execute("PRAGMA synchronous = OFF")
