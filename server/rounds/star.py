@@ -75,14 +75,7 @@ class Star(Loop):
         session.journal.event("admitted", round, clients=outcome.inbox.clients.tolist())
         clock.lap("train")
         # 4. The server aggregates; with too few updates the round is skipped and no state changes.
-        skipped = _too_few(session, outcome)
-        state = standing.state
-        if not skipped:
-            try:
-                updated = returned(method.server_update(state, outcome.inbox, round), dict, method, "server_update")
-                state = {name: canonical(value) for name, value in updated.items()}
-            except TooFewRows as few:
-                skipped = str(few)
+        state, skipped = _updated(session, outcome)
         if skipped:
             session.journal.event("skipped", round, reason=skipped)
         elif outcome.decided.lowered:
@@ -153,6 +146,19 @@ def note_redrawn(session: Session, blocks: list[Tensor]) -> None:
         session.journal.event(
             "byzantine", round, clients=cohort[federation.byzantine_among(cohort, round)].sort().values.tolist()
         )
+
+
+def _updated(session: Session, outcome: Outcome) -> tuple[Tensors, str]:
+    """(the server's state after its update, why the round is skipped and the state stays; "" where it is not)."""
+    method = session.federation.method
+    standing = session.standing
+    if skipped := _too_few(session, outcome):
+        return standing.state, skipped
+    try:
+        updated = method.server_update(standing.state, outcome.inbox, standing.round)
+    except TooFewRows as few:
+        return standing.state, str(few)
+    return {name: canonical(value) for name, value in returned(updated, dict, method, "server_update").items()}, ""
 
 
 def _too_few(session: Session, outcome: Outcome) -> str:
