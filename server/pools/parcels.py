@@ -110,6 +110,8 @@ class _Pickler(pickle.Pickler):
 
 
 def _by_number(parcels: list[Parcel], parcel: Parcel) -> tuple[Any, ...]:
+    """`Parcel(number)`, which `_Unpickler` reads as the parcel of that number: a persistent id would cost a call for
+    every object of a record."""
     parcels.append(parcel)
     return Parcel, (len(parcels) - 1,)
 
