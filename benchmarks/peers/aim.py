@@ -127,9 +127,16 @@ def counted(codes: Mapping[str, Cells], domain: Domain, group: Columns) -> Cells
 
 
 def drawn(field: Field, domain: Domain, rows: int) -> dict[str, Cells]:
+    """By mbi.  Raises ArithmeticError where its inference finds other counts in the potentials than the fit did."""
     factors = {group: Factor(domain.project(group), cells) for group, cells in field.potentials.items()}
     potentials = CliqueVector(domain, list(factors), factors)
-    return MarkovRandomField(potentials=potentials, marginals=potentials, total=field.total).synthetic_data(rows).data
+    model = MarkovRandomField(potentials=potentials, marginals=potentials, total=field.total)
+    codes: dict[str, Cells] = model.synthetic_data(rows).data
+    for name in domain.attributes:
+        distance = np.abs(counted(codes, domain, (name,)) / rows - field.counts((name,)) / field.total).sum() / 2
+        if distance > sqrt(domain[name] / rows):  # more than twice that of rows which are drawn one by one
+            raise ArithmeticError(f"the rows are not those of the field: {name} differs by {distance:.3f}")
+    return codes
 
 
 def main(work: str, rows: str) -> None:

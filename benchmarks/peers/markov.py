@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from math import prod
 
 import networkx as nx
@@ -26,8 +27,8 @@ Shape = tuple[int, int, int]
 Potentials = Mapping[Columns, Cells]
 """Logarithms of factors, by their columns in the order of the domain."""
 
-LEAST = -40.0
-"""Logarithm of a factor over the largest one; products of smaller ones may all be 0."""
+LEAST = -50.0
+"""Logarithm of a cell over the largest one with which it is added up; smaller ones change no sum, and are slow."""
 
 BLOCK, IMPROVED = 50, 1e-4
 """Steps go on as long as a block of them lowers the loss by this share."""
@@ -42,20 +43,18 @@ class Counts:
     sigma: float
 
 
-def eliminated(
-    sizes: Mapping[str, int], groups: Sequence[Columns], kept: Columns = ()
-) -> Iterator[tuple[str, set[str]]]:
-    """(column, it and its neighbours), the one with the fewest cells first: mbi's `greedy_order`, which makes a domain
+def eliminated(sizes: Mapping[str, int], groups: Sequence[Columns]) -> Iterator[set[str]]:
+    """Each column with its neighbours, the one with the fewest cells first: mbi's `greedy_order`, which makes a domain
     for every column at every step."""
     near = {name: {name} for name in sizes}
     for group in groups:
         for name in group:
             near[name].update(group)
-    cells = {name: prod(sizes[each] for each in near[name]) for name in sizes if name not in kept}
+    cells = {name: prod(sizes[each] for each in near[name]) for name in sizes}
     while cells:
         name = min(cells, key=cells.__getitem__)
         del cells[name]
-        yield name, near[name]
+        yield near[name]
         for other in near[name] - {name}:
             near[other] = (near[other] | near[name]) - {name}
             if other in cells:
@@ -65,7 +64,7 @@ def eliminated(
 def megabytes_of(sizes: Mapping[str, int], groups: Sequence[Columns]) -> float:
     """Of the nodes of a junction tree, as mbi's `hypothetical_model_size`."""
     nodes: list[set[str]] = []
-    for _, columns in eliminated(sizes, groups):
+    for columns in eliminated(sizes, groups):
         if not any(columns <= node for node in nodes):
             nodes.append(columns)
     return sum(prod(sizes[name] for name in node) for node in nodes) * 8 / 2**20
@@ -80,19 +79,19 @@ class Tree:
         self.ways: dict[tuple[int, Columns], list[tuple[Columns, Shape]]] = {}
         tree = make_junction_tree(domain, list(groups))[0]
         self.nodes = [tuple(name for name in domain.attributes if name in node) for node in tree.nodes]
-        places = {node: place for place, node in enumerate(tree.nodes)}
-        self.edges: list[tuple[int, int]] = []
-        self.roots: list[int] = []
-        for part in nx.connected_components(tree):
-            root = next(iter(part))
-            self.roots.append(places[root])
-            self.edges += [(places[first], places[second]) for first, second in nx.bfs_edges(tree, root)]
+        self.graph = nx.convert_node_labels_to_integers(tree)
+        self.graph.add_edges_from([(0, min(part)) for part in nx.connected_components(self.graph) if 0 not in part])
+        self.edges: list[tuple[int, int]] = [*nx.bfs_edges(self.graph, 0)]
         self.homes = {group: self.home(group) for group in groups}
 
     def home(self, group: Columns) -> int | None:
         """The smallest node that has all these columns."""
         held = [place for place, node in enumerate(self.nodes) if {*group} <= {*node}]
         return min(held, key=lambda place: self.domain.size(self.nodes[place]), default=None)
+
+    def shared(self, place: int, other: int) -> Columns:
+        """The columns that two nodes have in common."""
+        return tuple(name for name in self.nodes[place] if name in self.nodes[other])
 
     def spread(self, cells: Cells, group: Columns, place: int) -> Cells:
         """As a factor of a node's cells."""
@@ -138,23 +137,27 @@ class Tree:
         return own[node].reshape(sizes) if own else np.zeros(sizes)
 
     def beliefs(self, potentials: Potentials, total: float) -> list[Cells]:
-        """The counts of every node: collected towards the roots, then handed back."""
+        """The counts of every node: collected towards the first one, then handed back.
+
+        Where noisy counts disagree on a column, potentials of different nodes grow apart without end, and cancel only
+        in their sum.  Messages are therefore logarithms, each cell with a scale of its own.
+        """
         tables = [self.added(potentials, place) for place in range(len(self.nodes))]
-        tables = [np.exp(table - table.max()) for table in tables]
-        sent = {}
+        sums = {}
         for parent, child in reversed(self.edges):
-            shared = tuple(name for name in self.nodes[child] if name in self.nodes[parent])
-            message = self.summed(tables[child], child, shared)
-            sent[child] = shared, message / message.max()
-            tables[parent] *= self.spread(sent[child][1], shared, parent)
-        for root in self.roots:
-            tables[root] *= total / tables[root].sum()
+            shared = self.shared(child, parent)
+            largest = tables[child]
+            for axis, name in enumerate(self.nodes[child]):
+                largest = largest if name in shared else largest.max(axis, keepdims=True)
+            tables[child] = np.exp((tables[child] - largest).clip(LEAST))
+            sums[child] = self.summed(tables[child], child, shared)
+            message = np.log(sums[child]) + largest.reshape(sums[child].shape)
+            tables[parent] = tables[parent] + self.spread(message, shared, parent)
+        tables[0] = np.exp((tables[0] - tables[0].max()).clip(LEAST))
+        tables[0] *= total / tables[0].sum()
         for parent, child in self.edges:
-            shared, message = sent[child]
-            known = self.summed(tables[parent], parent, shared)
-            ratio = np.divide(known, message, out=np.zeros_like(known), where=message > 0)
-            tables[child] *= self.spread(ratio, shared, child)
-            tables[child] *= total / tables[child].sum()
+            shared = self.shared(child, parent)
+            tables[child] *= self.spread(self.summed(tables[parent], parent, shared) / sums[child], shared, child)
         return tables
 
 
@@ -169,25 +172,22 @@ class Field:
 
     def counts(self, group: Columns) -> Cells:
         place = self.tree.home(group)
-        return self._eliminated(group) if place is None else self.tree.summed(self.beliefs[place], place, group)
+        return self._apart(*group) if place is None else self.tree.summed(self.beliefs[place], place, group)
 
-    def _eliminated(self, group: Columns) -> Cells:
-        domain = self.tree.domain
-        number = {name: place for place, name in enumerate(domain.attributes)}
-        tables = [(names, np.exp((cells - cells.max()).clip(LEAST))) for names, cells in self.potentials.items()]
-        for name, _ in eliminated(self.tree.sizes, [*self.potentials, group], kept=group):
-            own = [table for table in tables if name in table[0]]
-            left = tuple(sorted({each for names, _ in own for each in names} - {name}, key=number.__getitem__))
-            tables = [table for table in tables if name not in table[0]] + [(left, _product(own, left, number))]
-        counts = _product(tables, group, number)
-        return counts * (self.total / counts.sum())
-
-
-def _product(tables: Sequence[tuple[Columns, Cells]], left: Columns, number: Mapping[str, int]) -> Cells:
-    """Of all tables, summed over the columns that are not left; its largest cell is 1."""
-    operands = [each for names, cells in tables for each in (cells, [number[name] for name in names])]
-    found: Cells = np.asarray(np.einsum(*operands, [number[name] for name in left], optimize=len(tables) > 2))
-    return found / found.max()
+    def _apart(self, first: str, second: str) -> Cells:
+        """Of two columns that no node has both of: carried along the nodes between them."""
+        tree = self.tree
+        path = nx.shortest_path(tree.graph, tree.home((first,)), tree.home((second,)))
+        gates = [(first,), *(tree.shared(*edge) for edge in pairwise(path)), (second,)]
+        number = {name: axis for axis, name in enumerate(tree.sizes)}
+        counts = np.diag(self.counts((first,)))
+        for place, (before, behind) in zip(path, pairwise(gates), strict=True):
+            both = tuple(name for name in tree.nodes[place] if name in before + behind)
+            cells = tree.summed(self.beliefs[place], place, both)
+            shares = counts / tree.summed(self.beliefs[place], place, before).clip(1e-300)
+            axes = [[len(number), *map(number.__getitem__, names)] for names in (before, both, behind)]
+            counts = np.einsum(shares, axes[0], cells, axes[1][1:], axes[2], optimize=True)
+        return counts
 
 
 def fitted(domain: Domain, measured: Sequence[Counts], start: Potentials, steps: int) -> Field:
