@@ -715,6 +715,7 @@ def test_the_report_tells_apart_what_is_no_number(tmp_path: Path) -> None:
 
 def test_a_curve_of_one_dot_is_a_number(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=0)
+    (folder / "resolved.toml").write_text(RESOLVED.format(name="begun", clients=10, rounds=3))
     one = {"accuracy": 0.875, "validation_accuracy": 0.75, "loss": 0.5}
     record = {"round": -1, "metrics": one, "clients": {"admitted": 9}, "seconds": {"train": 2.0},
               "bytes": {"up": 1000, "down": 2500}, "aggregation": {"honest": 1.25, "residual": 0.5}}  # fmt: skip
@@ -722,9 +723,20 @@ def test_a_curve_of_one_dot_is_a_number(tmp_path: Path) -> None:
     assert "Accuracy test 87.50 %, validation 75.00 % before training" in page.text
     assert "Loss test 0.5 before training" in page.text
     assert "Clients in each round admitted 9 before training" in page.text
-    assert "Bytes in each round up 1.0 kB, down 2.5 kB before training" in page.text
+    assert "Bytes in each round up 1.0 kB; down 2.5 kB before training" in page.text
     assert "Trust of the rule: mean coefficient times the number of updates honest 1.25 before training" in page.text
     assert {path.stem for path in (folder / "figures").iterdir()} == {"partition"}
+
+
+def test_a_run_without_rounds_has_no_training_before_which_its_numbers_lie(tmp_path: Path) -> None:
+    spent = {"clients": {"admitted": 9}, "seconds": {"train": 2.0}}
+    first = {"round": -2, "bytes": {"up": 1000, "down": 2500}, **spent}
+    last = {"round": -1, "bytes": {"up": 3000, "down": 4000}, "metrics": {"quality": 0.875}, **spent}
+    page = told(make_run(tmp_path / "run", rounds=0), first, last)
+    assert "Quality test 0.875 " in page.text
+    assert "Clients in each exchange admitted 9, 9" in page.text
+    assert "Bytes in each exchange up 1.0 kB, 3.0 kB; down 2.5 kB, 4.0 kB" in page.text
+    assert "before" not in page.text
 
 
 def test_rounds_before_training_are_called_so(tmp_path: Path) -> None:

@@ -34,7 +34,6 @@ from fedgen.server.words import (
     human_bytes,
     human_count,
     human_seconds,
-    in_round,
     is_share,
     metric_label,
     printable,
@@ -53,7 +52,7 @@ def _pictures(run: RunFolder) -> Iterator[Picture]:
         yield from _trust_pictures(run)
         yield from _cost_pictures(run)
         if ages := run.measured("gossip", ["staleness"]):
-            yield _curves("staleness", "Age of merged messages", {"mean": ages["staleness"]}, "ticks")
+            yield _curves(run, "staleness", "Age of merged messages", {"mean": ages["staleness"]}, "ticks")
     yield from _variance_pictures(run)
     if run.network is not None and len(run.network.edges):
         yield _network_picture(run, run.network)
@@ -64,6 +63,7 @@ def _pictures(run: RunFolder) -> Iterator[Picture]:
 
 
 def _curves(
+    run: RunFolder,
     name: str,
     caption: str,
     series: Mapping[str, Series],
@@ -79,21 +79,29 @@ def _curves(
             f"{kind} {100 * values[0]:.2f} %" if percent else f"{kind} {values[0]:.4g}"
             for kind, (_, values) in series.items()
         ]
-        when = in_round(int(next(iter(series.values()))[0][0]))
-        return Picture(name, caption, numbers=f"{', '.join(numbers)} {when}", about_metric=about_metric)
+        round = int(next(iter(series.values()))[0][0])
+        return Picture(name, caption, numbers=run.dated(", ".join(numbers), round), about_metric=about_metric)
     canvas = by_round(series, label, percent=percent, log=log)
     words = f"{caption} over the rounds: {', '.join(series)}"
     return Picture(name, caption, canvas, words, about_metric=about_metric)
 
 
-def _steps(run: RunFolder, name: str, caption: str, draw: Callable[[], Canvas], numbers: Mapping[str, str]) -> Picture:
-    """Amounts per round, or text for a single round."""
-    if len(run.records) == 1:
-        amounts = ", ".join(f"{kind} {amount}" for kind, amount in numbers.items())
-        return Picture(name, caption, numbers=f"{amounts} {in_round(run.rounds[0])}")
+def _steps(
+    run: RunFolder,
+    name: str,
+    what: str,
+    draw: Callable[[], Canvas],
+    amounts: Mapping[str, Sequence[float]],
+    written: Callable[[float], str],
+) -> Picture:
+    """Amounts per round, or text for a single round and for the few exchanges of a run without rounds."""
+    caption = f"{what} in each {'exchange' if run.without_rounds else 'round'}"
+    if len(run.records) == 1 or run.without_rounds:
+        numbers = "; ".join(f"{kind} {', '.join(map(written, values))}" for kind, values in amounts.items())
+        return Picture(name, caption, numbers=run.dated(numbers, run.rounds[0]))
     group = -(-len(run.records) // MOST_STEPS)
     steps = f" (each step the mean of {group})" if group > 1 else ""
-    return Picture(name, caption + steps, draw(), f"{caption}: {', '.join(numbers)}")
+    return Picture(name, caption + steps, draw(), f"{caption}: {', '.join(amounts)}")
 
 
 def _metric_pictures(run: RunFolder) -> list[Picture]:
@@ -115,21 +123,23 @@ def _metric_pictures(run: RunFolder) -> list[Picture]:
     order = sorted(
         by_measure, key=lambda name: (name != "accuracy", name != "loss", not name.endswith("accuracy"), name)
     )
-    pictures = [_metric_picture(number, measure, by_measure[measure]) for number, measure in enumerate(order[:16])]
+    pictures = [_metric_picture(run, number, measure, by_measure[measure]) for number, measure in enumerate(order[:16])]
     if domains:
         title = "Accuracy of each domain"
-        pictures.append(_curves("domains", title, domains, "accuracy (%)", percent=True, about_metric=True))
-    of_all = [_clients_metric_picture(measure, known) for measure, known in of_clients.items() if "client" in known]
+        pictures.append(_curves(run, "domains", title, domains, "accuracy (%)", percent=True, about_metric=True))
+    of_all = [
+        _clients_metric_picture(run, measure, known) for measure, known in of_clients.items() if "client" in known
+    ]
     return [*pictures, *of_all]
 
 
-def _clients_metric_picture(measure: str, known: Mapping[str, Series]) -> Picture:
+def _clients_metric_picture(run: RunFolder, measure: str, known: Mapping[str, Series]) -> Picture:
     """A metric of the clients on samples of their own: mean, quantiles and the worst tenth."""
     series = {words: known[statistic] for statistic, words in OF_CLIENTS.items() if statistic in known}
     caption = f"{capitalised(in_words(printable(measure)))} of the clients on samples of their own"
     percent = is_share(measure)
     return _curves(
-        f"clients-{_plain(measure)}", caption, series, metric_label(measure), percent=percent, about_metric=True
+        run, f"clients-{_plain(measure)}", caption, series, metric_label(measure), percent=percent, about_metric=True
     )
 
 
@@ -153,7 +163,7 @@ def _variance_pictures(run: RunFolder) -> Iterator[Picture]:
     }
     for part, caption in captions.items():
         if series := run.measured(part, run.names(part)):
-            yield _curves(f"weights-{part}", caption, series, part, log=part == "variance")
+            yield _curves(run, f"weights-{part}", caption, series, part, log=part == "variance")
 
 
 def _network_picture(run: RunFolder, network: NetworkFacts) -> Picture:
@@ -171,13 +181,13 @@ def _network_picture(run: RunFolder, network: NetworkFacts) -> Picture:
     return Picture("network", caption, canvas, f"graph of {network.peers} peers")
 
 
-def _metric_picture(index: int, base: str, splits: dict[str, Series]) -> Picture:
+def _metric_picture(run: RunFolder, index: int, base: str, splits: dict[str, Series]) -> Picture:
     series: dict[str, Series] = {
         split: splits[split] for split in ("test", "validation", "train", *OF_PEERS.values()) if split in splits
     }
     name = base if base in ("accuracy", "loss") else f"metric-{index}-{_plain(base)}"
     title = capitalised(in_words(printable(base)))
-    return _curves(name, title, series, metric_label(base), percent=is_share(base), about_metric=True)
+    return _curves(run, name, title, series, metric_label(base), percent=is_share(base), about_metric=True)
 
 
 def _plain(name: str) -> str:
@@ -192,9 +202,10 @@ def _clients_picture(run: RunFolder) -> Picture:
     return _steps(
         run,
         "clients",
-        f"{run.members.capitalize()} in each round",
+        run.members.capitalize(),
         lambda: stacked(run.rounds, parts, run.members, OUTCOME_COLOURS, whole=True),
-        {kind: human_count(values[0]) for kind, values in parts.items()},
+        parts,
+        human_count,
     )
 
 
@@ -203,13 +214,13 @@ def _trust_pictures(run: RunFolder) -> Iterator[Picture]:
     if groups := run.measured("aggregation", ("honest", "byzantine")):
         caption = "Trust of the rule: mean coefficient times the number of updates"
         lines = {"Byzantine" if name == "byzantine" else name: series for name, series in groups.items()}
-        yield _curves("trust", caption, lines, "share of the aggregate (1: an equal one)")
+        yield _curves(run, "trust", caption, lines, "share of the aggregate (1: an equal one)")
     if residual := run.measured("aggregation", ("residual",)):
         caption = "Largest variance of the updates along one direction around the aggregate (largest eigenvalue)"
-        yield _curves("residual", caption, residual, "largest variance")
+        yield _curves(run, "residual", caption, residual, "largest variance")
     for name, figure, caption, note in TO_HONEST:
         if series := run.measured("aggregation", (name,)):
-            curve = _curves(figure, caption, {"aggregate": series[name]}, caption.partition(" ")[0].lower())
+            curve = _curves(run, figure, caption, {"aggregate": series[name]}, caption.partition(" ")[0].lower())
             yield replace(curve, note=note)
 
 
@@ -249,18 +260,20 @@ def _cost_pictures(run: RunFolder) -> Iterator[Picture]:
         yield _steps(
             run,
             "time",
-            "Seconds in each round",
+            "Seconds",
             lambda: stacked(run.rounds, parts, "seconds", PHASE_COLOURS),
-            {phase: human_seconds(values[0]) for phase, values in parts.items()},
+            parts,
+            human_seconds,
         )
     up, down = run.column("bytes", "up"), run.column("bytes", "down")
     if any(up) or any(down):
         yield _steps(
             run,
             "traffic",
-            "Bytes in each round",
+            "Bytes",
             lambda: _traffic(run.rounds, up, down, run.members),
-            {"up": human_bytes(up[0]), "down": human_bytes(down[0])},
+            {"up": up, "down": down},
+            human_bytes,
         )
 
 

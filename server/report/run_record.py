@@ -15,7 +15,7 @@ from fedgen.server.report.exhibits import Shown, read_exhibits
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
 from fedgen.server.store.stored_run import LARGEST, Record, StoredRun
-from fedgen.server.words import counted, finite, measures, numbers, printable
+from fedgen.server.words import counted, finite, in_round, measures, numbers, printable
 from fedgen.tracking.record import RoundRecord
 
 if TYPE_CHECKING:
@@ -195,6 +195,15 @@ class RunFolder(StoredRun):
     def rounds(self) -> list[int]:
         """Round numbers of `records`, ascending."""
         return [record.round for record in self.records]
+
+    @property
+    def without_rounds(self) -> bool:
+        """Whether exchanges are all that the run does, so that no training follows them."""
+        return self.setting("federation", "rounds") == 0
+
+    def dated(self, words: str, round: int) -> str:
+        """The words, and the round of which they speak."""
+        return words if self.without_rounds else f"{words} {in_round(round)}"
 
     @lazy_property
     def groups(self) -> Mapping[str, Sequence[Mapping[str, float]]]:

@@ -21,7 +21,6 @@ from fedgen.server.words import (
     human_count,
     human_metric,
     human_seconds,
-    in_round,
     metric_words,
     plain_value,
     printable,
@@ -51,8 +50,8 @@ def metric_rows(run: RunFolder) -> list[tuple[str, ...]]:
             (
                 metric_words(name),
                 final,
-                f"{human_metric(name, chosen.value)} {in_round(chosen.round)}" if chosen else "",
-                f"{human_metric(name, best[1])} {in_round(best[0])}" if best else "",
+                run.dated(human_metric(name, chosen.value), chosen.round) if chosen else "",
+                run.dated(human_metric(name, best[1]), best[0]) if best else "",
             )
         )
     return rows
@@ -69,7 +68,7 @@ def chosen_words(run: RunFolder) -> str:
 def broken_sentence(run: RunFolder) -> str:
     """The metrics that were not finite, with their rounds."""
     metrics = [
-        f"{metric_words(name)} {in_round(rounds[0])}"
+        run.dated(metric_words(name), rounds[0])
         + (f" and {counted(len(rounds) - 1, 'later one', 'later ones')}" if len(rounds) > 1 else "")
         for name, rounds in run.broken.items()
     ]
@@ -109,12 +108,13 @@ def time_rows(run: RunFolder) -> list[Record]:
 def _phase_row(run: RunFolder, phase: str, colour: str) -> Record:
     values = run.phase_seconds[phase]
     slowest = max(values)
+    when = "" if run.without_rounds else f" ({round_name(run.rounds[values.index(slowest)])})"
     return {
         "phase": phase,
         "colour": colour,
         "seconds": sum(values),
         "mean": human_seconds(sum(values) / len(values)),
-        "slowest": f"{human_seconds(slowest)} ({round_name(run.rounds[values.index(slowest)])})",
+        "slowest": human_seconds(slowest) + when,
     }
 
 
