@@ -99,18 +99,12 @@ def draft_of(
     table, open_days = _read(raw, cells, {name for name in (label, client) if name}, decimal)
     test = next((name for name, column in cells.items() if {*map(str.lower, column.names[:3])} in SPLITS), None)
     numbers = {name: replace(column, names=tuple(table.columns[name])) for name, column in cells.items()}
-    unworded = numbers.keys() - table.kinds.keys()
-    marks = {
-        name: no_answers(column.rows_by_name, MISSING)
-        if name in unworded
-        else {mark: cells[name].rows_by_name[mark] for mark in table.no_answers.get(name, ())}
-        for name, column in numbers.items()
-    }
+    marks = {name: _marks(table, name, column, numbers[name]) for name, column in cells.items()}
     facts = {
         name: Facts(
             name,
             numbers[name].without(marks[name]),
-            column.without(() if name in unworded else marks[name]),
+            column.without(marks[name] if name in table.kinds else ()),
             table.kinds.get(name, ""),
             table.units.get(name, ""),
             name in table.hidden or (not is_worded and names_rows(name, raw.columns[name], codes=True)),
@@ -151,6 +145,13 @@ def draft_of(
         for name in raw.columns
     )
     return Draft(path.name, len(raw.places), known, columns, relations.rules, why, _owners(client, cells), overview)
+
+
+def _marks(table: Table, name: str, written: Cells, numbers: Cells) -> Mapping[str, int]:
+    """What stands for no answer in a column, and in how many rows; numbers: its cells as they are read."""
+    if name not in table.kinds:
+        return no_answers(numbers.rows_by_name, MISSING)
+    return {mark: written.rows_by_name[mark] for mark in table.no_answers.get(name, ())}
 
 
 def _owners(client: str | None, cells: Mapping[str, Cells]) -> tuple[str, Keys] | None:
