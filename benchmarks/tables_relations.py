@@ -16,8 +16,10 @@ import numpy as np
 from scipy.stats import rankdata
 
 from benchmarks.harness import header, spread, table
-from benchmarks.small_tables import MADE_UP, Cells, Random, Sample, answers
+from benchmarks.small_tables import Cells, Random, Sample, answers, sample_of
 from benchmarks.tables_beside import Files, of_fedgen
+
+TABLES = ("visits", "people", "stays", "adult")
 
 DRAWN = 20_000
 """Rows, so that their correlations are those of the generator."""
@@ -33,15 +35,18 @@ def visits(random: Random, rows: int) -> Cells:
     return {**numbers, "sex": random.choice(["f", "m"], rows), "ill": answers(random, 0.05 * (pressure - 130))}
 
 
-TABLES = {"visits": (visits, 600, "ill"), **{name: MADE_UP[name] for name in ("people", "stays")}}
+def table_of(name: str, seed: int) -> Sample:
+    if name != "visits":
+        return sample_of(name, seed, Path())
+    real = visits(np.random.default_rng(seed), 600)
+    return Sample(real, real, "ill")
 
 
-def kept(name: str, seed: int, epsilon: float) -> float:
+def kept(sample: Sample, seed: int, epsilon: float) -> float:
     """The slope of synthetic on real Spearman correlations, over all pairs of numbers."""
-    make, rows, label = TABLES[name]
-    real = make(np.random.default_rng(seed), rows)
+    real = sample.real
     with tempfile.TemporaryDirectory() as folder:
-        drawn, _ = of_fedgen(Files.written(Path(folder), Sample(real, real, label)), seed, epsilon, 5, DRAWN)
+        drawn, _ = of_fedgen(Files.written(Path(folder), sample), seed, epsilon, 5, DRAWN)
     numbers = [column for column, cells in real.items() if cells.dtype.kind in "if"]
     pairs = np.triu_indices(len(numbers), 1)
     true, synthetic = (np.corrcoef([rankdata(each[column]) for column in numbers])[pairs] for each in (real, drawn))
@@ -54,10 +59,11 @@ def main() -> None:
     parser.add_argument("seeds", type=int, nargs="*", metavar="SEED", help="default: 101 to 110")
     given = parser.parse_args()
     seeds = given.seeds or range(101, 102 if given.tiny else 111)
-    lines = [
-        [name, f"{TABLES[name][1]:,}", *(spread([kept(name, seed, each) for seed in seeds], 2) for each in (3.0, 1.0))]
-        for name in [*TABLES][: 1 if given.tiny else None]
-    ]
+    lines = []
+    for name in TABLES[: 1 if given.tiny else None]:
+        samples = {seed: table_of(name, seed) for seed in seeds}
+        slopes = [[kept(samples[seed], seed, epsilon) for seed in seeds] for epsilon in (3.0, 1.0)]
+        lines.append([name, f"{samples[seeds[0]].rows:,}", *(spread(of_seeds, 2) for of_seeds in slopes)])
     print(header(f"python -m benchmarks.tables_relations {' '.join(sys.argv[1:])}"), end="\n\n")
     print(table(["table", "rows", "epsilon 3", "epsilon 1"], lines))
 

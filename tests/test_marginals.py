@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 import fedgen
 from fedgen.errors import SettingError
@@ -283,8 +284,9 @@ def test_runs_with_one_share_for_ranks_keep_their_bins_and_their_epsilon(tmp_pat
     folder = Path(shutil.copytree(STORED.parents[1] / "0ffbfb4d" / "tables", tmp_path / "tables"))
     for path in folder.rglob("resolved.toml"):
         path.write_text(path.read_text().replace("/stored", str(STORED / "data")))
-    with np.load(folder / "private-rows.npz") as rows:
-        np.testing.assert_array_equal(fedgen.load_generator(folder / "private").sample(50, seed=3).x, rows["x"])
+    with np.load(folder / "private-rows.npz") as rows:  # the first of so many that none are balanced
+        drawn = fedgen.load_generator(folder / "private").sampler.drawn(torch.arange(40_000) % 2, 3)
+        np.testing.assert_array_equal(drawn[:50], rows["x"])
     whole, resumed = (fedgen.resume(folder / name) for name in ("private", "stopped"))
     charged = [{each["what"]: each for each in result.privacy["releases"]} for result in (whole, resumed)]
     assert charged[0] == charged[1]

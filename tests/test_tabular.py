@@ -145,6 +145,20 @@ def test_noise_far_from_all_rows_is_not_taken_for_some() -> None:
     assert (last >= 6).mean() > 0.95
 
 
+def test_the_last_rows_of_a_tail_are_not_spread_over_the_rest_of_the_range() -> None:
+    """With some noise they make a stretch that reaches from the others to the end."""
+    grid = Grid.of(number(high=400.0))
+    far = []
+    for seed in range(400):
+        random = np.random.default_rng(seed)
+        stays = random.gamma(1.5, 20, 3_000).round()
+        intervals = Intervals.begun(grid.begun(24))
+        counts = intervals.counts(grid.places(stays[:, None])) + random.normal(0, 15, len(intervals.start))
+        rows = intervals.counted(counts, 15.0, within=True).likely(3_000)
+        far.append(rows[intervals.start > 1.2 * stays.max()].sum() > 1)
+    assert np.mean(far) < 0.015
+
+
 def test_rows_without_a_value_are_no_end_of_a_range() -> None:
     """Stays of up to two months, of which some have not ended."""
     random = np.random.default_rng(0)
@@ -278,6 +292,46 @@ def test_few_rows_have_each_value_nearly_as_often_as_expected() -> None:
     alone = np.concatenate([whole.draw(np.zeros(1, np.int64), seed) for seed in range(2_000)])
     assert alone[:, 3].mean() == pytest.approx(np.mean(reds[True]) / 60, abs=0.04)
     assert ((alone[:, 0] >= 500) == (alone[:, 3] == 1)).mean() > 0.92
+
+
+def test_within_a_bin_the_rows_of_all_labels_take_turns() -> None:
+    """Else a classifier finds stretches of numbers in which one label prevails."""
+    wide = Bins(np.array([0]), np.array([1_000]), np.array([0]), np.array([1.0]))
+    labels = np.arange(400) % 2
+    numbers = Drawer([Grid.of(number())], [wide], np.ones((2, 1)), [np.ones((2, 1, 1))], 1).draw(labels, 0)[:, 0]
+    assert np.abs(np.cumsum(labels[numbers.argsort()] - 0.5)).max() <= 1
+
+
+def mixture_of(x: np.ndarray, labels: np.ndarray) -> Drawer:
+    """Of numbers from 0 to 9, without noise."""
+    grids = tuple(Grid.of(replace(number(high=9.0), name=f"n{first}", first=first)) for first in range(x.shape[1]))
+    counting = Counting(grids, 2, Budget(0.0))
+    sketch = counting.sketched(x)
+    mixture = counting.mixture(sketch, counting.pair_sums(sketch, x, labels), Fit(64), 0)
+    bins = counting.parts(sketch)
+    laws = [law.double().numpy() for law in mixture.laws.split([own.size for own in bins], 2)]
+    return Drawer(grids, bins, mixture.weights.double().numpy(), laws, x.shape[1])
+
+
+def test_labels_that_tell_nothing_get_no_relations_by_the_fit() -> None:
+    """Both labels have the same rows, of which one has three times as many."""
+    random = np.random.default_rng(0)
+    x = (3 * random.normal(size=(1_000, 1)) + 2 * random.normal(size=(1_000, 6)) + 4.5).round().clip(0, 9)
+    fitted = mixture_of(np.tile(x, (4, 1)), np.repeat([0, 0, 0, 1], 1_000))
+    likely = np.prod([law[..., column] for law, column in zip(fitted.laws, x.astype(int).T, strict=True)], 0)
+    first, second = (fitted.weights[..., None] * likely).sum(1)
+    assert np.log(first / second).std() < 0.6  # 1.5 with kinds that labels do not share
+
+
+def test_labels_keep_relations_in_which_they_differ() -> None:
+    random = np.random.default_rng(0)
+    labels = random.integers(0, 2, 4_000)
+    hidden = random.normal(size=(4_000, 1)) * np.stack([np.ones(4_000), 2 * labels - 1, labels], 1)
+    x = (2 * hidden + 1.5 * random.normal(size=(4_000, 3)) + 4.5).round().clip(0, 9)
+    fitted = mixture_of(x, labels)
+    for label in (0, 1):
+        drawn = fitted.draw(np.full(2_000, label), 0)
+        np.testing.assert_allclose(np.corrcoef(drawn.T), np.corrcoef(x[labels == label].T), atol=0.04)
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=60), st.integers(0, 100))

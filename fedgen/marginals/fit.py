@@ -15,7 +15,7 @@ from fedgen.marginals.grid import Numbers
 from fedgen.marginals.parts import Parts
 from fedgen.marginals.ranks import Products
 
-ALIKE = 3.0
+ALIKE = 5.0
 """How much it counts, for every two columns, that kinds of rows are alike, so that noise is not taken for relations."""
 
 ALONE = 10.0
@@ -23,6 +23,9 @@ ALONE = 10.0
 
 APART = 1.5
 """Standard deviation of the logits with which kinds begin."""
+
+FADING = 0.6
+"""Times the size of a step: the share that a kind loses, in each, of what it has in one group alone."""
 
 FIRST, SECOND, TINY = 0.9, 0.9, 1e-8
 """Decays of Adam's means of gradients and of their squares, and what it adds to a root.  A longer memory of the first,
@@ -138,16 +141,26 @@ class Task:
 
 
 def fitted(task: Task, fit: Fit, seed: int) -> Mixture:
-    """Source: as T. Liu et al., Iterative methods for private synthetic data, arXiv 2106.07153 (2021), with products of
+    """Groups have their kinds in common, and each tilts all of them alike.  What else tells a kind in one group from
+    that in another fades unless counts keep asking for it: a classifier would take it for a relation to the label.
+
+    Source: as T. Liu et al., Iterative methods for private synthetic data, arXiv 2106.07153 (2021), with products of
     columns for networks.
     """
-    unknowns = task.start(fit.kinds, seed)
+    start, shares = task.start(fit.kinds, seed)
+    common = torch.zeros_like(start[:1])
+    tilts = torch.zeros_like(start[:, :1])
+    alone = torch.zeros_like(start)
+    unknowns = (common, tilts, alone, shares)
     means = [(torch.zeros_like(each), torch.zeros_like(each)) for each in unknowns]
     for step in range(fit.steps):
         lr = fit.lr * (1 + cos(pi * step / fit.steps)) / 2
-        for unknown, slope, (mean, square) in zip(unknowns, task.slopes(task.mixture(*unknowns)), means, strict=True):
+        by_logit, by_share = task.slopes(task.mixture(start + common + tilts + alone, shares))
+        slopes = (by_logit.sum(0, keepdim=True), by_logit.sum(1, keepdim=True), by_logit, by_share)
+        for unknown, slope, (mean, square) in zip(unknowns, slopes, means, strict=True):
             mean.lerp_(slope, 1 - FIRST)
             square.mul_(SECOND).addcmul_(slope, slope, value=1 - SECOND)
             root = (square / (1 - SECOND ** (step + 1))).sqrt_().add_(TINY)
             unknown.addcdiv_(mean, root, value=-lr / (1 - FIRST ** (step + 1)))
-    return task.mixture(*unknowns)
+        alone.mul_(1 - FADING * lr)
+    return task.mixture(start + common + tilts + alone, shares)

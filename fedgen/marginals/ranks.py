@@ -19,7 +19,7 @@ from fedgen.parameters import Array
 LARGEST = 4
 """Ranks are whole numbers from -4 to 4, so that a row changes a sum of products by 16 at most."""
 
-WEIGHT = 24.0
+WEIGHT = 32.0
 """How much the error of such a sum counts, where that of a count of pairs has 1."""
 
 COARSE = 0.3

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedgen.generative.learned import Learned, Ready
 from fedgen.lazy import lazy_property
+from fedgen.marginals.balancing import balanced
 from fedgen.marginals.bins import Bins
 from fedgen.marginals.fit import Mixture
 from fedgen.marginals.grid import Grid, Numbers, Whole
@@ -124,7 +125,7 @@ class RowSampler(Ready):
 
 
 CHUNK = 1 << 15
-"""Rows drawn at once."""
+"""Rows drawn at once; among more, chance is small beside the relations of columns."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -132,8 +133,8 @@ class Drawer:
     """weights[groups, K]: about how many rows are of each kind.  laws[i][groups, K, bins]: how often a row of that kind
     has each bin of column i.  features: of a sample, among which the columns have theirs.
 
-    even: whether a number of rows has each value nearly as often as it expects, so that few rows are as right as many;
-    else each row is drawn by itself.
+    even: whether a number of rows has each value, and each two, nearly as often as it expects, so that few rows are as
+    right as many; else each row is drawn by itself.
     """
 
     grids: Sequence[Grid]
@@ -183,12 +184,18 @@ class Drawer:
         random = np.random.default_rng(seed)
         x = np.zeros((len(groups), self.features))
         for start in range(0, len(groups), CHUNK):
-            self._draw(groups[start : start + CHUNK], random, x[start : start + CHUNK])
+            chunk = slice(start, start + CHUNK)
+            self._draw(groups[chunk], random, x[chunk], few=self.even and len(groups) <= CHUNK)
         return x
 
-    def _draw(self, groups: Whole, random: np.random.Generator, x: Numbers) -> None:
+    def _draw(self, groups: Whole, random: np.random.Generator, x: Numbers, few: bool) -> None:
+        """few: whether rows are to be balanced, and those of all groups to take turns within a bin."""
+
         def aims(cells: Whole) -> Numbers:
             return spread(cells, random) if self.even else random.random(len(cells))
+
+        def in_turns(cells: Whole) -> Numbers:
+            return spread(cells, random, order=aims(cells * len(self.weights) + groups))
 
         kinds = self.weights.cumsum(1)
         aim = aims(groups) * kinds[groups, -1]
@@ -196,26 +203,39 @@ class Drawer:
         for group in np.unique(groups).tolist():
             own = groups == group
             kind[own] = np.searchsorted(kinds[group], aim[own], "right").clip(0, kinds.shape[1] - 1)
-        places = []
-        for bins, ends in zip(self.bins, self._ends, strict=True):
-            numbers = (aims(groups * kinds.shape[1] + kind)[:, None] >= ends[groups, kind, :-1]).sum(1)
-            places.append(bins.drawn(numbers, aims))
+        cells = groups * kinds.shape[1] + kind
+        columns: Iterable[Whole] = ((aims(cells)[:, None] >= ends[groups, kind, :-1]).sum(1) for ends in self._ends)
+        if few:
+            columns = self._balanced(np.stack([*columns], 1), groups, kind, random).T
+        places = [
+            bins.drawn(numbers, in_turns if few else aims) for bins, numbers in zip(self.bins, columns, strict=True)
+        ]
         for number in self._order:
             self.grids[number].put(places[number], x)
+
+    def _balanced(self, numbers: Whole, groups: Whole, kinds: Whole, random: np.random.Generator) -> Whole:
+        """numbers[n, columns] of the bins of rows in groups[n] and of kinds[n], each group by itself."""
+        named = [grid.named for grid in self.grids]
+        for group in np.unique(groups).tolist():
+            rows = groups == group
+            laws = [np.diff(ends[group], prepend=0) for ends in self._ends]
+            numbers[rows] = balanced(numbers[rows], kinds[rows], self.weights[group] + 1e-300, laws, named, random)
+        return numbers
 
 
 BELOW_ONE = 1 - 2.0**-53
 
 
-def spread(cells: Whole, random: np.random.Generator) -> Numbers:
+def spread(cells: Whole, random: np.random.Generator, order: Numbers | None = None) -> Numbers:
     """[n]: a number from 0 to 1 for each row, and any as likely; those of m rows in one of cells[n] are 1 / m apart.
 
-    So are as many below any limit as expected, but for one.
+    So are as many below any limit as expected, but for one.  order[n]: in which the rows of a cell get theirs; None:
+    by chance.
     """
-    order = np.lexsort((random.random(len(cells)), cells))
-    _, first, which, sizes = np.unique(cells[order], return_index=True, return_inverse=True, return_counts=True)
+    rows = np.lexsort((random.random(len(cells)) if order is None else order, cells))
+    _, first, which, sizes = np.unique(cells[rows], return_index=True, return_inverse=True, return_counts=True)
     aims = np.empty(len(cells))
-    aims[order] = (np.arange(len(cells)) - first[which] + random.random(len(sizes))[which]) / sizes[which]
+    aims[rows] = (np.arange(len(cells)) - first[which] + random.random(len(sizes))[which]) / sizes[which]
     return aims.clip(0, BELOW_ONE)
 
 

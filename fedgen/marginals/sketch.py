@@ -211,11 +211,19 @@ def _stretches(rows: Numbers, deviation: Numbers, width: Whole) -> Whole:
     return np.array(cuts[::-1])
 
 
+NARROW, LONG = 0.8, 1.1
+"""Times the highest peak that noise usually has, which a stretch must hold: of one or two intervals, and of more.  The
+last rows of a tail and some noise make a long one, over which rows would be spread far beyond all real ones."""
+
+
 def _holding(rows: Numbers, deviation: Numbers, width: Whole) -> NDArray[np.bool_]:
     """Which intervals lie in a stretch that has rows, so far as noise lets see it."""
     cuts = _stretches(rows, deviation, width)
-    least = 0.8 * np.sqrt(2 * (1 + log(len(rows))) * np.add.reduceat(deviation**2, cuts[:-1]))
-    return np.repeat(np.add.reduceat(rows, cuts[:-1]) > least, np.diff(cuts))
+    intervals = np.diff(cuts)
+    peaks = np.sqrt(2 * (1 + log(len(rows))) * np.add.reduceat(deviation**2, cuts[:-1]))
+    heights = np.add.reduceat(rows, cuts[:-1]) / peaks
+    least = np.where((intervals <= 2) | (heights == heights.max()), NARROW, LONG)
+    return np.repeat(heights > least, intervals)
 
 
 FALL, HIDDEN, SEEN = 1.5, 0.002, 5.0

@@ -199,7 +199,7 @@ class RunFolder(StoredRun):
     @property
     def without_rounds(self) -> bool:
         """Whether exchanges are all that the run does, so that no training follows them."""
-        return self.setting("federation", "rounds") == 0
+        return finite(self.setting("federation", "rounds")) == 0
 
     def dated(self, words: str, round: int) -> str:
         """The words, and the round of which they speak."""
