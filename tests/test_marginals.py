@@ -294,6 +294,15 @@ def test_runs_with_one_share_for_ranks_keep_their_bins_and_their_epsilon(tmp_pat
     assert len(fedgen.sample(resumed, 9).y) == 9
 
 
+def test_runs_with_coarser_bins_for_many_labels_keep_them(tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(STORED.parents[1] / "37bd3909" / "tables", tmp_path / "tables"))
+    path = folder / "kinds" / "resolved.toml"
+    path.write_text(path.read_text().replace("/stored", str(folder)))
+    with np.load(folder / "kinds-rows.npz") as rows:  # the first of so many that none are balanced
+        drawn = fedgen.load_generator(folder / "kinds").sampler.drawn(torch.arange(40_000) % 8, 3)
+        np.testing.assert_array_equal(drawn[:50], rows["x"])
+
+
 def test_a_picture_of_whole_numbers_has_no_peaks_that_they_lack() -> None:
     rows = {"age": np.tile(np.arange(20, 81), 10), "ill": np.tile(["yes", "no"], 305)}
     [picture] = [each for each in exhibits_of(rows, rows, "ill", "", []) if isinstance(each, Curves)]

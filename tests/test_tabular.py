@@ -159,6 +159,25 @@ def test_the_last_rows_of_a_tail_are_not_spread_over_the_rest_of_the_range() -> 
     assert np.mean(far) < 0.015
 
 
+@pytest.mark.parametrize("at_once", [0, 150])
+def test_noise_makes_no_heap_of_the_shortest_durations(at_once: int) -> None:
+    """They last up to three days, and are counted by single seconds at first; some may take no time at all."""
+    start = number(high=1e7)
+    end = number("end", 1, high=1e7, near=Formula.read(start.name), above=True)
+    counting = Counting((Grid.of(start), Grid.of(end, {start.name: start})), 1, Budget(2.0))
+    short = []
+    for seed in range(10):
+        random = np.random.default_rng(seed)
+        seconds = np.append(np.zeros(at_once), random.integers(600, 3 * 86_400, 1_500 - at_once))
+        x = random.integers(0, 9e6, (1_500, 1)) + np.outer(seconds, [0, 1])
+        sketch = counting.begun()
+        for left in reversed(range(3)):
+            counts = counting.column_counts(sketch, x)
+            sketch = counting.after(sketch, counts + random.normal(0, counting.sketch_noise, len(counts)), left)
+        short.append(sketch.columns[1].likely(1_500)[sketch.columns[1].start < 60].sum())
+    assert np.mean(short) == pytest.approx(at_once, abs=8)
+
+
 def test_rows_without_a_value_are_no_end_of_a_range() -> None:
     """Stays of up to two months, of which some have not ended."""
     random = np.random.default_rng(0)
@@ -302,10 +321,10 @@ def test_within_a_bin_the_rows_of_all_labels_take_turns() -> None:
     assert np.abs(np.cumsum(labels[numbers.argsort()] - 0.5)).max() <= 1
 
 
-def mixture_of(x: np.ndarray, labels: np.ndarray) -> Drawer:
-    """Of numbers from 0 to 9, without noise."""
-    grids = tuple(Grid.of(replace(number(high=9.0), name=f"n{first}", first=first)) for first in range(x.shape[1]))
-    counting = Counting(grids, 2, Budget(0.0))
+def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> Drawer:
+    """Of whole numbers from 0 on, without noise."""
+    grids = tuple(Grid.of(number(f"n{first}", first, high=high)) for first in range(x.shape[1]))
+    counting = Counting(grids, labels.max() + 1, Budget(0.0))
     sketch = counting.sketched(x)
     mixture = counting.mixture(sketch, counting.pair_sums(sketch, x, labels), Fit(64), 0)
     bins = counting.parts(sketch)
@@ -321,6 +340,19 @@ def test_labels_that_tell_nothing_get_no_relations_by_the_fit() -> None:
     likely = np.prod([law[..., column] for law, column in zip(fitted.laws, x.astype(int).T, strict=True)], 0)
     first, second = (fitted.weights[..., None] * likely).sum(1)
     assert np.log(first / second).std() < 0.6  # 1.5 with kinds that labels do not share
+
+
+def test_each_of_many_labels_keeps_its_own_numbers() -> None:
+    """Without noise; the rarest has some dozen rows, which no rows in other bins are added to."""
+    random = np.random.default_rng(0)
+    shares = 1 / np.arange(1, 21) ** 1.3
+    labels = random.choice(20, 4_000, p=shares / shares.sum())
+    heights = random.uniform(200, 800, 20)[labels] + random.normal(0, 60, 4_000)
+    x = np.stack([heights, random.uniform(0, 999, 4_000)], 1).round().clip(0, 999)
+    fitted = mixture_of(x, labels, high=999.0)
+    both = [(fitted.draw(np.full(500, label), 0)[:, 0], x[labels == label, 0]) for label in range(20)]
+    assert np.mean([abs(drawn.mean() - real.mean()) for drawn, real in both]) < 8
+    assert np.mean([drawn.std() / real.std() for drawn, real in both]) < 1.2
 
 
 def test_labels_keep_relations_in_which_they_differ() -> None:

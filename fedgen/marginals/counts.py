@@ -233,7 +233,7 @@ class Counting:
             if left:
                 counted = counted.refined(least, again=noise > 0)
             elif within and noise and total > 0 and not grid.open:  # whose tail might end anywhere
-                counted = counted.without_peaks(noise, gaps).with_tails(total, noise, gaps)
+                counted = counted.without_peaks(noise, gaps).evened(noise, gaps).with_tails(total, noise, gaps)
             columns.append(counted)
         return Sketch(tuple(columns), total, digits)
 
@@ -243,7 +243,7 @@ class Counting:
         """Of each column, after the last sketch."""
         noise = self.pair_noise
         # With more bins, pairs of them would not stand out from noise: they have 4 deviations in common on average.
-        stand_out = sqrt(max(1.0, sketch.total) / (self.groups * 4 * max(noise, 1.0)))
+        stand_out = sqrt(max(1.0, sketch.total) / (self.sharing * 4 * max(noise, 1.0)))
         most = int(np.clip(stand_out, FEWEST_BINS, MOST_BINS))
         unseen = self.sketch_noise / 2
         return [
@@ -257,6 +257,12 @@ class Counting:
             )
             for grid, intervals in zip(self.grids, sketch.columns, strict=True)
         ]
+
+    @property
+    def sharing(self) -> float:
+        """Groups among which the rows of two bins count as shared.  Of many, most are small or lie in a few bins, and
+        coarse bins would spread their numbers over those of the others."""
+        return min(self.groups, sqrt(2 * self.groups))
 
     def fewest(self, total: float, grid: Grid, bins: int) -> float:
         """Rows of a bin, of so many in all; numbers are to have so many bins.  The more columns there are, the more

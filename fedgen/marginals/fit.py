@@ -14,6 +14,7 @@ from fedgen.marginals.bins import Pairs
 from fedgen.marginals.grid import Numbers
 from fedgen.marginals.parts import Parts
 from fedgen.marginals.ranks import Products
+from fedgen.marginals.sketch import sound
 
 ALIKE = 5.0
 """How much it counts, for every two columns, that kinds of rows are alike, so that noise is not taken for relations."""
@@ -75,10 +76,13 @@ class Task:
         column = torch.repeat_interleave(torch.arange(len(pairs.sizes)), torch.tensor(pairs.sizes))
         both = counts + counts.transpose(0, 2, 1)
         rows = counts.sum((1, 2)).clip(1) / len(pairs.of_columns)
-        of_parts = both.sum(2).clip(0) / (len(pairs.sizes) - 1)
+        margins = np.split(both.sum(2) / (len(pairs.sizes) - 1), pairs.offsets[1:-1], 1)
+        # Cut at 0 alone, noise would give every group rows in all bins.
+        of_columns = [np.stack([*map(sound, of_bins, rows)]) for of_bins in margins]
+        of_parts = np.hstack(of_columns)
         bins = np.arange(len(column))
         if parts:
-            columns = zip(parts, np.split(of_parts, pairs.offsets[1:-1], 1), strict=True)
+            columns = zip(parts, of_columns, strict=True)
             of_parts = rows.sum() * np.hstack([own.of_groups(of_bins) for own, of_bins in columns])
             bins = np.concatenate([first + own.bin for first, own in zip(pairs.offsets, parts, strict=False)])
         return cls(

@@ -26,7 +26,16 @@ QUIET = 2.0
 
 
 @dataclass(frozen=True)
-class SecondCounting(Counting):
+class ThirdCounting(Counting):
+    """Up to commit 37bd3909, all groups counted alike for how fine the bins were."""
+
+    @property
+    def sharing(self) -> float:
+        return self.groups
+
+
+@dataclass(frozen=True)
+class SecondCounting(ThirdCounting):
     """Up to commit 0ffbfb4d, ranks had one share of the budget in all tables, and bins as many rows."""
 
     @property
@@ -94,6 +103,10 @@ class FirstCounting(Counting):
         kinds = len(model) // (self.groups * (1 + most))
         weights, laws = model.split([self.groups * kinds, self.groups * kinds * most])
         return Mixture(weights.view(self.groups, kinds), laws.view(self.groups, kinds, most))
+
+
+EARLIER = {2: SecondCounting, 3: ThirdCounting}
+"""By the edition that a state names; states of the second name none."""
 
 
 def _times(grid: Grid) -> int:

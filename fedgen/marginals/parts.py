@@ -12,6 +12,9 @@ from fedgen.marginals.grid import Numbers, Whole
 from fedgen.marginals.shrinking import Margins
 from fedgen.marginals.sketch import Intervals
 
+UNSEEN = 0.002
+"""Share of the rows of a group that may lie in any bin, so that each bin belongs to some."""
+
 
 @dataclass(frozen=True)
 class Parts:
@@ -44,10 +47,11 @@ class Parts:
         Within a bin, the share of a group goes on to rise as it does from the bin before to that behind.
 
         >>> halves = Parts(np.array([0, 0, 1, 1]), np.full(4, 0.25), np.ones(2))
-        >>> (4 * halves.of_groups(np.array([[29.0, 69], [69, 29]]))).round(2).tolist()
+        >>> (4 * halves.of_groups(np.array([[30.0, 70], [70, 30]]))).round(2).tolist()
         [[0.2, 0.4, 0.6, 0.8], [0.8, 0.6, 0.4, 0.2]]
         """
-        of_bins = (rows + 1) / (rows + 1).sum(0)
+        rows = rows + UNSEEN * (rows.sum(1, keepdims=True) + 1e-9) / rows.shape[1]
+        of_bins = rows / rows.sum(0)
         of_parts = of_bins[:, self.bin]
         if rows.shape[1] > 1:
             ranks = np.cumsum(self.shares) - self.shares / 2

@@ -112,6 +112,23 @@ class Intervals:
         rows[single] = np.where(rows[single] < PEAK * noise, rows[single].clip(None, 0), rows[single])
         return replace(self, rows=rows)
 
+    def evened(self, noise: float, gaps: bool = False) -> Intervals:
+        """With the rows of their stretch in intervals that are too narrow to show any beside noise of that deviation.
+        Of many such, as of the first seconds of a duration, the noise above 0 would make a heap.
+
+        gaps: as of `counted`.
+        """
+        inside = np.flatnonzero(self.rows[: len(self.rows) - gaps] > -inf)
+        if not len(inside):
+            return self
+        counted, width = self.rows[inside], self.width[inside].astype(np.float64)
+        cuts = _stretches(counted, np.full(len(inside), noise), self.width[inside])
+        density = np.add.reduceat(counted, cuts[:-1]).clip(0) / np.add.reduceat(width, cuts[:-1])
+        even = np.repeat(density, np.diff(cuts)) * width
+        rows = self.rows.copy()
+        rows[inside] = even + (counted - even) * even**2 / (even**2 + (EVEN * noise) ** 2)
+        return replace(self, rows=rows)
+
     def likely(self, total: float) -> Numbers:
         """Rows in each interval, of so many in all; none beyond the ends."""
         inside = self.rows > -inf
@@ -180,6 +197,9 @@ class Sketch:
 
 WIDE, PEAK = 8, 2.0
 """Places of intervals beside which a single one has few rows, unless it holds so many deviations of noise."""
+
+EVEN = 0.5
+"""Deviations of noise: an interval whose stretch gives it so many rows has the mean of these and its own."""
 
 CERTAIN = 4.0
 """Deviations of noise that an interval holds at the ends of a range that nobody knows, which is very wide."""
