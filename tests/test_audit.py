@@ -214,6 +214,7 @@ def test_a_model_that_has_learned_its_people_by_heart_gives_them_away(run_in: Ca
     assert [(leak.attack, leak.seen) for leak in found.leaks] == [("membership", "the model")]
     rows, updates = found.verdicts
     assert (rows.safe, updates.safe) == (False, None)
+    assert rows.advice.endswith("run again with a smaller epsilon, such as privacy.epsilon = 1.")
     assert found.released.what == "model"
     with pytest.raises(SettingError, match="a model, and no rows with columns"):
         fedgen.audit(learned.folder, ["age"])

@@ -68,8 +68,8 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         attacks = _on_generators(run_generators, groups, columns)
     noise, left = (attacks.noise, ()) if attacks.noise else measured_noise(federation, standing.ledger)
     few = (
-        f"The attacks could be tested on only {len(groups.others):,} people who are not in the data, so that weak "
-        "leaks are not seen; a run with more test samples shows more."
+        f"The attacks could be tested on only {len(groups.others):,} people who are not in the data (the attacker "
+        "learns from as many others), so that weak leaks are not seen; a run with more test samples shows more."
     )
     unmeasured = [f"The noise on the {what} could not be drawn again, and was not measured." for what in left]
     audited = Audit(

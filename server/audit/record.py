@@ -45,8 +45,8 @@ def verdicts(what: What, findings: Sequence[Finding], repeats: bool, lack: str) 
         abouts[0],
         [finding for finding in findings if finding.published],
         repeats,
-        f"Hand {_it(what)} on only if that is harmless. Noise hides single persons: run again with "
-        f"{'training.method.epsilon = 1' if behind else 'privacy.epsilon = 1'}, or less than now.",
+        f"Hand {_it(what)} on only if that is harmless. Noise hides single persons: run again with a smaller epsilon, "
+        f"such as {'training.method.epsilon = 1' if behind else 'privacy.epsilon = 1'}.",
     )
     if not behind:
         statement = "What participants send in training was not attacked."
@@ -61,7 +61,8 @@ def verdicts(what: What, findings: Sequence[Finding], repeats: bool, lack: str) 
 
 def _verdict(about: str, findings: Sequence[Finding], repeats: bool, remedy: str) -> Verdict:
     learned = ["whom rows repeat"] if repeats else []
-    learned += ["who is in the data" if each.attack == "membership" else each.secret for each in findings if each.leak]
+    leaks = [finding for finding in findings if finding.leak]
+    learned += ["who is in the data" if leak.attack == "membership" else f"whether {leak.secret}" for leak in leaks]
     if learned:
         return Verdict(about, False, f"It shows of single persons: {joined(dict.fromkeys(learned))}.", remedy)
     sentence = f"{counted(len(findings), 'attack')} learned nothing of single persons."

@@ -126,5 +126,6 @@ def _origin(run: RunFolder) -> dict[str, object]:
         "environment": environment_rows(run),
         "data_sentence": data_sentence(run),
         "hashes": hash_rows(run),
+        "new_noise": run.privacy.get("noise") == "system",
         "commands": commands(run),
     }
