@@ -303,7 +303,23 @@ def test_runs_with_coarser_bins_for_many_labels_keep_them(tmp_path: Path) -> Non
         np.testing.assert_array_equal(drawn[:50], rows["x"])
 
 
-def test_a_picture_of_whole_numbers_has_no_peaks_that_they_lack() -> None:
-    rows = {"age": np.tile(np.arange(20, 81), 10), "ill": np.tile(["yes", "no"], 305)}
+@pytest.mark.parametrize("step", [1, 100, 0.25, 0.001])
+def test_a_picture_of_numbers_in_steps_has_no_peaks_that_they_lack(step: float) -> None:
+    rows = {"age": np.tile(step * np.arange(20, 81), 10), "ill": np.tile(["yes", "no"], 305)}
     [picture] = [each for each in exhibits_of(rows, rows, "ill", "", []) if isinstance(each, Curves)]
     assert len({*np.asarray(picture.curves[0].y)[:-1].round(6).tolist()}) == 1
+
+
+@pytest.mark.parametrize(("noise", "repeats"), [("system", False), ("repeatable", True)])
+def test_a_report_promises_equal_hashes_only_where_the_noise_repeats(noise: str, repeats: bool, tmp_path: Path) -> None:
+    (tmp_path / "rows.csv").write_text(
+        "a,b,y\n" + "".join(f"{k % 7},{k % 5},{'no' if k % 2 else 'yes'}\n" for k in range(90))
+    )
+    numbers = "".join(f'{name} = {{ type = "whole number", range = [0, 9] }}\n' for name in "ab")
+    (tmp_path / "own.toml").write_text(f'label = "y"\n[columns]\n{numbers}y = {{ type = "yes/no" }}')
+    table = {"name": "table", "path": str(tmp_path / "rows.csv"), "schema": str(tmp_path / "own.toml")}
+    experiment = fedgen.Experiment(
+        data={"dataset": table, "clients": 2}, training={"method": "marginals"}, privacy={"noise": noise}
+    )
+    page = fedgen.run(experiment, tmp_path / "run").report.read_text()
+    assert ("ends in the same hashes" in page, "The noise is new in every run" in page) == (repeats, not repeats)

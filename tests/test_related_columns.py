@@ -155,6 +155,40 @@ def test_rows_keep_it_with_noise_and_the_drafted_schema(tmp_path: Path, run_in: 
     assert 1 < np.median(days(table["discharged"]) - days(table["admitted"])) < 8
 
 
+@pytest.mark.parametrize("epsilon", ["none", 3.0])
+def test_times_keep_their_quarters_of_an_hour(epsilon: Any, tmp_path: Path, run_in: Callable[..., Result]) -> None:
+    draw = np.random.default_rng(0)
+    begin = np.datetime64("2024-01-01T08:00") + 1440 * draw.integers(0, 300, 900) + 30 * draw.integers(0, 20, 900)
+    cells = {
+        "begin": np.char.replace(begin.astype(str), "T", " "),
+        "end": np.char.replace((begin + 30 * draw.integers(1, 5, 900)).astype(str), "T", " "),
+        "slot": [f"{each // 4:02}:{each % 4 * 15:02}" for each in draw.integers(28, 76, 900)],
+        "worked": [f"{each // 12}:{each % 12 * 5:02}" for each in draw.integers(100, 600, 900)],
+        "came": [f"{each // 60:02}:{each % 60:02}" for each in draw.integers(400, 1100, 900)],
+        "ill": draw.choice(["yes", "no"], 900),
+    }
+    path = save(tmp_path / "shifts.csv", cells)
+    (tmp_path / "own.toml").write_text(str(draft_schema(path, "ill")), "utf-8")
+    keys = {} if epsilon == "none" else {"schema": str(tmp_path / "own.toml")}
+    table = rows_of(run_in(experiment(path, epsilon, **keys)))
+    minutes = {name: [int(cell.split(":")[1]) for cell in table[name]] for name in cells if name != "ill"}
+    steps = {name: int(np.gcd.reduce([60, *of_rows])) for name, of_rows in minutes.items()}
+    assert steps == {"begin": 30, "end": 30, "slot": 15, "worked": 5, "came": 1}
+    (tmp_path / "own.toml").write_text((tmp_path / "own.toml").read_text("utf-8").replace("step = 15", "step = 60"))
+    with pytest.raises(SettingError, match=r"'slot' has '\d\d:\d\d', .* declares steps of 60 minutes from 00:00 on"):
+        load(tmp_path, "table", path="shifts.csv", schema="own.toml")
+
+
+def test_a_formula_whose_cells_are_rounded_names_their_digits(tmp_path: Path) -> None:
+    save(tmp_path / "rows.csv", {"net": [226.22, 10.5] * 10, "gross": [269.2, 12.49] * 10, "ill": ROWS["ill"]})
+    lines = 'net = { type = "number" }\ngross = { from = "net * 1.19" }\nill = { type = "yes/no" }'
+    (tmp_path / "own.toml").write_text(f"[columns]\n{lines}", "utf-8")
+    with pytest.raises(SettingError, match="as its cells are rounded, add decimals = 2 there"):
+        load(tmp_path, "table", path="rows.csv", schema="own.toml", label="ill")
+    (tmp_path / "own.toml").write_text(f"[columns]\n{lines}".replace('1.19"', '1.19", decimals = 2'), "utf-8")
+    assert load(tmp_path, "table", path="rows.csv", schema="own.toml", label="ill").schema is not None
+
+
 SCHEMA = """
 [columns]
 begin = { type = "date", range = ["2020-01-01", "2030-12-31"] }
@@ -189,6 +223,7 @@ ROWS = {
         (('near = "begin"', 'near = "kind"'), "'kind' is no column with numbers of its own"),
         (('"nights * price * 1.19"', '"nights * price"'), "has 37.49, and .* computes 31.5 by .*, as in 10 of 20 rows"),
         (("step = 0.5", "step = 20"), "has '10.5', and .* declares steps of 20 from 0 on"),
+        (('near = "begin"', "step = 15"), "column 'end': step is for numbers and, in minutes, for times"),
         (("step = 0.5", "step = 0"), "step: expected greater than 0"),
     ],
 )

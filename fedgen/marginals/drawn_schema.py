@@ -31,7 +31,7 @@ def drawn_schema(schema: Schema, private: bool) -> Schema:
         if column.kind != "number":
             columns[column.name] = replace(columns[column.name], decimals=SECONDS)
     for name, column in columns.items():
-        if column.unit == SINCE and column.low is not None:  # from which whole minutes are counted
+        if column.unit == SINCE and column.low is not None and column.step is None:  # whole minutes count from there
             step = kind_of(column.kind, name).step(column) or 1.0
             columns[name] = replace(column, low=floor(column.low / step + ROUNDED) * step)
     for name, lower in _lower(columns, schema.rules).items():

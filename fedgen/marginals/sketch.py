@@ -121,7 +121,8 @@ class Intervals:
         inside = np.flatnonzero(self.rows[: len(self.rows) - gaps] > -inf)
         if not len(inside):
             return self
-        counted, width = self.rows[inside], self.width[inside].astype(np.float64)
+        counted = self.rows[inside]
+        width = self.width[inside].astype(np.float64)
         cuts = _stretches(counted, np.full(len(inside), noise), self.width[inside])
         density = np.add.reduceat(counted, cuts[:-1]).clip(0) / np.add.reduceat(width, cuts[:-1])
         even = np.repeat(density, np.diff(cuts)) * width

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import ceil, floor
+from math import ceil, floor, log10
 
 import numpy as np
 from torch import Tensor
@@ -104,10 +104,12 @@ def exhibits_of(
 def _numbers(figure: str, name: str, real: Array, drawn: Array, score: float) -> Curves:
     """Shares of the rows in equal parts of the range that nearly all have."""
     low, high = _most(real)
-    edges = np.linspace(low, high if high > low else low + 1, 25)
-    if not np.nan_to_num(real % 1).any():  # each part has as many whole numbers
-        width = ceil((high - low + 1) / 24)
-        edges = floor(low) - 0.5 + width * np.arange(2 + (ceil(high) - floor(low)) // width, dtype=np.float64)
+    digit = 10.0 ** (floor(log10(high - low or 1)) - 6)
+    apart = np.rint((np.unique(real[(real >= low) & (real <= high)]) - low) / digit).astype(np.int64)
+    step = int(np.gcd.reduce(apart)) * digit or 1.0
+    steps = round((high - low) / step) + 1
+    width = ceil(steps / 24)  # each part has as many of the steps in which the numbers come
+    edges = low + step * (width * np.arange(1 + ceil(steps / width)) - 0.5)
     return _shares(figure, f"{name}: likeness {score:.3f}", name, (real, drawn), edges, (edges[1:] + edges[:-1]) / 2)
 
 
@@ -125,7 +127,7 @@ def _days(figure: str, name: str, real: Array, drawn: Array, score: float) -> Cu
 def _most(real: Array) -> tuple[float, float]:
     """Between which nearly all numbers lie."""
     known = real[np.isfinite(real)]
-    low, high = np.quantile(known, [0.005, 0.995]) if len(known) else (0.0, 1.0)
+    low, high = np.quantile(known, [0.005, 0.995], method="nearest") if len(known) else (0.0, 1.0)
     return float(low), float(high)
 
 

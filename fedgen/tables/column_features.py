@@ -18,7 +18,7 @@ from fedgen.files.progress import tell
 from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.tables.categories import reading
 from fedgen.tables.column_kind import says_yes
-from fedgen.tables.columns import kind_of
+from fedgen.tables.columns import MINUTES, kind_of
 from fedgen.tables.dates import YEAR
 from fedgen.tables.schema import FILLED, Column, Schema, to_fill
 from fedgen.tables.schema_file import DeclaredColumn
@@ -221,6 +221,18 @@ def meaning_of(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
     return {"category": _categories, "yes/no": _answers}.get(column.kind, _numbers)(column, empty)
 
 
+def _missed_steps(column: DeclaredColumn, value: float) -> str:
+    """The steps of a column in words, if the value is none of them."""
+    if column.step is None:
+        return ""
+    steps = (value - (column.low or 0.0)) / column.step
+    if column.kind == "number":
+        return f"{column.step:.15g} from {column.low or 0:.15g}" if abs(steps - round(steps)) > 1e-6 else ""
+    minutes = round(column.step * MINUTES[column.unit])
+    seconds_off = 60 * minutes * abs(steps - round(steps))
+    return f"{minutes} minutes from {column.range[0] if column.range else '0:00'}" if seconds_off > 0.5 else ""
+
+
 def _numbers(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
     whole = column.type == "whole number"
     what = {"number": "a number", "whole number": "a whole number"}.get(column.type, f"a {column.type}")
@@ -233,12 +245,8 @@ def _numbers(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
         value = float(cell)
         if whole and value % 1:
             return None, 'declares whole numbers; correct it, or set type = "number"'
-        steps = 0.0 if column.step is None else (value - (column.low or 0.0)) / column.step
-        if abs(steps - round(steps)) > 1e-6:
-            return (
-                None,
-                f"declares steps of {column.step:.15g} from {column.low or 0:.15g} on; correct it, or take step out",
-            )
+        if steps := _missed_steps(column, value):
+            return None, f"declares steps of {steps} on; correct it, or take step out"
         if column.type == "date":
             value = round(floor(value * YEAR + 1e-4) / YEAR, 9)
         if column.low is None or column.high is None or column.low <= value <= column.high:

@@ -320,7 +320,9 @@ class Date(Worded):
         return written(x[:, 0], column.unit, whole=column.decimals == 0, seconds=column.decimals == 2)
 
     def step(self, column: Column) -> float | None:
-        """A day, a minute or a second."""
+        """A day, a minute or a second, unless it is declared."""
+        if column.step is not None:
+            return column.step
         parts = 86_400 if column.decimals == 2 else 1440
         if column.unit != SINCE:
             return 24 / parts
@@ -331,6 +333,9 @@ class Date(Worded):
 
 
 SPAN_HOURS = "hours"
+
+MINUTES = {SINCE: 1440 * YEAR, HOURS: 60, SPAN_HOURS: 60}
+"""Unit of a column with times -> the minutes that one of it has."""
 
 
 def span_numbers(
@@ -377,8 +382,8 @@ class TimeSpan(Worded):
         return clock(x[:, 0], seconds=column.decimals == 2, digits=1)
 
     def step(self, column: Column) -> float | None:
-        """A minute, or a second."""
-        return 1 / 60 if column.decimals != 2 else 1 / 3600
+        """A minute or a second, unless it is declared."""
+        return column.step or (1 / 60 if column.decimals != 2 else 1 / 3600)
 
     def in_formulas(self, column: Column) -> float:
         return 1 / DAY

@@ -11,7 +11,7 @@ import numpy as np
 from fedgen.arrays import Array
 from fedgen.errors import SettingError, suggest
 from fedgen.tables.cells import computed
-from fedgen.tables.columns import SPAN_HOURS, kind_of
+from fedgen.tables.columns import SPAN_HOURS, decimals, kind_of
 from fedgen.tables.dates import SINCE
 from fedgen.tables.formulas import Formula
 from fedgen.tables.hours import HOURS
@@ -70,14 +70,14 @@ def _completed(column: Column, known: Mapping[str, Column], path: Path) -> Colum
             "to add numbers of days"
         )
     kind, unit = KINDS[type]
-    decimals = column.decimals
-    if type == "number" and decimals is None and sources:
-        digits = [0 if source.unit == SINCE else source.decimals for source in sources]
-        decimals = None if None in digits else max(map(int, filter(None, digits)), default=0)
+    digits = column.decimals
+    if type == "number" and digits is None and sources:
+        of_sources = [0 if source.unit == SINCE else source.decimals for source in sources]
+        digits = None if None in of_sources else max(map(int, filter(None, of_sources)), default=0)
     if kind != "number":
-        decimals = 0 if type == "date" else max(1, *(source.decimals or 0 for source in sources if _is_time(source)), 1)
+        digits = 0 if type == "date" else max(1, *(source.decimals or 0 for source in sources if _is_time(source)), 1)
     return Column(
-        column.name, "derived", kind, unit=column.unit or unit, decimals=decimals, declared=True, formula=column.formula
+        column.name, "derived", kind, unit=column.unit or unit, decimals=digits, declared=True, formula=column.formula
     )
 
 
@@ -149,13 +149,17 @@ def check_formulas(table: Table, schema: Schema, x: Array, path: Path) -> None:
         cells = table.columns[column.name]
         numbers = np.array([float(cell) if number(cell) else np.nan for cell in cells])
         step = kind_of(column.kind, column.name).step(column) or 0.0
-        wrong = np.abs(numbers - values[column.name][:, 0]) > 1.01 * step + 1e-6 * np.abs(numbers)
+        off = np.abs(numbers - values[column.name][:, 0]) - 1e-6 * np.abs(numbers)
+        wrong = off > 1.01 * step
         if wrong.any():
             row = int(wrong.argmax())
+            digits = max(map(decimals, filter(number, {*cells})))
+            rounded = column.kind == "number" and not (off > 0.51 * 10.0**-digits).any()
+            remedy = f"as its cells are rounded, add decimals = {digits} there" if rounded else "correct one of them"
             raise SettingError(
                 f"{table.place(row)}: column {column.name!r} has {_shown(column, numbers[row])}, and {path} computes "
                 f"{_shown(column, values[column.name][row, 0])} by {column.source}, as in {int(wrong.sum()):,} of "
-                f"{len(numbers):,} rows; correct one of them"
+                f"{len(numbers):,} rows; {remedy}"
             )
 
 

@@ -14,9 +14,9 @@ from fedgen.errors import SettingError, suggest
 from fedgen.files.toml_json import toml_entry, toml_key, toml_value
 from fedgen.tables import columns as kinds
 from fedgen.tables.column_kind import Kind, ReadingHints, Worded
-from fedgen.tables.columns import CATEGORY
+from fedgen.tables.columns import CATEGORY, MINUTES
 from fedgen.tables.dates import dates_in, format_of
-from fedgen.tables.draft_columns import Cells, Facts, Keys, Steps, guess_keys
+from fedgen.tables.draft_columns import Cells, Facts, Keys, Steps, guess_keys, step_of_times
 from fedgen.tables.draft_rules import SuggestedRule, related
 from fedgen.tables.formulas import Formula
 from fedgen.tables.no_answers import no_answers
@@ -249,6 +249,8 @@ def suggested_schema(schema: Schema, x: Array) -> Schema:
             column = _following(column, relations.follows[column.name])
         elif column.kind == "number" and column.name in facts:
             column = _stepped(column, facts[column.name])
+        elif column.unit in MINUTES and column.decimals == 1 and column.name in facts:
+            column = _stepped_times(column, facts[column.name])
         columns.append(replace(column, near=relations.near.get(column.name)))
     rules = tuple(suggestion.rule for suggestion in relations.rules if not suggestion.broken)
     return replace(schema, columns=tuple(columns), rules=rules)
@@ -283,6 +285,19 @@ def _stepped(column: Column, facts: Facts) -> Column:
     if steps is None or column.low is None:
         return column
     return replace(column, step=steps.size, low=steps.from_(column.low))
+
+
+def _stepped_times(column: Column, facts: Facts) -> Column:
+    """With the minutes in whose steps all of its times come."""
+    minutes = _known(facts) * MINUTES[column.unit]
+    fives = 5 * (minutes / 5).round()
+    if len(minutes) >= 30 and np.abs(minutes - fives).max() < 1.1:  # features hold a day's time to about a minute
+        minutes = fives
+    times = minutes / MINUTES[column.unit]
+    step = step_of_times(facts, times).get("step")
+    if not isinstance(step, int):
+        return column
+    return replace(column, step=step / MINUTES[column.unit], low=float(times.min()), high=float(times.max()))
 
 
 def _known(facts: Facts) -> NDArray[np.float64]:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedgen.lazy import lazy_property
 from fedgen.tables.categories import EXACT, FEW, most_categories, reading, spellings
 from fedgen.tables.column_kind import Worded, answers
-from fedgen.tables.columns import CATEGORY, decimals, kind_of
+from fedgen.tables.columns import CATEGORY, MINUTES, decimals, kind_of
 from fedgen.tables.dates import SINCE, YEAR, dates_in, format_of, whole_days, written
 from fedgen.tables.hours import HOURS, has_seconds
 from fedgen.tables.numerals import in_two_forms
@@ -374,18 +374,30 @@ def _worded(facts: Facts) -> Keys:
     missing = facts.missing("mark")
     if facts.unit == HOURS:
         day = ["00:00:00", "23:59:59"] if has_seconds(values) else ["00:00", "23:59"]
-        return {"type": "time", "range": day, **missing}
+        return {"type": "time", "range": day, **step_of_times(facts, values), **missing}
     if facts.unit == SINCE:
         first, last = years(*(int(day[:4]) for day in written(ends, SINCE, whole=True).tolist()))
         type = "date" if whole_days(values, SINCE) else "date and time"
         span = [f"{first}-01-01", f"{last}-12-31"]
         if type != "date" and has_seconds(24 * YEAR * values):
             span = [f"{span[0]} 00:00:00", f"{span[1]} 23:59:59"]
-        return {"type": type, "range": span, **_format(facts), **missing}
+        steps = {} if type == "date" else step_of_times(facts, values)
+        return {"type": type, "range": span, **steps, **_format(facts), **missing}
     kind = kind_of(facts.kind, facts.name)
     assert isinstance(kind, Worded)
     column = Column(facts.name, "feature", facts.kind, unit=facts.unit, decimals=kind.decimals(values, facts.unit))
-    return {"type": facts.kind, "range": kind.cells(column, np.array([around(*ends)]).T).tolist(), **missing}
+    bounds = np.array(around(*ends))
+    steps = step_of_times(facts, np.append(values, bounds[0])) if facts.unit in MINUTES else {}
+    return {"type": facts.kind, "range": kind.cells(column, bounds[:, None]).tolist(), **steps, **missing}
+
+
+def step_of_times(facts: Facts, values: NDArray[np.float64]) -> Keys:
+    """The key for the minutes in whose steps all these times come from midnight on, if they are more than one."""
+    minutes = values * MINUTES[facts.unit]
+    if has_seconds(minutes / 60):
+        return {}
+    steps = Steps.of(np.unique(np.append(minutes.round(), [0, 1440])), 0, len(facts.cells.missing))
+    return {} if steps is None else {"step": int(steps.size)}
 
 
 def _format(facts: Facts) -> Keys:

@@ -17,7 +17,7 @@ from fedgen.files.toml_json import read_toml
 from fedgen.settings.explain import explain
 from fedgen.tables.categories import reading
 from fedgen.tables.column_kind import ReadingHints, Worded
-from fedgen.tables.columns import SPAN_HOURS, kind_of
+from fedgen.tables.columns import MINUTES, SPAN_HOURS, kind_of
 from fedgen.tables.computed_columns import KINDS as FORMULA_TYPES
 from fedgen.tables.computed_columns import check_near, formula_columns
 from fedgen.tables.dates import SINCE, YEAR, whole_days
@@ -239,6 +239,8 @@ def _worded(name: str, type: str, keys: WordedKeys, where: str) -> DeclaredColum
     assert isinstance(kind, Worded)
     low = high = None
     unit = UNITS.get(type, "")
+    if keys.step and (type == "date" or not unit):
+        raise SettingError(f"{where}: step is for numbers and, in minutes, for times; leave it out")
     if keys.range is not None:
         table = Table({name: keys.range}, [(Path(where), 1)] * 2)
         bounds, unit_of_bounds = kind.numbers(table, name, keys.range, ReadingHints(()))
@@ -259,6 +261,7 @@ def _worded(name: str, type: str, keys: WordedKeys, where: str) -> DeclaredColum
         high=high,
         decimals=max(decimals, kind.decimals_written(keys.range or ())),
         unit=unit,
+        step=keys.step and keys.step / MINUTES[unit],
         format=keys.format or "" if isinstance(keys, DateKeys) else "",
         near=_formula_of(keys.near, where),
         missing=keys.missing,

@@ -124,6 +124,7 @@ class WordedKeys(CellKeys):
     range: Annotated[
         tuple[str, str] | None, Field(strict=False, description="first and last, as the table writes them")
     ] = None
+    step: Annotated[int | None, Field(gt=0, description="minutes in whose steps all times come, such as 15")] = None
     near: Near = None
     missing: MissingNumbers = "refuse"
     outside: Annotated[
