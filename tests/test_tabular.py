@@ -332,6 +332,16 @@ def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> Drawer:
     return Drawer(grids, bins, mixture.weights.double().numpy(), laws, x.shape[1])
 
 
+def test_few_drawn_rows_have_the_correlations_of_the_real_ones_better_than_by_chance() -> None:
+    """Those of 400 rows that are drawn one by one are off by .05."""
+    random = np.random.default_rng(0)
+    x = random.integers(0, 10, (20_000, 4)).astype(np.float64)
+    fitted = mixture_of(x, np.arange(20_000) % 2)
+    pairs = np.triu_indices(4, 1)
+    errors = [(np.corrcoef(fitted.draw(np.arange(400) % 2, seed).T) - np.corrcoef(x.T))[pairs] for seed in range(10)]
+    assert np.sqrt(np.square(errors).mean()) < 0.025
+
+
 def test_labels_that_tell_nothing_get_no_relations_by_the_fit() -> None:
     """Both labels have the same rows, of which one has three times as many."""
     random = np.random.default_rng(0)
