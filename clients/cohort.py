@@ -375,7 +375,8 @@ def _update(federation: Federation, broadcast: Broadcast, block: Block) -> Updat
     byzantine = federation.byzantine_among(block.clients, block.round)
     poisoned = federation.attack.poison(block, byzantine.to(block.start.device)) if byzantine.any() else block
     method = federation.method
-    update = check_return_type(method.client_update(broadcast, poisoned), Update, method, "client_update")
+    with federation.guard_frozen():
+        update = check_return_type(method.client_update(broadcast, poisoned), Update, method, "client_update")
     check_update(update, broadcast.expects, len(block.clients))
     weights = on_host(update.weights)
     leaving = federation.leaving(

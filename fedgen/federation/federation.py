@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
+
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
@@ -100,6 +102,21 @@ class Federation(Agreement):
     def server(self) -> Tensor:
         """The client number under which the server trains on its root samples, as the tensor [N]."""
         return torch.tensor([len(self.shards)])
+
+    @lazy_property
+    def _custom_code(self) -> str:
+        """The custom method, wrapper or stateful model that could write to frozen parameters; "" if there is none."""
+        training, model = self.experiment.training, self.experiment.model.name
+        parts = [("method", training.method.name), *(("wrapper", each.name) for each in training.wrappers)]
+        parts += [] if self.learner.model.settled else [("model", model)]
+        for kind, name in parts:
+            if ":" in name or not registry.declared(kind, name).__module__.startswith("fedgen."):
+                return f"the {kind} {name!r}"
+        return ""
+
+    def guard_frozen(self) -> AbstractContextManager[None]:
+        """Return a context that raises FedgenError if custom code changes a frozen parameter of the model."""
+        return self.learner.model.guard_frozen(self._custom_code) if self._custom_code else nullcontext()
 
     def block(self, clients: Tensor, start: Tensor, client_state: Tensors, round: int) -> Block:
         """Build the block of these clients on the device, padded with zeros. start is [d] for all, or [n, d]."""

@@ -13,6 +13,7 @@ from fedgen.generative.gan import Gan
 from fedgen.generative.sampling import gan_of, hold
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.frozen_guard import guard_frozen
 from fedgen.models.model import Model
 
 SAMPLES = 8
@@ -32,8 +33,9 @@ class Call:
 def check_networks(model: Model) -> None:
     """Raises SettingError where the networks of a GAN cannot give what they are trained to give."""
     if isinstance(model.module, Gan):
-        check_generator(gan_of(model))
-        check_discriminator(gan_of(model))
+        with guard_frozen("the trial of model.networks", model.module):
+            check_generator(gan_of(model))
+            check_discriminator(gan_of(model))
 
 
 def check_generator(gan: Gan) -> None:
@@ -88,10 +90,9 @@ def _check_apart(network: nn.Module, part: str, first: Sequence[Tensor], second:
 
 
 def _shake(network: nn.Module, random: torch.Generator) -> None:
-    """Move every parameter, as a layer behind a weight of zero shows nothing."""
-    with torch.no_grad():
-        for value in network.parameters():
-            value.add_(0.1 * torch.randn(value.shape, generator=random))
+    """Move every parameter, as a layer behind a weight of zero shows nothing. Frozen memory is shared, and stays."""
+    for value in network.parameters():
+        value.data = value.data + 0.1 * torch.randn(value.shape, generator=random)
 
 
 def _calls(network: nn.Module, *batch: Tensor) -> list[Call]:

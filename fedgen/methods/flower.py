@@ -66,14 +66,14 @@ class FlowerClients(LocalSgd):
             node_config = {"partition-id": client, "num-partitions": self.facts.clients}
             config = {**self.config, "server-round": block.round + 1}
             state = read_tree(block.client_state, row)
-            with own_global_generators():
+            with model.guard_frozen(f"the Flower app {self.app!r}", module), own_global_generators():
                 seed_global_generators(block.streams.seed_for("fit", client, block.round))
                 reply = self._messages.train(app, module.state_dict(), config, node_config, self.run_config, state)
-            try:
-                module.load_state_dict(reply.tensors)
-            except RuntimeError as error:
-                why = " ".join(str(error).split())
-                raise FedgenError(f"the arrays of {self.app!r} do not fit model.name ({why})") from None
+                try:
+                    module.load_state_dict(reply.tensors)
+                except RuntimeError as error:
+                    why = " ".join(str(error).split())
+                    raise FedgenError(f"the arrays of {self.app!r} do not fit model.name ({why})") from None
             rows.append(model.layout.flatten(tensors_of(module)))
             replies.append(reply)
             states.append(reply.state)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from dataclasses import fields as dataclass_fields
 from functools import partial
@@ -19,6 +19,7 @@ from fedgen.lazy import lazy_property
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.frozen import Frozen
+from fedgen.models.frozen_guard import guard_frozen
 from fedgen.models.functional import Places, derived, outputs_of_many, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.goals import AlternatingModel, Call, Goal, goals_of, weighted
@@ -128,6 +129,16 @@ class Model:
                     f"{type(self.skeleton).__name__} moves its parameter {name!r} to other memory in a forward pass, "
                     "so that training would not change it; update it in place, as with `parameter.data.copy_(...)`"
                 )
+
+    def guard_frozen(self, writer: str, module: nn.Module | None = None) -> AbstractContextManager[None]:
+        """Return a context that raises FedgenError if `writer` changes a frozen parameter of a module of this model.
+
+        module: Default: those that the model itself holds.
+        """
+        if module is None:
+            return guard_frozen(writer, self.module, vars(self).get("scratch", self.module))
+        changes_itself = self.remembers and self.remembers in dict(module.named_parameters())  # and shares nothing
+        return guard_frozen(writer, *([] if changes_itself else [module]))
 
     @property
     def can_be_tried(self) -> bool:

@@ -12,17 +12,25 @@ from torch.nn.utils.parametrize import is_parametrized
 
 
 def copy_module(module: nn.Module, stand_ins: Mapping[int, Tensor] | None = None) -> nn.Module:
-    """The same module with tensors of its own, but for parameters that are not trained, which nothing changes.
+    """Copy a module. Its frozen parameters are new objects, but share their memory and must not be written to.
 
     stand_ins: {id of a parameter: what the copy has in its place}.
     """
-    frozen = {id(weight): weight for weight in module.parameters() if not weight.requires_grad}
+    frozen = {id(weight): _alias(weight) for weight in module.parameters() if not weight.requires_grad}
     copy = deepcopy(module, {**frozen, **(stand_ins or {})})
     for part in filter(is_parametrized, copy.modules()):  # whose class changes when an adapter is taken away
         kind = type(part)
         members = {name: member for name, member in vars(kind).items() if name not in ("__dict__", "__weakref__")}
         part.__class__ = type(kind.__name__, kind.__bases__, members)
     return copy
+
+
+def _alias(weight: nn.Parameter) -> nn.Parameter:
+    if type(weight) is not nn.Parameter:  # a subclass, such as a quantised weight, has a constructor of its own
+        return weight
+    alias = nn.Parameter(weight.detach(), requires_grad=False)
+    vars(alias).update(vars(weight))
+    return alias
 
 
 def stored_dtype(tensor: Tensor, frozen_dtype: torch.dtype) -> torch.dtype:

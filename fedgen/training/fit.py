@@ -123,11 +123,10 @@ class Fit:
             state = read_tree(block.client_state, row)
             epochs = trainer.epochs or 1
             context = FitContext(block.round, client, epochs, lr, model.device, state, trainer, block.start[row])
-            frozen = {name: each._version for name, each in module.named_parameters() if not each.requires_grad}
-            with own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
+            guard = model.guard_frozen("training.fit", module)
+            with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(block.streams.seed_for("fit", client, block.round))
                 losses.append(self.function(module, loader, context))
-            check_still_frozen(module, frozen)
             tensors = tensors_of(module)
             rows.append(model.layout.flatten(tensors))
             for name, value in buffers.items():
@@ -147,16 +146,6 @@ def steps_of(trainer: Trainer, block: Block) -> Tensor:
         return torch.full(block.counts.shape, trainer.steps)
     per_epoch = batches_per_epoch(block.counts.numpy(), trainer.batch_size, trainer.model.smallest_batch)
     return torch.from_numpy(per_epoch * (trainer.epochs or 1))
-
-
-def check_still_frozen(module: nn.Module, versions: dict[str, int]) -> None:
-    """Raise FedgenError if a frozen parameter was unfrozen and changed since it had these version counters."""
-    for name, parameter in module.named_parameters():
-        if parameter.requires_grad and parameter._version != versions.get(name, parameter._version):
-            raise FedgenError(
-                f"training.fit trained the frozen parameter {name!r}, which is never sent; leave it trainable in the "
-                "model and in model.trained, and freeze it inside the function when it should rest"
-            )
 
 
 def one_client(block: Block, row: int) -> Block:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.goals import AlternatingModel, Goal
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import measured_by
@@ -126,14 +127,14 @@ def drawing(model: Model, x: Tensor, y: Tensor) -> bool:
 
 def changing(model: Model, x: Tensor, y: Tensor) -> tuple[tuple[str, ...], str]:
     """(names of the constants that training passes over x[s, ...], y[s] change, such as counters and singular vectors;
-    an attribute that is no buffer and changes, "" where none does).
+    a frozen parameter or an attribute that is no buffer and changes, "" where none does).
 
     Raises SettingError where another module that begins like the first does not compute what it does.
     """
     module, again = model.fresh(), model.fresh()
     constants = [name for name, _ in module.named_buffers() if name not in measured_by(module)]
     before = {name: module.get_buffer(name).clone() for name in constants}
-    memory = memory_of(module)
+    memory, frozen = memory_of(module), FrozenChecksums(module)
     losses = _losses(model, module, x, y)
     if not torch.allclose(losses, _losses(model, again, x, y), equal_nan=True):
         raise SettingError(
@@ -141,7 +142,7 @@ def changing(model: Model, x: Tensor, y: Tensor) -> tuple[tuple[str, ...], str]:
             "result could be repeated; keep what changes in buffers, and draw with torch, such as torch.rand"
         )
     kept = tuple(name for name in constants if not _same(module.get_buffer(name), before[name]))
-    return kept, first_changed_attribute(memory, memory_of(module))
+    return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
 
 
 def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:

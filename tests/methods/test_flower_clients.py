@@ -125,3 +125,14 @@ def test_the_report_omits_the_partition_that_the_app_does_not_use(run_in):
     assert "Each client" in page
     assert "Data partition" not in page
     assert ">samples<" not in page
+
+
+def half_frozen():
+    module = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    module[1].bias.requires_grad_(False)
+    return module
+
+
+def test_an_app_that_changes_a_frozen_parameter_fails_the_run(run_in):
+    with pytest.raises(fedgen.FedgenError, match=r"modern' changed the frozen parameter '1\.bias'"):
+        run_in(experiment(model={"name": half_frozen}))

@@ -145,10 +145,6 @@ def differentiates_the_inputs(model, loader, context):
     SEEN.append(model(x).equal(model(x)))
 
 
-def unfreezes(model, loader, context):
-    return plain(model.requires_grad_(), loader, context)
-
-
 def test_frozen_layers_are_not_cached_inside_a_training_function(tiny, run_in):
     SEEN.clear()
     tables = {"model": {"name": frozen_body, "frozen_dropout": False}, "federation": {"rounds": 1, "cohort": 1}}
@@ -156,11 +152,6 @@ def test_frozen_layers_are_not_cached_inside_a_training_function(tiny, run_in):
     gradient, is_without_dropout = SEEN
     assert gradient is not None
     assert is_without_dropout
-
-
-def test_training_a_frozen_parameter_is_an_error(tiny, run_in):
-    with pytest.raises(fedgen.FedgenError, match=r"frozen parameter '1\.weight'"):
-        run_in(tiny(model={"name": "mlp", "trained": "head"}, training={"fit": unfreezes}))
 
 
 def keeps_other_types(model, loader, context):
