@@ -7,20 +7,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import save
 
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.toml_json import Json
+from fedgen.generative.learned import Ready
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
 from fedgen.marginals.row_sampler import Rows
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
+from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
-from fedgen.server.samples import networks
-from fedgen.server.samples.exported import CARD, DISCRIMINATOR, FORMAT, GENERATOR, JURY, SCALING
+from fedgen.server.samples import alone, networks
+from fedgen.server.samples.exported import CARD, DISCRIMINATOR, FORMAT, GENERATOR, JURY, SCALING, load_generator
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
 from fedgen.server.samples.trained import RunGenerators, generators_of_run
 from fedgen.server.store.file_names import README
@@ -157,7 +160,8 @@ def export(
         The exported folder.
 
     Raises:
-        SettingError: The run has neither a model nor a generator, or `out` already contains files.
+        SettingError: The run has neither a model nor a generator, `out` already contains files, or the exported
+            folder does not reproduce the run's outputs.
     """
     folder = Path(out)
     if adapter:
@@ -168,19 +172,41 @@ def export(
     if client is not None:
         raise SettingError("an export has the generators of all clients; leave the client out")
     source = generators_of_run(Path(run), best)
-    files, described = _parts(source)
-    alone, programs = _alone(source)
-    files |= alone
+    sampler = source.trained.sampler
+    sampler = networks.merged_sampler(source, sampler) if isinstance(sampler, Sampler) else sampler
+    files, described = _parts(source, sampler)
+    sources, programs = _alone(source, sampler)
+    files |= sources
     card = card_of(source, files, {**described, "programs": programs})
     card["metrics"] = final_metrics(Result.open(run), best) if card["privacy"] == "none" else {}
     write_files(folder, {**files, README: readme_of(card).encode()})
     write_json(folder / CARD, card)
+    with verifying(folder):
+        _verify(folder, source.trained.sampler, len(source.trained.classes), has_programs=programs is not None)
     return folder
 
 
-def _alone(source: RunGenerators) -> tuple[dict[str, bytes], dict[str, Json] | None]:
+def _verify(folder: Path, original: Ready, classes: int, has_programs: bool) -> None:
+    """Compare a few samples of the exported folder with the run's. Raises SettingError."""
+    loaded = load_generator(folder, own_code=True).sampler
+    y = torch.arange(8) % classes
+    if isinstance(original, Sampler) and isinstance(loaded, Sampler) and original.selection and loaded.selection:
+        # Rounding may change which candidates a jury keeps, so its scores are compared instead.
+        selection, other = original.selection, loaded.selection
+        original, loaded = replace(original, selection=None), replace(loaded, selection=None)
+        x = original.draw(y, 0)
+        scores = [each.jury.likeness(each.gan.eval(), x, y) for each in (other, selection)]
+        compare("the scores of its jury", *scores)
+    expected = original.drawn(y, 0)
+    compare("the samples of fedgen.load_generator", loaded.drawn(y, 0), expected)
+    if has_programs:
+        program = alone.load(folder)
+        program.programs.pop("jury", None)
+        compare(f"the samples of {CODE}", program.draw(y, 0), expected)
+
+
+def _alone(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json] | None]:
     """(files for which torch is enough, what the card says of them); none for rows of tables, which need fedgen."""
-    sampler = source.trained.sampler
     programs = programs_of(sampler) if isinstance(sampler, Sampler) and source.trained.schema is None else None
     if programs is None:
         return {}, None
@@ -188,10 +214,9 @@ def _alone(source: RunGenerators) -> tuple[dict[str, bytes], dict[str, Json] | N
     return {**files, CODE: Path(__file__).with_name("alone.py").read_bytes()}, described
 
 
-def _parts(source: RunGenerators) -> tuple[dict[str, bytes], dict[str, Json]]:
+def _parts(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json]]:
     """(files, what the card says of them) of either form of generators."""
     generators = source.generators
-    sampler = source.trained.sampler
     if isinstance(generators, Rows):
         tensors = {name: value.contiguous().clone() for name, value in generators.tensors().items()}
         return {GENERATOR: save(tensors)}, {"format": FORMAT, "features": generators.features}

@@ -3,21 +3,54 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import replace
 
 import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from fedgen.federation.learning import maker_of
 from fedgen.files.toml_json import Json
 from fedgen.generative.gan import Form, Gan
-from fedgen.generative.sampling import Generators, Jury, Sampler, Selection, gan_of
-from fedgen.parameters import Tensors
+from fedgen.generative.sampling import Generators, Jury, Sampler, Selection, gan_of, hold
+from fedgen.machine.generator import own_generator
+from fedgen.models.low_rank import merge_adapters
+from fedgen.models.tensor_kinds import trained_of
+from fedgen.parameters import Layout, Tensors
 from fedgen.scaling import Scaling
 from fedgen.server.exports.program import VERSION, program_of
 from fedgen.server.samples.exported import COUNTS, DISCRIMINATOR, GENERATOR, JURY, OF_NETWORKS, SCALING
 from fedgen.server.samples.trained import RunGenerators
 from fedgen.settings.choice import Choice, Kind
+
+
+def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
+    """Return the sampler in the networks that the card names: with merged adapters, and without frozen layers."""
+    federation = source.federation
+    if federation.experiment.model.trained.name == "all":
+        return sampler
+
+    def merge(tensors: Tensors) -> Gan:
+        gan = gan_of(federation.learner.model)
+        hold(gan, tensors)
+        merge_adapters(gan)
+        return gan
+
+    with own_generator():
+        plain = maker_of(federation.experiment.model, federation.dataset)().to(sampler.device)
+    assert isinstance(plain, Gan)
+    named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]
+    generators = [merge(each).generator.state_dict() for each in named]
+    selection = sampler.selection
+    if selection is not None:
+        jury = selection.jury
+        members = [merge(jury.layout.view(row)).state_dict() for row in jury.rows]
+        plain.load_state_dict(members[0])
+        trained = trained_of(plain).items()
+        layout = Layout({name: tuple(value.shape) for name, value in trained if not name.startswith("generator.")})
+        selection = Selection(replace(jury, rows=torch.stack([*map(layout.flatten, members)]), layout=layout), plain)
+    return replace(sampler, generator=plain.generator, tensors=generators, selection=selection)
 
 
 def files_of(source: RunGenerators, generators: Generators, sampler: Sampler) -> dict[str, bytes]:

@@ -25,6 +25,8 @@ from fedgen.server.samples.trained import generators_of_run
 
 BLOCKED = ("ray", "flwr", "grpc", "sklearn", "scipy", "matplotlib", "jinja2", "rich", "networkx")
 
+JUDGED = {"name": "servergen", "keep": 0.5}
+
 ELSEWHERE = f"""
 import sys
 for name in {BLOCKED}:
@@ -262,3 +264,18 @@ def test_the_command_loses_no_file_and_says_how_to_sample(
     assert (folder / "card.json").read_bytes() == before
     monkeypatch.chdir(exported.parent)
     assert main(shlex.split(said[said.index("fedgen sample") :])[1:]) == 0
+
+
+@pytest.mark.parametrize(("method", "trained"), [("fedsyn", "lora"), (JUDGED, "lora"), (JUDGED, "biases")])
+def test_a_partly_trained_generator_loads_from_its_export(method: Any, trained: str, tmp_path: Path) -> None:
+    folder = run(experiment(method, model={"trained": trained}), tmp_path / "run").folder
+    loaded = fedgen.load_generator(fedgen.export(folder, tmp_path / "out"))
+    expected = fedgen.load_generator(folder).sample(10, "balanced").x
+    np.testing.assert_allclose(loaded.sample(10, "balanced").x, expected, atol=1e-5)
+
+
+def test_an_export_with_other_samples_is_removed(star: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedgen.server.samples.networks.stacked", lambda each: {k: v + 1 for k, v in each[0].items()})
+    with pytest.raises(SettingError, match=r"does not reproduce the run.*samples of fedgen.load_generator differ"):
+        fedgen.export(star, tmp_path / "out")
+    assert not any((tmp_path / "out").iterdir())
