@@ -123,7 +123,7 @@ class Generators(Learned):
         gan = gan_of(model)
         names = {name: name.removeprefix("generator.") for name in self.layout.shapes}
         each = [{names[name]: value for name, value in self.layout.view(row).items()} for row in self.rows]
-        selection = None if self.jury is None else Selection(self.jury, gan)
+        selection = self.jury and Selection(replace(self.jury, rows=self.jury.rows.to(model.device)), gan)
         return Sampler(gan.generator, each, gan.design.form, model.device, selection, self.known, self.scaling)
 
     def beside(self, others: Sequence[Self]) -> Self:
