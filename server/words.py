@@ -171,6 +171,10 @@ def format_metric(name: str, value: float | str | None) -> str:
     return f"{in_words(name)} {human_metric(name, value)}"
 
 
+NOT_LEARNED = "the model is no better than always predicting"
+"""How the message of a run that has learned nothing begins its remark."""
+
+
 def beside_baseline(name: str, baseline: float | None) -> str:
     """Format the majority-class baseline of an accuracy. Return "" for other metrics, or if it is unknown."""
     if name != "accuracy" or baseline is None:

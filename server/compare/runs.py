@@ -67,7 +67,7 @@ class Run:
     settings, which distinguish their values. names: the same for people. broken: metrics of the last evaluated round
     that are not finite. data: hash of the samples. earlier: whether its study no longer asks for it. outnumbered: where
     aggregation.f was too low. given: what its study calls settings and values. privacy: as `StoredRun.privacy`.
-    costs: what it has spent after each round."""
+    costs: what it has spent after each round. baseline: the majority-class accuracy."""
 
     folder: Path
     name: str
@@ -89,6 +89,7 @@ class Run:
     given: Labels = NO_LABELS
     privacy: Mapping[str, Any] = field(default_factory=dict)
     costs: Costs = field(default_factory=Costs)
+    baseline: float | None = None
 
     @property
     def begun(self) -> bool:
@@ -219,6 +220,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         given=NO_LABELS if study is None else Labels(study.labels),
         privacy=stored.privacy,
         costs=Costs.of(stored.records, config),
+        baseline=finite(stored.result.get("baseline")),
     )
 
 

@@ -82,6 +82,7 @@ class StressResult:
         skipped: Attack -> the reason why it does not apply to the experiment.
         partial: Whether attacks or rounds were left out on request.
         state: "completed", or "failed" if a run failed or was refused.
+        inconclusive: Why the scores allow no conclusion: the baseline has learned too little. Otherwise "".
     """
 
     folder: Path
@@ -95,6 +96,7 @@ class StressResult:
     skipped: Mapping[str, str]
     partial: bool
     state: str
+    inconclusive: str = ""
 
     @property
     def page(self) -> Path:
@@ -156,6 +158,8 @@ class StressResult:
         scores, clean = self.scores[rule], self.scores[rule][NO_ATTACK]
         if problem := clean.problem or self.baselines[HONEST_ONLY].problem:
             return f"{rule} could not be evaluated: {problem}."
+        if self.inconclusive:
+            return f"No conclusion about {rule}: {self.inconclusive}."
         if beyond := self.not_stopped(rule):
             sentence = f"{rule} does not stop {joined(f'{name} ({self._harm(scores[name])})' for name in beyond)}."
         elif self.attacks:
@@ -208,7 +212,7 @@ class StressResult:
         return "\n".join([self.conditions, "", aligned(lines, texts=1), "", *self._notes(), "", *conclusions])
 
     def _withstands(self, rule: str) -> bool:
-        return not self.not_stopped(rule) and not self._degraded(self.scores[rule][NO_ATTACK])
+        return not (self.inconclusive or self.not_stopped(rule) or self._degraded(self.scores[rule][NO_ATTACK]))
 
     def _loss(self, score: Score) -> float:
         """Return how much worse than the honest-only baseline a score is: absolute for accuracies, else relative."""

@@ -6,7 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fedgen.files.atomic import Unwritable, write_json
-from fedgen.server.run.ending import client_sha256, drawn_report, how_to_resume
+from fedgen.server.run.baseline import compare_with_baseline
+from fedgen.server.run.ending import client_sha256, drawn_report, hardly_learned, how_to_resume
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
@@ -77,6 +78,8 @@ def _close_logs(
 
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
     records = tuple(read_rounds(recovery.folder))
+    if state in ("completed", "degraded") and records and not hardly_learned(recovery.federation, records[-1]):
+        message = "; ".join(filter(None, [message, compare_with_baseline(recovery.federation, records)]))
     return Result(
         folder=recovery.folder,
         state=state,

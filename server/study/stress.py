@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal
 
 from fedgen import registry
@@ -15,14 +16,21 @@ from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.toml_json import Table
 from fedgen.own_code import notebook
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.stress_result import ATTACK_FREE, NO_ATTACK, Score, StressResult
+from fedgen.server.compare.stress_result import (
+    ATTACK_FREE,
+    HONEST_ONLY,
+    NO_ATTACK,
+    TOLERATED_POINTS,
+    Score,
+    StressResult,
+)
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.study.plan import id_of
 from fedgen.server.study.stress_suite import QUICK_ROUNDS, VERSION, Cases, cases_of
 from fedgen.server.study.study import NotebookStudyView, Study
 from fedgen.server.study.sweep import AtOnce, study_of, tables_from
 from fedgen.server.study.table import SEED, parse_sweep
-from fedgen.server.words import counted, joined, leading_metric
+from fedgen.server.words import NOT_LEARNED, counted, human_metric, joined, leading_metric
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 Split = Literal["test", "validation"]
@@ -182,6 +190,25 @@ def _result(
         skipped=cases.skipped,
         partial=request.quick or bool(request.attacks),
         state="completed" if all(run.counts for of_case in runs.values() for run in of_case) else "failed",
+        inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
+    )
+
+
+def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
+    """Return why an attack that prevents all learning would count as stopped, or "" if it would not."""
+    if not all(run.counts and metric in run.metrics for run in honest):
+        return ""
+    majority, value = honest[0].baseline, fmean(run.metrics[metric] for run in honest)
+    if majority is None or MetricName.of(metric).measure != "accuracy":
+        if not all(NOT_LEARNED in run.message for run in honest):
+            return ""
+        return "the honest-only baseline has learned nothing; first find settings that learn without an attack"
+    if value > majority + TOLERATED_POINTS:
+        return ""
+    return (
+        f"the honest-only baseline has learned too little for an attack to show ({human_metric(metric, value)}, "
+        f"majority class {human_metric(metric, majority)}); first find settings that learn without an attack, or set "
+        'model.metrics = ["balanced_accuracy"] if the classes are imbalanced'
     )
 
 

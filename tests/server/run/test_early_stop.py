@@ -70,7 +70,7 @@ def test_a_killed_run_ends_early_like_one_that_nothing_happened_to(
     accuracy = whole.history["validation_accuracy"]
     assert whole.best.round == whole.rounds - 4 == accuracy.argmax()
     assert (
-        whole.message
+        whole.message.partition(";")[0]
         == f"ended early, as validation accuracy has not improved in the 3 rounds since round {whole.best.round}"
     )
     assert (whole.state, whole.best.by) == ("completed", "validation_accuracy")

@@ -186,3 +186,12 @@ def test_conclusions_are_relative_to_the_baselines():
     assert (result.worst("strong")[0], result.worst_backdoor("strong")[0]) == ("a", "b")
     losses = {"rule": {"none": scored(0.9), "a": scored(1.0), "b": scored(0.5)}}
     assert replace(result, metric="loss", lower_is_better=True, scores=losses).not_stopped("rule") == ["a"]
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "balanced_accuracy"])
+def test_a_baseline_that_has_learned_nothing_allows_no_conclusion(file, metric):
+    overrides = {"training.optimizer.lr": 1e-6, "model.metrics": [metric]}
+    result = fedgen.stress(file, rules="mean", attacks="sign_flip", overrides=overrides, runs_at_once=1)
+    assert result.conclusion("mean").startswith("No conclusion about mean: the honest-only baseline has learned")
+    assert "stops the" not in str(result)
+    assert 'class="state completed"' not in result.page.read_text()
