@@ -75,9 +75,10 @@ def discrete_normal(deviation: float, count: int) -> Array:
         tries = min(count - done, 1 << 15)  # which stay in the cache
         place, coin = system_words(2 * (tries + tries // CELLS + 4)).reshape(2, -1)
         cell = np.searchsorted(ends, place >> np.uint64(bits), side="right")
-        size = (cell << bits | (place & inside).astype(np.int64)).astype(np.float64)
+        offset = (place & inside).astype(np.float64)
+        size = (cell << bits) + offset
         negative = (coin & np.uint64(1)).astype(np.bool_)
-        acceptance = np.exp(-0.5 * (size / deviation) ** 2) * factors[cell]
+        acceptance = np.exp(offset * (offset / 2 - size) / deviation**2) * factors[cell]
         accepted = (coin >> np.uint64(1) < acceptance.astype(np.uint64)) & ~(negative & (size == 0))  # 0 has one sign
         drawn = np.where(negative, -size, size)[accepted][: count - done]
         noise[done : done + len(drawn)] = drawn
@@ -103,9 +104,10 @@ def discrete_normal_on(device: torch.device, deviation: float, count: int) -> Te
         tries = min(count - done, GPU_TRIES)
         place, coin = secret_words(2 * (tries + tries // CELLS + 4), device).view(2, -1)
         cell = torch.searchsorted(moved_ends, (place ^ -(2**63)) >> bits, right=True)
-        size = (cell << bits | place & (1 << bits) - 1).double()
+        offset = (place & (1 << bits) - 1).double()
+        size = (cell << bits).double() + offset
         negative = (coin & 1).bool()
-        acceptance = torch.exp(-0.5 * (size / deviation) ** 2) * scales[cell]
+        acceptance = torch.exp(offset * (offset / 2 - size) / deviation**2) * scales[cell]
         certain = acceptance >= 2.0**63  # which int64 cannot hold
         below = (coin >> 1 & 2**63 - 1) < acceptance.masked_fill(certain, 0).long()
         accepted = (certain | below) & ~(negative & (size == 0))
@@ -119,8 +121,9 @@ def discrete_normal_on(device: torch.device, deviation: float, count: int) -> Te
 def _cells(deviation: float) -> tuple[int, Words64, Array]:
     """Return the proposal distribution (b, ends[c - 1], factors[c]) for c cells of 2^b magnitudes each.
 
-    `ends` are the cumulative weights, out of 2^(64 - b). `factors` are 2^63 over the relative weight with which a
-    magnitude in the cell is proposed.
+    `ends` are the cumulative weights, out of 2^(64 - b). `factors` are 2^63 times the probability of accepting a
+    cell's first magnitude; `offset` further, it is lower by exp(offset (offset / 2 - size) / deviation^2). Libraries
+    and processors round exp differently, but all give exp(0) = 1, so they agree where acceptance is nearly certain.
     """
     bits = max(0, floor(log2(deviation / CELLS)))
     starts = np.arange(ceil(REACH * deviation / 2**bits) + 1) * 2.0**bits
@@ -130,7 +133,7 @@ def _cells(deviation: float) -> tuple[int, Words64, Array]:
     weights = [int(weight) + 1 for weight in largest * scale]
     weights[0] += whole - sum(weights)
     ends = np.cumsum(np.array(weights[:-1], np.uint64))
-    return bits, ends, scale / np.array(weights, np.float64) * 2.0**63
+    return bits, ends, largest * scale / np.array(weights, np.float64) * 2.0**63
 
 
 def skellam(words: Words64, variance: float) -> Array:

@@ -27,7 +27,7 @@ def test_every_size_is_drawn_as_often_as_the_law_says(deviation: float) -> None:
     cells = np.repeat(np.arange(len(weights)), 5)
     sizes = cells * 2.0**bits + random.integers(0, 1 << bits, len(cells))
     law = np.exp(-0.5 * (sizes / deviation) ** 2)
-    kept = law * factors[cells] / 2.0**63
+    kept = law / np.exp(-0.5 * (cells * 2.0**bits / deviation) ** 2) * factors[cells] / 2.0**63
     assert kept.max() <= 1 + 1e-12
     chances = weights[cells].astype(np.float64) * kept
     sure = law > 1e-25
@@ -111,3 +111,21 @@ def test_simulations_repeat() -> None:
     torch.testing.assert_close(
         noised(torch.ones(2), 2.0, normal), torch.tensor([3.002, -0.001]).double(), atol=1e-6, rtol=0
     )
+
+
+@pytest.mark.parametrize("deviation", [128.0, 4096.5, 2.0**28])
+def test_a_proposal_is_accepted_with_the_ratio_of_law_and_proposal(
+    deviation: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The coin lies just above that ratio for the last magnitude of a cell, and just below it for the one before."""
+    bits, ends, factors = exact_noise._cells(deviation)
+    weights = np.diff([0, *map(int, ends)])
+
+    def proposal(cell: int, margin: float) -> list[int]:
+        size = ((cell + 1) << bits) - 1
+        ratio = np.exp(-0.5 * (size / deviation) ** 2) * weights[0] / weights[cell] * factors[0]
+        return [(int(ends[cell]) << bits) - 1, int(ratio * margin) << 1]
+
+    words = np.array([proposal(201, 1 + 1e-12), *[proposal(200, 1 - 1e-12)] * 4], np.uint64).T
+    monkeypatch.setattr(exact_noise, "system_words", lambda count: words)
+    assert discrete_normal(deviation, 1) == (201 << bits) - 1

@@ -38,8 +38,13 @@ def test_a_gpu_with_another_key_stream_is_refused(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("deviation", [0.01, 0.4, 5.5, 127.9, 4096.5, 2.0**28, 1.999 * 2.0**28, 2.0**40])
-def test_the_same_words_give_the_numbers_of_the_host(deviation: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So the tests of the exact distribution in test_exact_noise.py hold for a GPU. Words include the extremes."""
+@pytest.mark.parametrize("rounding", [1.0, 1 - 2.0**-52, 1 + 2.0**-52])
+def test_the_same_words_give_the_numbers_of_the_host(
+    deviation: float, rounding: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So the tests of the exact distribution in test_exact_noise.py hold for a GPU. Words include the extremes, and
+    the GPU's exp may differ in the last bit."""
+    monkeypatch.setattr(torch, "exp", lambda x: torch.where(x == 0, 1.0, x.exp() * rounding))
     bits, ends, _ = exact_noise._cells(deviation)
     edges = np.concatenate([ends << np.uint64(bits), (ends << np.uint64(bits)) - np.uint64(1)])
 
