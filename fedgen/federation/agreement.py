@@ -20,22 +20,23 @@ from fedgen.contracts import Attack, Context, Facts, Method, Rule
 from fedgen.contracts.old_parts import with_learner
 from fedgen.data.dataset import Dataset
 from fedgen.data.embeddings import EncodedIntake
+from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
 from fedgen.data.token_format import TokenFormat
 from fedgen.federation.blocks import Work
-from fedgen.federation.checks import check_release, check_sums, check_turns
-from fedgen.federation.custom_training import check_custom_training
-from fedgen.federation.learning import engine_of, learner_of, tried_model, with_augmenter
+from fedgen.federation.learning import engine_of, is_pretrained, learner_of, tried_model, with_augmenter
 from fedgen.federation.participants import Participants
 from fedgen.federation.probing import Findings
 from fedgen.federation.resolve import noisy, release_of, resolve_auto, with_noise
 from fedgen.files.folders import data_folder
 from fedgen.lazy import lazy_property
+from fedgen.models.goals import AlternatingModel
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
 from fedgen.privacy.release import Leaving
 from fedgen.scheduling.selection import Selection
 from fedgen.settings.choice import Choice
+from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 from fedgen.tables.draft import suggested_schema
@@ -58,6 +59,8 @@ class Agreement:
         experiment: The experiment, with every "auto" that affects the result resolved.
         declared: The class of the method inside its wrappers, for its declared attributes.
         engine_reason: Why no faster training engine was chosen.
+        alternates, answers, classifies_images: Whether the model is a GAN, the samples are prompts with answers, or
+            images with classes. The table of combinations reads them.
         facts, learner, engine, method, rule, release, attack, streams, participants: The components.
 
     Raises:
@@ -73,14 +76,32 @@ class Agreement:
         findings: Findings | None = None,
         on_host: bool = False,
     ) -> None:
-        check_custom_training(experiment)
+        if is_pretrained(experiment.model) and not is_planning():  # before its weights are downloaded
+            check_combinations(experiment)
+        self.classifies_images = alike.has_images and alike.kind == "classes"
+        self.answers = alike.has_answers
+        with reporting_conflicts(experiment, self):
+            self._build(experiment, alike, counts, class_counts, findings, on_host)
+        check_combinations(experiment, self)
+
+    def _build(
+        self,
+        experiment: Experiment,
+        alike: Dataset,
+        counts: Tensor,
+        class_counts: Tensor | None,
+        findings: Findings | None,
+        on_host: bool,
+    ) -> None:
         self.streams = Streams(experiment.experiment.seed)
         # 1. The model, and how it is trained.
         self.declared = registry.declared("method", experiment.training.method.name)
         model = tried_model(experiment, alike, self.streams, findings)
         if self.declared.traits.once:  # it is not trained, and so not measured
             model = model.but(metrics={})
-        check_turns(experiment, model)
+        self.alternates = isinstance(model.skeleton, AlternatingModel)
+        if self.alternates != self.declared.traits.in_turns:  # nothing further can be built
+            check_combinations(experiment, self)
         self.findings = findings or Findings.of(model, *engine_of(experiment, model, alike))
         self.engine, self.engine_reason = self.findings.engine, self.findings.engine_reason
         samples = float(counts.double().mean())
@@ -97,7 +118,7 @@ class Agreement:
         )
         # 2. Who takes part.
         self.participants = Participants(self.experiment, counts, self.streams)
-        # 3. The parts, and whether they fit.
+        # 3. The components.
         facts = Facts(
             clients=experiment.data.clients,
             input_shape=alike.input_shape,
@@ -129,8 +150,6 @@ class Agreement:
         if isinstance(self.release, PerSample):  # the method has declared how many steps share the noise
             self.learner = with_noise(self.learner, self.release.multiplier)
             self.method = _method_of(experiment, with_learner(self.facts, self.learner), self.learner)
-        check_release(experiment, self.release, self.method, self.rule)
-        check_sums(experiment, self.release, self.method, self.rule)
         attackers_facts = with_learner(replace(facts, byzantine=self.byzantine), self.learner)
         self.attack: Attack = registry.build("attack", attack.name, attack.params, facts=attackers_facts)
         compression = experiment.training.compression

@@ -1,4 +1,4 @@
-"""Checks that the data, the model and the components of an experiment fit together."""
+"""Checks that the model and the components of an experiment fit the targets and the samples."""
 
 from __future__ import annotations
 
@@ -7,17 +7,14 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 
 from fedgen import conformity, registry
-from fedgen.contracts import Attack, Method, Rule
+from fedgen.contracts import Attack, Method
 from fedgen.data.dataset import Dataset
 from fedgen.data.partition import Partition
 from fedgen.data.targets import TargetKind, Targets
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.evaluation.measure import declared_traits
-from fedgen.models.goals import AlternatingModel
 from fedgen.models.model import Model
-from fedgen.privacy.release import Release
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.idle import without_effect
 
 
 def takes(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
@@ -59,121 +56,6 @@ def check_targets(experiment: Experiment, targets: Targets) -> None:
         with errors.collecting():
             check_takes(setting, kind, name, registry.find(kind, name), targets)
     errors.check()
-
-
-def check_settings(experiment: Experiment) -> None:
-    """Raises SettingError where settings have no effect with the method."""
-    if sentences := list(without_effect(experiment, refused=True)):
-        raise SettingError("\n".join(sentences))
-
-
-def check_turns(experiment: Experiment, model: Model) -> None:
-    """Raises SettingError where the method is made for another kind of model."""
-    name = experiment.training.method.name
-    for_turns = registry.declared("method", name).traits.in_turns
-    alternates = isinstance(model.skeleton, AlternatingModel)
-    if alternates and not for_turns:
-        raise SettingError(
-            f"training.method {name!r} trains one loss, and model.name {experiment.model.name!r} trains two networks "
-            'in alternation; set training.method = "servergen" or "fedsyn", or choose another model'
-        )
-    if for_turns and not alternates:
-        raise SettingError(
-            f"training.method {name!r} trains a generator and a discriminator, and model.name "
-            f'{experiment.model.name!r} is neither; set model.name = "gan"'
-        )
-
-
-def check_release(experiment: Experiment, release: Release, method: Method, rule: Rule) -> None:
-    """Raises SettingError where a release does not protect what the participants send."""
-    chosen = experiment.privacy
-    name = chosen.release.name
-    if type(release) is Release:
-        return
-    if chosen.epsilon is not None:
-        _check_privacy_guarantee(experiment, method, rule)
-    if not chosen.per_sample and (method.shows == "networks" or (method.shows == "rows" and release.linear)):
-        raise SettingError(
-            "privacy adds noise to aggregates, and samples are also drawn with networks of single clients, which have "
-            'none; leave training.method.keep = 1 and sync = "both", or set privacy.epsilon and unit = "sample"'
-        )
-    if chosen.epsilon is not None:
-        return
-    if registry.declared("method", experiment.training.method.name).traits.replicated:
-        raise SettingError(
-            f"privacy.release {name!r} changes models, and training.method {experiment.training.method.name!r} sends "
-            "none; choose another method"
-        )
-    if (mode := experiment.federation.mode) not in release.modes:
-        raise SettingError(
-            f"privacy.release {name!r} trusts a server, and federation.mode = {mode!r} has none; choose another one"
-        )
-    if release.linear and not rule.linear:
-        raise SettingError(
-            f'privacy.release {name!r} relies on the sensitivity of the mean; set aggregation.rule = "mean"'
-        )
-    if not method.setup_protected:
-        raise SettingError(
-            f"privacy.release {name!r} protects no statistics that are sent before round 0; set epsilon of the wrapper "
-            "that sends them"
-        )
-
-
-def check_sums(experiment: Experiment, release: Release, method: Method, rule: Rule) -> None:
-    """Raises SettingError where the server needs more of participants than secure aggregation reveals."""
-    if experiment.privacy.sums is None:
-        return
-    secure = 'privacy.sums = "secure" hides individual updates from the server'
-    if experiment.federation.mode != "star":
-        raise SettingError(f'{secure}, and in gossip there is no server that adds any; set federation.mode = "star"')
-    if (experiment.cohort_size if experiment.federation.rounds else experiment.data.clients) < 2:
-        raise SettingError(f"{secure}, and the sum of one client is its update; raise federation.cohort")
-    if not rule.linear:
-        raise SettingError(
-            f"{secure}, and aggregation.rule {experiment.aggregation.rule.name!r} compares them; set "
-            'aggregation.rule = "mean" without wrappers, and rely on what participants say'
-        )
-    if release.expects is not None:
-        raise SettingError(
-            f'{secure}, and with privacy.unit = "participant" Poisson sampling may select a single participant; set '
-            'privacy.unit = "sample"'
-        )
-    state = method.initial_state(0)
-    for round in range(-method.setup_rounds, min(1, experiment.federation.rounds)):
-        if method.broadcast(state, round).reduce not in ("aggregate", "sum"):
-            asks = "before the first round" if round < 0 else "in a round"
-            raise SettingError(
-                f"{secure}, and training.method {experiment.training.method.name!r} or one of its wrappers needs them "
-                f"{asks}; choose another one"
-            )
-
-
-def _check_privacy_guarantee(experiment: Experiment, method: Method, rule: Rule) -> None:
-    """Raises SettingError where noise cannot guarantee privacy.epsilon."""
-    guarantee = f"privacy.epsilon with unit = {experiment.privacy.unit!r}"
-    name = experiment.training.method.name
-    if registry.declared("method", name).traits.replicated:
-        raise SettingError(
-            f"{guarantee} adds noise to models, and training.method {name!r} sends none; choose another method"
-        )
-    if not method.setup_protected:
-        raise SettingError(
-            f"{guarantee}: statistics are sent before round 0; set epsilon of the wrapper that sends them"
-        )
-    if experiment.weighs_samples:
-        raise SettingError(
-            f'{guarantee}: weights reveal how many samples a client has; set aggregation.weights = "equal"'
-        )
-    if experiment.privacy.unit == "sample":
-        return
-    if experiment.federation.mode != "star":
-        raise SettingError(f'{guarantee} trusts a server, and gossip has none; set privacy.unit = "sample"')
-    if method.layout.running:
-        raise SettingError(
-            f'{guarantee}: noise breaks running variances; set model.norm = "layer", or "group" for images'
-        )
-    if not rule.linear:
-        raise SettingError(f'{guarantee} relies on the sensitivity of the mean; set aggregation.rule = "mean"')
 
 
 UNLEARNED_ROWS, UNLEARNED_SHARE = 10, 0.1

@@ -14,7 +14,7 @@ from fedgen.data import lazy_samples
 from fedgen.data.feature_skew import FeatureSkew
 from fedgen.errors import ErrorCollector
 from fedgen.federation.agreement import Agreement
-from fedgen.federation.checks import check_batches, check_settings, check_targets
+from fedgen.federation.checks import check_batches, check_targets
 from fedgen.federation.division import Division, Holdings, divide_dataset, root_of
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.probing import Findings
@@ -26,6 +26,7 @@ from fedgen.lazy import lazy_property
 from fedgen.machine.process import prepare_process
 from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
+from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 
 
@@ -46,7 +47,7 @@ class Federation(Agreement):
         counts: The number of samples of each client, and of the server if it trains.
 
     Raises:
-        SettingError: The data, the model and the experiment do not fit together. `Loop.check` checks the mode.
+        SettingError: The data, the model and the experiment do not fit together. `Loop.check` checks the rest.
     """
 
     def __init__(
@@ -65,16 +66,15 @@ class Federation(Agreement):
         data = data or load_dataset(experiment)
         errors = ErrorCollector()
         with errors.collecting():
-            check_settings(experiment)
-        with errors.collecting():
             check_targets(experiment, data.dataset.targets)
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
-        if division is None:
-            whole = data.dataset
-            changed, division = errors.also(lambda: divide_dataset(experiment, whole, self.feature_skew))
-            data = data if changed is data.dataset else Loaded.of(changed)
-        errors.check()
+        with reporting_conflicts(experiment):
+            if division is None:
+                whole = data.dataset
+                changed, division = errors.also(lambda: divide_dataset(experiment, whole, self.feature_skew))
+                data = data if changed is data.dataset else Loaded.of(changed)
+            errors.check()
         if on_host is None:
             on_host = coordinates_on_host(experiment)
         super().__init__(experiment, data.dataset, division.counts, division.class_counts, findings, on_host)
@@ -87,7 +87,7 @@ class Federation(Agreement):
         self.owners = division.owners
         wanted = self.rule.root_samples if division.serves else 0
         self.root, held_back = root_of(experiment, wanted, division.held_out, self.streams)
-        self.trusted, self.validation = trusted_of(self, self.dataset, held_back)
+        self.trusted, self.validation = trusted_of(self, held_back)
         roots = [] if self.root is None else [self.root]
         here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
         agreed = torch.nn.functional.pad(division.counts, (0, len(roots)))

@@ -256,12 +256,10 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     training = experiment.training
     if has_custom_loop(experiment):
         return "sequential", ""
-    if setting := _saves_memory_by(experiment):
-        return _one_by_one(experiment, setting), ""
     if experiment.privacy.per_sample:
-        return _per_sample(training.engine, model, dataset), ""
-    if dataset.has_answers:
-        return _with_token_weights(training.engine), ""
+        return _per_sample(model, dataset), ""
+    if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
+        return "sequential" if training.engine == "auto" else training.engine, ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
         return "sequential", ""
     torch_for = ""
@@ -291,50 +289,8 @@ def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
     return model.weightless or experiment.training.device != "cpu" or not may_differ
 
 
-def _with_token_weights(setting: str) -> str:
-    """Return the engine for prompts with answers. Raises SettingError for one that cannot weight their tokens."""
-    if setting not in ("auto", "sequential", "planar", "reference"):
-        raise SettingError(
-            f"training.engine {setting!r} weights all samples of a batch equally, and the data set chat weights all "
-            "tokens equally; set 'auto' or 'sequential'"
-        )
-    return "sequential" if setting == "auto" else setting
-
-
-def _saves_memory_by(experiment: Experiment) -> str:
-    """The setting that needs one client at a time; "" if there is none."""
-    if experiment.training.micro_batch_size is not None:
-        return "training.micro_batch_size"
-    return "training.checkpoint_activations" if experiment.training.checkpoint_activations else ""
-
-
-def _one_by_one(experiment: Experiment, setting: str) -> str:
-    """The engine for gradient accumulation and activation checkpointing.
-
-    Raises SettingError where they cannot apply.
-    """
-    training = experiment.training
-    if not registry.declared("method", training.method.name).gradients:
-        why = f"training.method {training.method.name!r} computes no gradients"
-    elif experiment.privacy.per_sample:
-        why = "privacy.unit = 'sample' computes the gradients of all samples at once"
-    elif training.engine not in ("auto", "sequential", "planar"):
-        why = f"training.engine is {training.engine!r}, not 'auto', 'sequential' or 'planar'"
-    else:
-        return "sequential" if training.engine == "auto" else training.engine
-    raise SettingError(f"{setting} has no effect, as {why}; leave it out")
-
-
-def _per_sample(setting: str, model: Model, dataset: Dataset) -> str:
-    """The engine that gives the gradient of every sample by itself.
-
-    Raises SettingError where another one is asked for, or it cannot train the model.
-    """
-    if setting not in ("auto", "vmap"):
-        raise SettingError(
-            f"training.engine {setting!r} adds up the gradients of samples, and privacy.unit = 'sample' clips each; "
-            "set 'vmap' or 'auto'"
-        )
+def _per_sample(model: Model, dataset: Dataset) -> str:
+    """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
     with unfused_attention():
         reason = vmap_fails(model, dataset.x[:TRIED], dataset.y[:TRIED])
     if reason:

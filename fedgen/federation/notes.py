@@ -18,6 +18,7 @@ from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array
 from fedgen.settings.choice import within
+from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import Idle, without_effect
 from fedgen.topology.graph import Matrix, by_row
 from fedgen.training.schedules import standstill
@@ -43,6 +44,7 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
         checks += [_twins] if of_data else []
     sentences = [
         *first,
+        *combination_notes(experiment, federation),
         *experiment.old.notes(),
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),

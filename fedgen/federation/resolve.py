@@ -191,10 +191,6 @@ def release_of(
         return PerSample(
             multiplier=multiplier_for(section.epsilon, section.delta, steps.rate, times, spent), rate=steps.rate
         )
-    if spent:
-        raise SettingError(
-            f"privacy.unit = 'participant': noise on {spent[0].what} protects only samples; set privacy.unit = 'sample'"
-        )
     rate = experiment.cohort_size / experiment.data.clients
     multiplier = multiplier_for(section.epsilon, section.delta, rate, max(1, facts.rounds))
     return PerParticipant(

@@ -6,7 +6,6 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar
 
-from fedgen.errors import SettingError
 from fedgen.methods.personal import LocalPart
 from fedgen.models.tensor_kinds import norms_of
 from fedgen.registry import register
@@ -17,19 +16,11 @@ from fedgen.registry import register
 class FedBn(LocalPart):
     """Local SGD in which every client keeps the norm layers of the model, with their running statistics, to itself.
 
-    Raises SettingError for a model that trains no norm layer.
     Source: X. Li et al., FedBN: Federated learning on non-IID features via local batch normalization, arXiv 2102.07623
     (2021), algorithm 1.  There only BatchNorm stays; here LayerNorm, GroupNorm and RMSNorm too.
     """
 
     with_statistics: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        if not self.own_names():
-            raise SettingError(
-                "training.method 'fedbn' keeps the parameters of norm layers with the clients, and the model trains "
-                'none; set model.norm = "batch" and model.trained = "all", or choose a model with norm layers'
-            )
 
     def own_names(self) -> Collection[str]:
         return norms_of(self.learner.model.skeleton) & self.layout.shapes.keys()

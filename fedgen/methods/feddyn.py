@@ -12,7 +12,6 @@ from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.settings.idle import Idle, unused
 from fedgen.training.server_optimizers import apply_server_optimizer
 
 SLOPE = "slope"
@@ -41,10 +40,6 @@ class FedDyn(LocalSgd):
         Field(gt=0, description="weight of the dynamic regulariser; larger keeps clients closer to the global model"),
     ] = 0.1
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
-    idle: ClassVar[tuple[Idle, ...]] = (
-        unused("it has its own server update", "federation.server_optimizer"),
-        unused("alpha is the weight of its proximal term", "training.proximal"),
-    )
 
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)

@@ -9,11 +9,10 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts import Block, Broadcast, Inbox, Update
-from fedgen.errors import SettingError
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.training.optimizers import Optimizer, Sgd
+from fedgen.training.optimizers import Optimizer
 from fedgen.training.server_optimizers import apply_server_optimizer
 
 LENGTH = "length"
@@ -30,22 +29,11 @@ class FedNova(LocalSgd):
     plain SGD, more with momentum, less with a proximal term or weight decay.  It is sent as a statistic, by which no
     rule decides.  With equal |a_i| this is local SGD.
 
-    Raises SettingError for an optimiser other than SGD, whose steps add up no gradients, or one that keeps momentum.
     Source: J. Wang et al., Tackling the objective inconsistency problem in heterogeneous federated optimization, arXiv
     2007.07481 (2020), section 5, with the mean of |a_i| for tau_eff.
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
-
-    def __post_init__(self) -> None:
-        optimizer = self.learner.trainer.optimizer
-        if not isinstance(optimizer, Sgd):
-            raise SettingError(f"training.method 'fednova' needs training.optimizer 'sgd', not {optimizer}")
-        if optimizer.momentum and self.learner.trainer.keep_optimizer:
-            raise SettingError(
-                "training.method 'fednova' needs momentum that is reset every round; set training.keep_optimizer = "
-                "false"
-            )
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         layout = self.layout.extended(**{LENGTH: (1,)})

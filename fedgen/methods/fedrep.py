@@ -9,7 +9,6 @@ from typing import Annotated
 from pydantic import Field
 
 from fedgen.contracts import Block
-from fedgen.errors import SettingError
 from fedgen.methods.personal import LocalPart
 from fedgen.registry import register
 from fedgen.training.optimizers import Frozen
@@ -24,20 +23,11 @@ class FedRep(LocalPart):
     In a round a client first trains its head for some epochs with the other layers as they are, then the other layers,
     with the steps of [training], and its head as it is.
 
-    Raises SettingError unless the last layer is trained, and another one.
     Source: L. Collins et al., Exploiting shared representations for personalized federated learning, arXiv 2102.07078
     (2021), algorithm 1.
     """
 
     head_epochs: Annotated[int, Field(ge=1, description="local epochs of the head, before the other layers")] = 1
-
-    def __post_init__(self) -> None:
-        if not 0 < len(self.own_names()) < len(self.learner.model.parameters.shapes):
-            raise SettingError(
-                "training.method 'fedrep' keeps the last layer of the model with each client and shares those before "
-                'it, and both must be trained; choose a model with several layers, such as "mlp", and model.trained = '
-                '"all"'
-            )
 
     @property
     def trainings(self) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any
 
 import torch
 from pydantic import Field
@@ -15,7 +15,6 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.methods.sgd import LocalSgd
 from fedgen.registry import register
-from fedgen.settings.idle import Idle, unused
 from fedgen.training.fit import loss_metric, module_at, tensors_of
 from fedgen.training.state_tree import read_tree, write_trees
 
@@ -35,18 +34,6 @@ class FlowerClients(LocalSgd):
     run_config: Annotated[Config, Field(description="`Context.run_config`")] = field(default_factory=dict)
     config: Annotated[Config, Field(description="entries of each message's config, beside `server-round`")] = field(
         default_factory=dict
-    )
-    idle: ClassVar[tuple[Idle, ...]] = (
-        unused(
-            "the app loads and divides its own training data",
-            *(f"data.{key}" for key in ("partition", "feature_skew", "augment", "client_test")),
-        ),
-        unused(
-            "the app has its own training loop, which run_config and config can configure",
-            *(f"training.{key}" for key in ("optimizer", "schedule", "steps", "batch_size", "precision")),
-            "model.trained",
-            "federation.finetune_steps",
-        ),
     )
 
     def __post_init__(self) -> None:

@@ -118,17 +118,6 @@ class GgeurParameters(MethodWrapper):
     def _check_privacy(self) -> None:
         if self.epsilon is None:
             return
-        if self.facts.private and self.mode != "centred":
-            raise SettingError(
-                f"training.wrappers 'ggeur': mode = {self.mode!r} repeats samples of a client in new ones, which "
-                "privacy.epsilon forbids; set mode = 'centred'"
-            )
-        if self.facts.robust:
-            raise SettingError(
-                f"training.wrappers 'ggeur': epsilon = {self.epsilon} protects only the sum of the statistics, so "
-                "aggregation.rule cannot check them; leave epsilon out, or accept the risk with "
-                'aggregation.scope = "update"'
-            )
         whole = self.precision == "float64" and self.upload != "low_rank"
         if self.clip is None or not whole or self.pooling != "plain" or self.prototypes:
             raise SettingError(

@@ -9,7 +9,6 @@ import torch
 from pydantic import Field
 
 from fedgen.contracts import Block, Broadcast, Update
-from fedgen.errors import SettingError
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.registry import register
 
@@ -33,13 +32,6 @@ class WorkerMomentum(MethodWrapper):
     beta: Annotated[
         float, Field(ge=0, lt=1, description="momentum: decay of the exponential moving average of the updates")
     ] = 0.9
-
-    def __post_init__(self) -> None:
-        if not self.inner.traits.gradients:
-            raise SettingError(
-                "training.wrappers 'worker_momentum' averages weight updates, and clients of this training.method send "
-                "none; leave it out"
-            )
 
     @property
     def kept_rows(self) -> float:

@@ -30,7 +30,6 @@ from fedgen.privacy.fixed_point import STEP
 from fedgen.privacy.noise import normal_of
 from fedgen.privacy.small_groups import isolates_few_rows
 from fedgen.registry import register
-from fedgen.settings.idle import Idle, unused
 from fedgen.tables.cells import cells_of, conditions_of
 from fedgen.tables.rules import Condition
 from fedgen.tables.schema import Column, Schema
@@ -257,11 +256,6 @@ class Question(Method):
     traits: ClassVar[Traits] = Traits(gradients=False, once=True)
     setup_rounds: ClassVar[int] = 1
     setup_protected: ClassVar[bool] = True
-    idle: ClassVar[tuple[Idle, ...]] = (
-        unused("sums have noise of their own; set its epsilon", "privacy.release", "privacy.epsilon"),
-        unused("sums are added up", "aggregation.rule", "aggregation.wrappers", "aggregation.f"),
-        unused("it trains no model", "training.wrappers", "model.name", "model.weights"),
-    )
 
     def __post_init__(self) -> None:
         if self.facts.schema is None:

@@ -9,11 +9,9 @@ import torch
 
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.contracts.method import Traits
-from fedgen.errors import SettingError
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.training.optimizers import Sgd
 from fedgen.training.server_optimizers import apply_server_optimizer
 
 CONTROL = "control"
@@ -33,20 +31,12 @@ class Scaffold(LocalSgd):
     Under a robust rule, clients send c_i+ itself, and c <- c + sum of p_i over S * (aggregate - c). A sum of changes
     would accumulate the rule's error, which an attacker controls, without bound.
 
-    Raises SettingError for an optimiser other than plain SGD, for which (w_start - w_end) / (K lr) is no gradient.
     Source: S. P. Karimireddy et al., arXiv 1910.06378 (2020), algorithm 1 with option II.  There all clients weigh the
     same, p_i = 1 / N; here the experiment's weights and rule apply to both halves of the row.
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     traits: ClassVar[Traits] = Traits(suggested={"optimizer": {"name": "sgd"}})  # also for pretrained models
-
-    def __post_init__(self) -> None:
-        optimizer = self.learner.trainer.optimizer
-        if not isinstance(optimizer, Sgd) or optimizer.momentum:
-            raise SettingError(
-                f"training.method 'scaffold' needs training.optimizer 'sgd' without momentum, not {optimizer}"
-            )
 
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)

@@ -22,7 +22,7 @@ from fedgen.methods.spsa_exhibits import SECTION, bounded, last_step, traffic, t
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Kind, built
-from fedgen.settings.idle import Idle, in_star, unused
+from fedgen.settings.idle import Idle, in_star
 from fedgen.spsa.log import Form, Record, records
 from fedgen.spsa.probe import OneByOne, Probe, Together
 from fedgen.spsa.recipe import CODES, Distribution, Grid, Recipe
@@ -123,22 +123,6 @@ class Spsa(Method):
 
     traits: ClassVar[Traits] = Traits(gradients=False, replicated=True)
     idle: ClassVar[tuple[Idle, ...]] = (
-        unused(
-            "its robustness is set in training.method: clip, group, audit_every, bounded",
-            *("aggregation.rule", "aggregation.wrappers", "aggregation.f"),
-        ),
-        unused(
-            "its clients send directional derivatives, not weights",
-            "aggregation.norm_limit",
-            "aggregation.statistics_limit",
-        ),
-        unused(
-            "it computes no gradients",
-            *("training.proximal", "training.clip_norm", "training.keep_optimizer", "federation.finetune_steps"),
-        ),
-        unused("a round is one step of all clients", "training.epochs", "training.steps"),
-        unused("it has no server update", "federation.server_optimizer"),
-        unused("peers forward messages, and mix no models", "gossip.mixing", "gossip.keep"),
         Idle(("hash_every",), " in gossip, where peers agree only at the end", when=lambda values: not in_star(values)),
         Idle(
             ("limit",), " without commutative = true", when=lambda values: in_star(values) and not values["commutative"]
@@ -146,12 +130,6 @@ class Spsa(Method):
     )
 
     def __post_init__(self) -> None:
-        optimizer = self.learner.trainer.optimizer
-        if not isinstance(optimizer, Sgd) or optimizer.momentum:
-            raise SettingError(
-                "training.optimizer: training.method 'spsa' takes plain steps with lr and weight_decay; set "
-                'training.optimizer = { name = "sgd", lr = ... } without momentum'
-            )
         if self.audit_every and self.facts.clients < 3:
             raise SettingError(
                 f"training.method.audit_every = {self.audit_every} compares each client with the others, which takes "
@@ -162,7 +140,7 @@ class Spsa(Method):
                 f'training.method.clip = {self.clip}: with code = "sign" all directional derivatives have the same '
                 "magnitude; leave clip out"
             )
-        if self.pool and (self.directions != "signs" or optimizer.weight_decay):
+        if self.pool and (self.directions != "signs" or self.weight_decay):
             raise SettingError(
                 f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions and "
                 "training.optimizer.weight_decay out"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from fedgen.settings.sections import ByzantineSection, PrivacySection
+from fedgen.settings.sections import ByzantineSection
 
 
-def schedule_conflicts(section: ByzantineSection, clients: int, cohort: int, privacy: PrivacySection) -> Iterator[str]:
+def schedule_conflicts(section: ByzantineSection, clients: int, cohort: int) -> Iterator[str]:
     """Yield one message for each conflict of `byzantine.stop` and `byzantine.per_cohort` with other settings."""
     if section.stop is not None and section.stop < section.start:
         yield (
@@ -22,9 +22,4 @@ def schedule_conflicts(section: ByzantineSection, clients: int, cohort: int, pri
         yield (
             f"byzantine.per_cohort = {section.per_cohort} is impossible in a cohort of {cohort} from {clients} clients "
             f"of which {byzantine} are Byzantine; give {most if fewest == most else f'{fewest} to {most}'}"
-        )
-    if privacy.epsilon is not None and privacy.unit == "participant":
-        yield (
-            "byzantine.per_cohort fixes the composition of the cohort, but privacy.epsilon for participants needs "
-            "Poisson sampling; leave one of them out"
         )

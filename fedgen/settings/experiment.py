@@ -28,7 +28,9 @@ from fedgen.settings.choice import (
     with_optimizer,
     with_rounds,
 )
-from fedgen.settings.idle import DEVICES, MODES, Idle, SettingsInUse, without_effect
+from fedgen.settings.combinations import Stage
+from fedgen.settings.conflicts import find_conflicts
+from fedgen.settings.idle import DEVICES, Idle, SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explained
 from fedgen.settings.old_keys import HOMES, Old, beside, check_agreement, place_in, relocated, renewed
 from fedgen.settings.presets import preset_of
@@ -200,7 +202,7 @@ class Experiment(SettingsInUse, Section):
         byzantine: The Byzantine clients and their attack.
         runtime: Where the run is computed. It does not affect the result.
         tracking: The report and the callbacks.
-        idle: The rules that find settings without effect (a class attribute).
+        idle: Further rules that find settings without effect (a class attribute).
 
     Raises:
         SettingError: A key is unknown, a value is invalid, or settings conflict.
@@ -209,7 +211,7 @@ class Experiment(SettingsInUse, Section):
     'dirichlet'
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = MODES
+    idle: ClassVar[tuple[Idle, ...]] = ()
     experiment: ExperimentSection = Field(ExperimentSection(), validate_default=True)
     data: DataSection = Field(default_factory=DataSection)
     model: Annotated[ModelSection, Kind("model")] = Field(
@@ -271,12 +273,11 @@ class Experiment(SettingsInUse, Section):
     def _possible(self) -> Self:
         trusts_itself = "root_samples" in self.aggregation.rule.params
         wrong = [
-            *without_effect(self, refused=True, parts=False),
             *conflicts(self.data, self.federation, self.aggregation, self.byzantine, self.faults, trusts_itself),
-            *schedule_conflicts(self.byzantine, self.data.clients, self.cohort_size, self.privacy),
+            *schedule_conflicts(self.byzantine, self.data.clients, self.cohort_size),
         ]
-        if wrong:
-            raise conflict("\n".join(wrong))
+        if wrong or find_conflicts(self, stage=Stage.SETTINGS):
+            raise conflict("\n".join([*find_conflicts(self), *wrong]))
         return self
 
     @property

@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 
 from fedgen import registry
 from fedgen.old_names import warn
-from fedgen.settings.choice import Choice, Kind, replicated, written
+from fedgen.settings.choice import Choice, Kind, written
 
 
 @dataclass(frozen=True)
@@ -48,6 +48,8 @@ class SettingValues:
             return f"{name} is not given"
         if isinstance(value, Choice) and not (value.params and value.name == self.default(name).name):
             value = value.name
+        if isinstance(value, tuple):
+            value = [each.name if isinstance(each, Choice) else each for each in value]
         return f"{name} = {written(value)}"
 
 
@@ -192,45 +194,12 @@ SIMULATED += (
         for key in ("attack", "clients", "start", "stop", "every", "per_cohort", "redraw", "per_neighbour")
     ),
 )
-"""Settings that say something only where clients are simulated; `[runtime]` refuses them beside `sites`."""
+"""Settings that say something only where clients are simulated; they are refused beside `runtime.sites`."""
 
 
 def in_star(values: SettingValues) -> bool:
     return bool(values["federation.mode"] == "star")
 
-
-def in_rounds(values: SettingValues) -> bool:
-    """Whether nothing happens in virtual time."""
-    return in_star(values) or values["gossip.clock"] == "rounds"
-
-
-def _without_faults(values: SettingValues) -> bool:
-    """Clients that receive each other's messages miss some as peers do."""
-    return in_star(values) and not replicated(values["training.method"])
-
-
-def _parted(mode: str, faults: bool) -> tuple[str, ...]:
-    return tuple(path for path in OF_MODE[mode] if path.startswith("faults.") == faults)
-
-
-def _simulated(when: Callable[[SettingValues], bool]) -> Callable[[SettingValues], bool]:
-    return lambda values: values["runtime.sites"] is None and when(values)
-
-
-def _real(when: Callable[[SettingValues], bool]) -> Callable[[SettingValues], bool]:
-    return lambda values: values["runtime.sites"] is not None and when(values)
-
-
-MODES = tuple(
-    Idle(settings, f" outside {mode}", f"set {HOW[mode]}, or leave {{them}} out", when, refused=True)
-    for mode, settings, when in (
-        ("gossip", _parted("gossip", faults=False), _simulated(in_star)),
-        ("gossip", tuple(path for path in OF_MODE["gossip"] if path not in SIMULATED), _real(in_star)),
-        ("gossip", _parted("gossip", faults=True), _simulated(_without_faults)),
-        ("gossip in virtual time", OF_MODE["gossip in virtual time"], _simulated(in_rounds)),
-    )
-)
-"""What is refused in other modes. A cohort is not: peers pass over it, and a note says so."""
 
 ONLY_MERGES = Idle((), " in a star: it is for models that peers merge in gossip", when=in_star)
 """For parts that act on merged models alone."""
@@ -271,20 +240,16 @@ class SettingsInUse:
             return frozenset({"gossip", *(["gossip in virtual time"] if self.gossip.clock == "events" else [])})
 
 
-def without_effect(
-    experiment: BaseModel, *, refused: bool, parts: bool = True, also: Iterable[Idle] = ()
-) -> Iterator[str]:
-    """One sentence for each setting without effect, of those that are refused, or of the others.
+def without_effect(experiment: BaseModel, *, refused: bool, also: Iterable[Idle] = ()) -> Iterator[str]:
+    """Yield a message for each setting without effect that is refused, or for each of the others.
 
-    parts: whether what the chosen parts list counts, besides what the tables do.  also: what else there is.
+    also: entries in addition to those of the sections and components.
     """
-    for values, listed in [*_listed(experiment, experiment, "", parts), (SettingValues(experiment, "", {}, {}), also)]:
+    for values, listed in [*_listed(experiment, experiment, ""), (SettingValues(experiment, "", {}, {}), also)]:
         yield from filter(None, (idle.sentence(values) for idle in listed if idle.refused == refused))
 
 
-def _listed(
-    experiment: BaseModel, table: BaseModel, path: str, parts: bool
-) -> Iterator[tuple[SettingValues, Iterable[Idle]]]:
+def _listed(experiment: BaseModel, table: BaseModel, path: str) -> Iterator[tuple[SettingValues, Iterable[Idle]]]:
     """Of this table, those below it, and the parts that they name."""
     fields = type(table).model_fields
     values = {name: getattr(table, name) for name in fields}
@@ -292,9 +257,9 @@ def _listed(
     yield SettingValues(experiment, path, values, defaults), _idle(table)
     for name, value in values.items():
         if isinstance(value, BaseModel) and not isinstance(value, Choice):
-            yield from _listed(experiment, value, f"{path}{name}.", parts)
+            yield from _listed(experiment, value, f"{path}{name}.")
         for choice in value if isinstance(value, tuple) else (value,):
-            if parts and isinstance(choice, Choice) and (kind := _kind(fields[name])):
+            if isinstance(choice, Choice) and (kind := _kind(fields[name])):
                 part = registry.find(kind, choice.name)
                 known = registry.parameters(part).model_fields
                 defaults = {name: field.get_default(call_default_factory=True) for name, field in known.items()}

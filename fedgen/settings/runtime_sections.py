@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 
 from fedgen.settings.choice import Choice, Count, Kind, Section
-from fedgen.settings.idle import SIMULATED, Idle, SettingValues, without
+from fedgen.settings.idle import Idle, SettingValues, without
 
 
 def _has_sites(values: SettingValues) -> bool:
@@ -46,7 +46,6 @@ class RuntimeSection(Section):
             "set answer_timeout_s in the file of the participants",
             _has_sites,
         ),
-        Idle(SIMULATED, " outside simulations", "leave {them} out with --sites", _has_sites, refused=True),
     )
     backend: Literal["auto", "processes", "ray", "serial"] = Field(
         "auto",

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
-from fedgen.settings.choice import Choice, Count, Kind, Named, Section, Share, conflict, replicated
+from fedgen.settings.choice import Choice, Count, Kind, Named, Section, Share, conflict
 from fedgen.settings.idle import Idle, SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
 
@@ -66,15 +65,6 @@ class PrivacySection(Section):
         gt=0,
         description="privacy budget: the run stops before an exchange that would exceed it; default: epsilon",
     )
-
-    @model_validator(mode="after")
-    def _one_noise(self) -> Self:
-        if self.epsilon is not None and self.release.name != "none":
-            raise conflict(
-                f"privacy.epsilon = {self.epsilon:g} chooses the noise, and privacy.release {self.release.name!r} has "
-                "its own; leave one of them out"
-            )
-        return self
 
     @property
     def per_sample(self) -> bool:
@@ -281,22 +271,6 @@ class FederationSection(ReadWhereTheyWere, Section):
             " in gossip, where every peer takes part in every round",
             when=lambda values: values["mode"] == "gossip",
         ),
-        Idle(
-            ("finetune_steps",),
-            ": clients hold out no local test set",
-            "set data.client_test, such as 0.2",
-            lambda values: not values["data.client_test"],
-            refused=True,
-        ),
-        Idle(
-            ("selection", "over_selection", "buffer"),
-            " without a server",
-            'set federation.mode = "star", or leave {them} out',
-            lambda values: values["mode"] == "gossip",
-            refused=True,
-        ),
-        replace(without("buffer", "concurrency", "staleness_exponent", "max_staleness"), refused=True),
-        Idle(("over_selection",), ", as {buffer}", "set concurrency instead", lambda values: values["buffer"], True),
         Idle(("cohort",), ", as {concurrency}", when=lambda values: values["concurrency"]),
     )
     mode: Literal["star", "gossip"] = Field(
@@ -355,22 +329,7 @@ class FederationSection(ReadWhereTheyWere, Section):
 class GossipSection(Section):
     """Gossip: topology and mixing weights."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
-        Idle(
-            ("keep",),
-            ", as {mixing}, which gives each peer its own self-weight",
-            when=lambda values: values["mixing"] == "metropolis_hastings",
-            refused=True,
-        ),
-        without("training.compression", "consensus_step"),
-        Idle(
-            ("hops", "signatures"),
-            ", as peers merge models with {training.method}",
-            'set training.method = "spsa", or leave {them} out',
-            lambda values: values["federation.mode"] == "gossip" and not replicated(values["training.method"]),
-            refused=True,
-        ),
-    )
+    idle: ClassVar[tuple[Idle, ...]] = (without("training.compression", "consensus_step"),)
     topology: Annotated[Choice, Kind("topology", "k_regular")] = Field(
         Choice(name="k_regular"), validate_default=True, description="communication graph of gossip"
     )
@@ -424,8 +383,6 @@ class VirtualTimeSection(Section):
                 and not (values.is_set("step_s") or values["trace"])
             ),
         ),
-        Idle(("training_ticks",), ", as {step_s}", when=lambda values: values.is_set("step_s"), refused=True),
-        Idle(("deadline_s",), ", as {gossip.clock}: nobody waits for a round", when=_in_ticks, refused=True),
         Idle(
             ("availability_period_s",),
             ": clients are always online",

@@ -163,8 +163,6 @@ def _fails(
 
 def without_gradients(setting: str, model: Model, x: Tensor, y: Tensor, torch_for: str) -> tuple[str, str]:
     """`choose_engine` for a method that computes losses alone: "stacked" or "sequential"."""
-    if setting not in ("auto", "stacked", "sequential"):
-        raise SettingError(f"training.engine {setting!r} is for gradients, of which this method needs none; use 'auto'")
     engine, _ = choose_engine(setting, model, x, y, torch_for)
     dense = engine == "deferred" and model.layout.size <= LARGEST_DENSE
     return "stacked" if engine == "stacked" or dense else "sequential", ""

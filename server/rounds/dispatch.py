@@ -12,13 +12,14 @@ from torch import Tensor
 from fedgen.clients.evaluate import training_losses
 from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError
-from fedgen.federation.scheduling import resampled_by, why_no_losses
+from fedgen.federation.scheduling import resampled_by
 from fedgen.own_code import format_exception
 from fedgen.parameters import Array, Tensors
 from fedgen.scheduling.selection import Candidates
 from fedgen.server.rounds.exchange import NOBODY, Outcome
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
+from fedgen.settings.conflicts import why_no_losses
 from fedgen.tracking.record import RoundRecord
 
 NOW, UPLOAD, MEMORY = "now", "upload_bytes", "selection."
@@ -212,7 +213,7 @@ class ScheduledRound(Round):
         federation, schedule = self.federation, self.session.run_state.schedule
 
         def losses(asked: Tensor) -> list[Tensor]:
-            if why := why_no_losses(federation):
+            if why := why_no_losses(federation.experiment, federation):
                 raise FedgenError(why)
             asked = torch.as_tensor(asked)
             if polls:

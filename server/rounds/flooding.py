@@ -56,20 +56,10 @@ class Flooding(Gossip):
     def check(self, federation: Federation) -> None:
         Loop.check(self, federation)
         experiment = federation.experiment
-        if not isinstance(federation.method, Spsa) or experiment.gossip.clock != "rounds":
-            raise SettingError(
-                f"training.method {experiment.training.method.name!r} floods its messages round by round in gossip; "
-                'leave out training.wrappers and gossip.clock = "events", or set federation.mode = "star"'
-            )
         graph = federation.network.graph(0)
         byzantine = federation.byzantine.numpy()
         if not byzantine.any() or not (experiment.byzantine.per_neighbour or federation.attack.forger()):
             return
-        if experiment.gossip.signatures is False:
-            raise SettingError(
-                "gossip.signatures = false lets a Byzantine peer forge messages or send conflicting ones unnoticed, "
-                "which splits the network; leave it out"
-            )
         honest = np.flatnonzero(~byzantine)
         parts = Graph(graph.in_weights[honest][:, honest]).parts()
         if federation.network.static and len(parts) > 1:

@@ -107,19 +107,7 @@ class Gossip(Loop):
         """Also refuses an invalid graph, and one in which a peer has fewer neighbours than the rule needs."""
         super().check(federation)
         network = federation.network
-        aggregation = federation.experiment.aggregation
-        graph = network.graph(0)
-        network.mixing.weights(graph)
-        if federation.experiment.weighs_samples and federation.experiment.gossip.mixing == "metropolis_hastings":
-            raise SettingError(
-                'gossip.mixing "metropolis_hastings" fixes the weights of the neighbours; set aggregation.weights = '
-                '"equal"'
-            )
-        if federation.root is not None:
-            raise SettingError(
-                f"aggregation.rule {aggregation.rule.name!r} needs samples at a server, and gossip has no server; "
-                "choose another rule, such as monna"
-            )
+        network.mixing.weights(network.graph(0))
         if network.peers > 1:
             check_inboxes(federation)
 

@@ -14,12 +14,9 @@ from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport, Members, Sent
 from fedgen.clients.sharded import Sharded, place, pruned, selected, sharded
-from fedgen.contracts import Method
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.federation.compression_checks import check_compression
-from fedgen.federation.scheduling import check_scheduling
 from fedgen.lazy import lazy_property
 from fedgen.machine.device import on_host
 from fedgen.own_code import format_exception
@@ -32,7 +29,8 @@ from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
 from fedgen.server.words import members_of, round_name
-from fedgen.settings.choice import within
+from fedgen.settings.combinations import Stage
+from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.tracking.record import RoundRecord
 
 
@@ -143,16 +141,6 @@ class Stopwatch:
         self._last = now
 
 
-def _as_noise(method: Method) -> str:
-    """Why gossip is refused to a method that runs there without an epsilon."""
-    if not (method.setup_rounds and method.setup_protected):
-        return ""
-    return (
-        ", as its noise protects sums, and peers see what each of them sends: leave its epsilon out (of marginals, set "
-        'epsilon = "none" or noise = "each")'
-    )
-
-
 class Loop(ABC):
     """One class for each mode and clock. A loop has no state; all state is in the session.
 
@@ -163,26 +151,9 @@ class Loop(ABC):
 
     def check(self, federation: Federation) -> None:
         """Raises SettingError if the loop cannot run this federation; called before anything is written."""
-        section = federation.experiment.federation
-        training = federation.experiment.training
-        method = federation.method
-        if section.mode not in method.modes:
-            raise SettingError(
-                f"training.method {within(training.method, training.wrappers)} runs in federation.mode = "
-                f"{' or '.join(map(repr, sorted(method.modes)))}, not {section.mode!r}{_as_noise(method)}"
-            )
-        if section.rounds and federation.declared.traits.once:
-            raise SettingError(
-                f"training.method {training.method.name!r} finishes in the setup phase, and federation.rounds = "
-                f"{section.rounds} asks for more; leave federation.rounds out"
-            )
-        if section.rounds == 0 and method.setup_rounds == 0:
-            raise SettingError(
-                "federation.rounds = 0 runs only the setup phase, and this method has none; set federation.rounds to "
-                'at least 1, or training.wrappers = [{ name = "ggeur", start = "ridge" }]'
-            )
-        check_compression(federation)
-        check_scheduling(federation, federation.devices)
+        with reporting_conflicts(federation.experiment, federation):
+            _ = federation.devices  # reads the trace
+        check_combinations(federation.experiment, federation, Stage.RUN)
 
     @abstractmethod
     def initial_state(self, federation: Federation) -> Tensors:

@@ -43,11 +43,6 @@ class Star(Loop):
 
     def check(self, federation: Federation) -> None:
         super().check(federation)
-        if federation.rule.sends_change:
-            raise SettingError(
-                'aggregation.wrappers "delta_sum" requires federation.mode = "gossip"; in a star raise '
-                "federation.server_optimizer.lr instead"
-            )
         experiment = federation.experiment
         quorum = federation.quorum(experiment.cohort_size)
         if not quorum.met:

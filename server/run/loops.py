@@ -26,6 +26,8 @@ from fedgen.server.run.backend import backend_of, coordinator_of
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.cluster_plan import check_cluster
 from fedgen.settings.choice import replicated
+from fedgen.settings.combinations import Stage
+from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
 
 if TYPE_CHECKING:
@@ -112,6 +114,8 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Made = 
     Raises SettingError if the loop cannot run it, or `federation.stop` names a metric that it does not measure.
     """
     federation = make(experiment)
+    if begins:
+        check_combinations(federation.experiment, federation, Stage.NEW_RUN)
     loop_of(experiment).check(federation)
     if begins:
         federation.method.check_new_run()

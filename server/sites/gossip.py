@@ -13,7 +13,6 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.clients.sites.peer import BODY
 from fedgen.clients.sites.request import Answer
 from fedgen.contracts import Broadcast
-from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
 from fedgen.parameters import Tensors
@@ -56,11 +55,6 @@ class EncryptedGossip(Gossip):
     @number_explained()
     def check(self, federation: Federation) -> None:
         super().check(federation)
-        if federation.method.setup_rounds:
-            raise SettingError(
-                "training.wrappers ask for an exchange before the first round, in which peers would see what each of "
-                'them sends; leave them out, or set federation.mode = "star" with --sites'
-            )
 
     def initial_state(self, federation: Federation) -> Tensors:
         digest_bytes = 32

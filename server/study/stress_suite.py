@@ -13,12 +13,12 @@ from fedgen.data.hub import planning
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_targets
-from fedgen.federation.custom_training import check_custom_training
 from fedgen.files.toml_json import Table
 from fedgen.machine.process import process_kept
 from fedgen.own_code import by_path
 from fedgen.server.compare.stress_result import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.study.table import flat
+from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import AggregationSection
 
@@ -171,7 +171,7 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table]) -> dict[str, str
         attack = attacked.byzantine.attack
         try:
             check_targets(attacked, federation.facts.targets)
-            check_custom_training(attacked)
+            check_combinations(attacked)
             registry.build("attack", attack.name, attack.params, facts=federation.facts)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {attack.name!r}").lstrip(": ")

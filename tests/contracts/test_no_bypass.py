@@ -109,7 +109,7 @@ def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):
 def test_each_field_of_each_method_in_gossip(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     if "gossip" not in Federation(tiny(**tables_of(method))).method.modes:
-        with pytest.raises(SettingError, match=r"runs in federation.mode"):
+        with pytest.raises(SettingError, match=r"gossip.: it needs a server"):
             run_in(tiny(**tables_of(method), **GOSSIP))
     else:
         assert_bounded(tiny, run_in, tables_of(method) | GOSSIP)

@@ -19,7 +19,9 @@ from paths import ROOT
 
 import fedgen
 from fedgen import registry
+from fedgen.data.targets import ORDINARY
 from fedgen.errors import SettingError
+from fedgen.federation.checks import takes
 from fedgen.old_names import OLD
 from fedgen.server.cli import parser
 from fedgen.server.experiment_file import starter, starter_for
@@ -28,6 +30,7 @@ from fedgen.server.schema import key_table, listing
 from fedgen.server.starters import STARTERS, STORED, written_for
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.table import parse_sweep
+from fedgen.settings import combinations
 from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
 from fedgen.settings.names import names_of_parts
 from fedgen.settings.old_keys import MOVED
@@ -167,7 +170,31 @@ def old_name_table() -> str:
     return "\n".join(["| old | new |", "| --- | --- |", *(f"| `{old}` | {new} |" for old, new in rows.items())]) + "\n"
 
 
+def combination_tables() -> str:
+    """The table of combinations by verdict, and what the components declare."""
+    lines = []
+    for verdict, heading in {"refused": "Refused", "unused": "Refused settings", "note": "Known to do badly"}.items():
+        lines += [f"## {heading}", "", "| feature | with | reason | instead |", "| --- | --- | --- | --- |"]
+        for row in (row for row in combinations.TABLE if row.verdict == verdict):
+            first, *others = (feature.title for feature in row.features)
+            remedy = row.remedy.replace("{them}", "it")
+            new = " (new runs only)" if row.stage is combinations.Stage.NEW_RUN and verdict != "note" else ""
+            lines.append(f"| {first} | {' and '.join(others)}{new} | {row.reason} | {remedy} |")
+        lines.append("")
+    lines += ["## Declared by components", "", "| component | needs | refuses |", "| --- | --- | --- |"]
+    for kind in ("partition", "method", "wrapper", "release", "attack", "loss", "metric"):
+        for name, member in registry.members(kind).items():
+            kinds = ORDINARY if kind == "release" else takes(kind, name, member)
+            needs = [] if set(kinds) >= set(ORDINARY) else [f"{' or '.join(kinds)} as targets"]
+            needs += ["a server"] if getattr(member, "modes", None) == {"star"} else []
+            keys = [f"`{key}`" for idle in getattr(member, "idle", ()) if idle.refused for key in idle.settings]
+            if needs or keys:
+                lines.append(f"| {kind} `{name}` | {', '.join(needs)} | {', '.join(keys)} |")
+    return "\n".join(lines) + "\n"
+
+
 TABLES = {
+    ROOT / "docs/reference/combinations.md": combination_tables,
     ROOT / "docs/reference/configuration.md": key_table,
     ROOT / "docs/reference/python.md": name_table,
     UPGRADING: old_name_table,

@@ -428,9 +428,9 @@ def test_a_root_discriminator_lives_over_rounds(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("tables", "complaint"),
     [
-        ({"model": {"name": "mlp"}}, "training.method 'servergen' trains a generator.*set model.name = \"gan\""),
-        ({"training": {"method": "sgd"}}, "training.method 'sgd' trains one loss.*in alternation"),
-        ({"federation": {"mode": "gossip"}}, "runs in federation.mode = 'star', not 'gossip'"),
+        ({"model": {"name": "mlp"}}, "training.method 'servergen' .* trains a generator.*set model.name = \"gan\""),
+        ({"training": {"method": "sgd"}}, "training.method 'sgd' .* trains one loss.*in alternation"),
+        ({"federation": {"mode": "gossip"}}, "gossip.: it needs a server"),
         ({"data": {"standardise": True}}, "model.output = 'unit' gives samples in 0 .. 1.*\"linear\""),
         ({"training": {"method": {"name": "servergen", "classifiers": ["svm"]}}}, "classifiers.*'svm'"),
     ],

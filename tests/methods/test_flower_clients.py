@@ -102,7 +102,7 @@ def test_one_hash_on_every_backend_and_after_a_resume(gossip, run_in):
     ("arguments", "message"),
     [
         ({"byzantine": {"attack": "label_flip", "clients": 1}}, "poisons training data"),
-        ({"privacy": {"epsilon": 5.0, "unit": "sample"}}, "cannot do inside a Flower app"),
+        ({"privacy": {"epsilon": 5.0, "unit": "sample"}}, "'flower': .* every sample inside your code"),
         ({"aggregation": {"rule": "fltrust"}}, "trains on the server's samples"),
         ({"data": {"partition": "iid"}}, "loads and divides its own training data"),
         ({"training": {"batch_size": 8}}, "has its own training loop"),

@@ -265,7 +265,7 @@ def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Pa
 
 
 def test_noise_on_sums_is_refused_where_everybody_sees_the_rows() -> None:
-    with pytest.raises(SettingError, match=r"runs in federation.mode = 'star', not 'gossip'"):
+    with pytest.raises(SettingError, match=r"gossip.: its noise protects sums"):
         check_federation(experiment({"epsilon": 8.0, "clip": 10.0}, federation={"mode": "gossip"}, data={"clients": 8}))
 
 
@@ -500,7 +500,7 @@ def test_settings_that_do_not_fit_are_explained() -> None:
         Federation(experiment({"start": "ridge"}, model={"name": "mlp"}))
     with pytest.raises(SettingError, match="target has 3 numbers for 10 classes"):
         Federation(experiment({"target": [1, 2, 3]}))
-    with pytest.raises(SettingError, match=r"federation\.rounds = 0 runs only the setup phase"):
+    with pytest.raises(SettingError, match=r"federation\.rounds = 0 .* runs only the setup phase"):
         check_federation(experiment(training={"wrappers": []}, federation={"rounds": 0}))
 
 

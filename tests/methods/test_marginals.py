@@ -143,7 +143,7 @@ def test_one_liar_is_outweighed(run_in: Callable[..., Result]) -> None:
             "the schema of 'age', 'pressure', 'smoker', 'ward' and 'diabetes' was inferred from the data",
         ),
         ({}, {"data": ONE}, "has one column beside the label"),
-        ({"epsilon": 1.0}, {"data": DECLARED, "federation": {"mode": "gossip"}}, "runs in federation.mode = 'star'"),
+        ({"epsilon": 1.0}, {"data": DECLARED, "federation": {"mode": "gossip"}}, "its noise protects sums"),
         ({"epsilon": 1.0, "pooling": "median"}, {"data": DECLARED}, 'set noise = "each", or epsilon = "none"'),
         ({}, {"federation": {"rounds": 3}}, "finishes in the setup phase"),
         ({}, {"aggregation": {"rule": "median"}}, "set pooling"),

@@ -114,10 +114,13 @@ def test_the_mean_has_the_noise_that_is_asked_for(
 
 
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
-    "spsa": ({"training": {"method": "spsa", "steps": None}}, "changes models, and training.method 'spsa' sends none"),
+    "spsa": ({"training": {"method": "spsa", "steps": None}}, "training.method 'spsa': .* sends none"),
     "a median": ({"aggregation": {"rule": "median"}}, 'set aggregation.rule = "mean"'),
-    "statistics": ({"training": {"wrappers": ["ggeur"]}}, "protects no statistics .* set epsilon of the wrapper"),
-    "gossip": ({"federation": {"mode": "gossip"}}, "trusts a server, and federation.mode = 'gossip' has none"),
+    "statistics": (
+        {"training": {"wrappers": ["ggeur"]}},
+        "statistics are sent before round 0.* set epsilon of the wrapper",
+    ),
+    "gossip": ({"federation": {"mode": "gossip"}}, 'mode = "gossip": .* trusts a server'),
 }
 
 

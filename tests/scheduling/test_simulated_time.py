@@ -252,7 +252,7 @@ def test_one_hash_and_one_clock_on_workers_and_after_a_resume(
 @pytest.mark.parametrize(
     ("tables", "reason"),
     [
-        ({"federation": {"buffer": 2}, "privacy": {"epsilon": 4.0}}, "federation.buffer cannot be used: .* Poisson"),
+        ({"federation": {"buffer": 2}, "privacy": {"epsilon": 4.0}}, "federation.buffer = 2: .* Poisson"),
         ({"federation": {"over_selection": 0.3}, "privacy": {"epsilon": 4.0}}, "Poisson sampling"),
         ({"virtual_time": {"availability": 0.5}, "privacy": {"epsilon": 4.0}}, "Poisson sampling"),
         ({"federation": {"buffer": 2}, "privacy": {"sums": "secure"}}, "agrees on its masks"),
@@ -265,7 +265,7 @@ def test_one_hash_and_one_clock_on_workers_and_after_a_resume(
         ({"federation": {"buffer": 3}, "aggregation": {"rule": "krum", "f": 1}}, "federation.buffer gives 3"),
         ({"federation": {"buffer": 13}}, "federation.buffer = 13 is more than data.clients"),
         ({"federation": {"buffer": 2, "over_selection": 0.3}}, "set concurrency instead"),
-        ({"federation": {"concurrency": 2}}, "set buffer"),
+        ({"federation": {"concurrency": 2}}, "set federation.buffer"),
         ({**GOSSIP, "gossip": {"clock": "events"}, "virtual_time": {"deadline_s": 1.0}}, "nobody waits for a round"),
         ({"virtual_time": {"step_s": 1}, "runtime": {"sites": "sites.toml", "backend": "auto"}}, "outside simulations"),
     ],

@@ -105,13 +105,13 @@ def test_no_client_tells_by_new_samples_how_many_it_has(tiny: Callable[..., Expe
 
 
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
-    "an engine that adds up": ({"training": {"engine": "stacked"}}, "engine 'stacked' adds up the gradients"),
+    "an engine that adds up": ({"training": {"engine": "stacked"}}, "stacked.: the engine adds up the gradients"),
     "running statistics": (
         {"model": {"name": "mlp", "norm": "batch"}},
         "each sample, .* running statistics",
     ),
     "weights by samples": ({"aggregation": {"weights": "samples"}}, 'set aggregation.weights = "equal"'),
-    "spsa": ({"training": {"method": "spsa", "steps": None}}, "training.method 'spsa' sends none"),
+    "spsa": ({"training": {"method": "spsa", "steps": None}}, "training.method 'spsa': .* sends none"),
     "exact statistics": ({"training": {"wrappers": ["ggeur"]}}, "statistics are sent before round 0"),
     "two kinds of noise": ({"privacy": {"release": "local"}}, "chooses the noise"),
 }

@@ -364,7 +364,7 @@ def test_agreed_peers_begin_alike() -> None:
 @pytest.mark.parametrize(
     ("tables", "words"),
     [
-        ({"training": {"method": "scaffold", "optimizer": "sgd"}}, "runs in federation.mode = 'star', not 'gossip'"),
+        ({"training": {"method": "scaffold", "optimizer": "sgd"}}, "gossip.: it needs a server"),
         (
             {"aggregation": {"rule": "median", "f": 2}},
             "rule 'median' needs 5 messages in an inbox to tolerate aggregation.f = 2, but peer 0 merges only 4; lower",

@@ -359,8 +359,8 @@ def test_a_round_is_added_up_with_the_same_participants_alone(tmp_path: Path) ->
 
 
 REFUSED: dict[str, tuple[dict[str, dict[str, Any]], str]] = {
-    "rule": ({"aggregation": {"rule": "median"}}, "aggregation.rule 'median' compares them"),
-    "single rows": ({"training": {"method": "spsa", "steps": None}}, "needs them in a round; choose another one"),
+    "rule": ({"aggregation": {"rule": "median"}}, "aggregation.rule 'median': .* compares them"),
+    "single rows": ({"training": {"method": "spsa", "steps": None}}, "'spsa': .* needs them; choose another method"),
     "gossip": ({"federation": {"mode": "gossip"}}, "in gossip there is no server"),
     "one client": ({"federation": {"cohort": 1}}, "the sum of one client is its update"),
     "chance": ({"privacy": {"epsilon": 8.0, "sums": "secure"}}, 'set privacy.unit = "sample"'),

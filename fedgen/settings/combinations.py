@@ -1,0 +1,333 @@
+"""The table of all combinations of features that are refused, or that run but are known to do badly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, Literal
+
+from fedgen.settings import features as f
+from fedgen.settings.features import Feature, Setup, chosen, engine_except, feature, given, method
+from fedgen.settings.idle import HOW, OF_MODE, SIMULATED
+
+
+class Stage(IntEnum):
+    """The first point at which a row refuses: validating the `Experiment`, building its components (also to predict or
+    export), running or resuming it, or starting a new run, which leaves stored runs usable."""
+
+    SETTINGS, BUILD, RUN, NEW_RUN = range(4)
+
+
+Verdict = Literal["refused", "unused", "note"]
+
+
+@dataclass(frozen=True)
+class Row:
+    """A combination of features, with the reason why it is refused or noted, and what to write instead.
+
+    Attributes:
+        features: All must be present. They are tested in order, so the costly ones come last.
+        remedy: "{them}" stands for the keys of the first feature.
+        verdict: "unused" refuses settings that would have no effect.
+    """
+
+    features: tuple[Feature, ...]
+    reason: str
+    remedy: str = "leave {them} out"
+    verdict: Verdict = "refused"
+    stage: Stage = Stage.BUILD
+
+    def message(self, setup: Setup) -> str:
+        """Return the message for an experiment that has all features, and otherwise ""."""
+        matches = []
+        for each in self.features:
+            if (match := each.match(setup)) is None:
+                return ""
+            matches.append(match)
+        subject, keys = matches[0]
+        unused = f" {'have' if len(keys) > 1 else 'has'} no effect"
+        verb = {"refused": " cannot be used", "unused": unused, "note": ""}[self.verdict]
+        remedy = self.remedy.replace("{them}", " and ".join(keys))
+        others = conditions(match.phrase for match in matches[1:])
+        return f"{subject}{verb} {others}{': ' if self.reason else ''}{self.reason}; {remedy}"
+
+
+def conditions(phrases: Iterable[str]) -> str:
+    """Join the features that follow the first one of a row.
+
+    >>> conditions(["a", "b", "without c"])
+    'with a and b and without c'
+    """
+    joined = " and ".join(phrases)
+    return joined if joined.startswith(("outside ", "without ")) else f"with {joined}"
+
+
+def _rows(verdict: Verdict, stage: Stage, *rows: tuple[Feature | str, ...]) -> list[Row]:
+    """Build rows from their features, followed by the reason and optionally the remedy."""
+    made = []
+    for row in rows:
+        reason, remedy, *_ = (*(each for each in row if isinstance(each, str)), Row.remedy)
+        made.append(Row(tuple(each for each in row if isinstance(each, Feature)), reason, remedy, verdict, stage))
+    return made
+
+
+def _keys(table: str, names: str) -> Feature:
+    return given(*(f"{table}.{name}" for name in names.split()))
+
+
+def _of_mode(mode: str, faults: bool = False) -> Feature:
+    return given(*(key for key in OF_MODE[mode] if key.startswith("faults.") == faults), with_sites=False)
+
+
+def _absent(key: str) -> Feature:
+    return feature(f"without `{key}`", lambda s: not s[key])
+
+
+def _inner_method(setup: Setup) -> Any:
+    built = setup.built("method")
+    for _ in setup["training.wrappers"]:
+        built = getattr(built, "inner", built)
+    return built
+
+
+_GOSSIP, _EVENTS = (f"set {HOW[mode]}, or leave {{them}} out" for mode in ("gossip", "gossip in virtual time"))
+_STAR, _UNIFORM = 'set federation.mode = "star"', 'set federation.selection = "uniform"'
+_MEAN, _PER_SAMPLE = 'set aggregation.rule = "mean" without wrappers', 'set privacy.unit = "sample"'
+_OTHER = "choose another method, or leave {them} out"
+_RULES, _NOISE = _keys("aggregation", "rule wrappers f"), _keys("privacy", "release epsilon")
+_MODEL = given("training.wrappers", "model.name", "model.weights")
+_MARGINALS, _QUESTION, _FEDNOVA = method("marginals"), method("question"), method("fednova")
+
+# fmt: off
+TABLE: tuple[Row, ...] = (
+    *_rows(
+        "unused", Stage.SETTINGS,
+        (_of_mode("gossip"), f.NO_GOSSIP, "", _GOSSIP),
+        (_of_mode("gossip", faults=True), f.NO_MESSAGES, "", _GOSSIP),
+        (_of_mode("gossip in virtual time"), f.NO_EVENTS, "", _EVENTS),
+        (given(*SIMULATED), f.NO_SIMULATION, "", "leave {them} out with --sites"),
+        (_keys("federation", "selection over_selection buffer"), f.NO_SERVER, "", f"{_STAR}, or leave {{them}} out"),
+        (_keys("federation", "concurrency staleness_exponent max_staleness"), _absent("federation.buffer"),
+         "", "set federation.buffer, or leave {them} out"),
+        (given("federation.over_selection"), given("federation.buffer"),
+         "a buffer takes the first updates anyway", "set concurrency instead"),
+        (given("federation.finetune_steps"), _absent("data.client_test"),
+         "clients hold out no local test set", "set data.client_test, such as 0.2"),
+        (given("gossip.keep"), f.METROPOLIS, "it gives each peer its own self-weight"),
+        (_keys("gossip", "hops signatures"), f.GOSSIP, f.MERGES_MODELS,
+         "peers merge models, and forward nothing", 'set training.method = "spsa", or leave {them} out'),
+        (given("virtual_time.training_ticks"), given("virtual_time.step_s"), "the steps determine the training time"),
+        (given("virtual_time.deadline_s"), f.EVENTS, "nobody waits for a round"),
+    ),
+    *_rows(
+        "refused", Stage.SETTINGS,
+        (f.EPSILON, f.RELEASE, "epsilon chooses the noise, and the release has its own", "leave one of them out"),
+        (given("byzantine.per_cohort"), given("byzantine.clients"), f.CLIENT_LEVEL,
+         "it fixes the composition of the cohort, and the guarantee needs Poisson sampling", "leave one of them out"),
+    ),
+    *_rows(
+        "unused", Stage.BUILD,
+        (_RULES, f.SPSA, "its robustness is set in training.method: clip, group, audit_every, bounded"),
+        (_keys("aggregation", "norm_limit statistics_limit"), f.SPSA,
+         "its clients send directional derivatives, not weights"),
+        (given("training.proximal", "training.clip_norm", "training.keep_optimizer", "federation.finetune_steps"),
+         f.SPSA, "it computes no gradients"),
+        (_keys("training", "epochs steps"), f.SPSA, "a round is one step of all clients"),
+        (given("federation.server_optimizer"), f.SPSA, "it has no server update"),
+        (_keys("gossip", "mixing keep"), f.SPSA, "peers forward messages, and mix no models"),
+        (given("federation.server_optimizer"), method("feddyn"), "it has its own server update"),
+        (given("training.proximal"), method("feddyn"), "alpha is the weight of its proximal term"),
+        (_NOISE, _MARGINALS, "its counts have noise of their own; set epsilon"),
+        (_RULES, _MARGINALS, "counts are added up; set pooling"),
+        (given("data.client_test"), _MARGINALS, "a generator is evaluated by its rows"),
+        (_MODEL, _MARGINALS, "it fits a mixture, and trains no model"),
+        (_keys("training", "optimizer proximal clip_norm epochs steps"), _MARGINALS, "it computes no gradients"),
+        (_NOISE, _QUESTION, "sums have noise of their own; set its epsilon"),
+        (_RULES, _QUESTION, "sums are added up"),
+        (_MODEL, _QUESTION, "it trains no model"),
+        (given("training.proximal", "training.clip_norm", "training.micro_batch_size"), f.CUSTOM_LOOP,
+         "it acts on fedgen's training loop", "do it in your code, and leave {them} out"),
+        (_keys("model", "label_smoothing class_weights"), f.CUSTOM_LOOP,
+         "it acts on fedgen's training loop", "put it into your loss, and leave {them} out"),
+        (feature("`training.keep_optimizer` with a server", lambda s: s["training.keep_optimizer"] and f.STAR.find(s),
+                 "training.keep_optimizer"), f.CUSTOM_LOOP,
+         "your code makes the optimiser", "keep its state in the context's state"),
+        (feature("`training.epochs` above 1", lambda s: (s["training.epochs"] or 1) > 1, "training.epochs"), f.FLOWER,
+         "the app has its own training loop", "pass it in run_config or config"),
+        (_keys("data", "partition feature_skew augment client_test"), f.FLOWER,
+         "the app loads and divides its own training data"),
+        (given(*(f"training.{key}" for key in ("optimizer", "schedule", "steps", "batch_size", "precision")),
+               "model.trained", "federation.finetune_steps"), f.FLOWER,
+         "the app has its own training loop, which run_config and config can configure"),
+        (f.SAVES_MEMORY, f.NO_GRADIENTS, "it computes no gradients"),
+        (f.SAVES_MEMORY, f.SAMPLE_LEVEL, "DP-SGD computes the gradients of all samples at once"),
+        (f.SAVES_MEMORY, engine_except("sequential", "planar"), "it needs an engine that trains one client at a time"),
+    ),
+    *_rows(
+        "refused", Stage.BUILD,
+        # Methods, models and optimisers.
+        (f.NOT_GENERATIVE, f.GAN, "the method trains one loss, and the model trains two networks in alternation",
+         'set training.method = "servergen" or "fedsyn", or choose another model'),
+        (f.GENERATIVE, f.NO_GAN, "the method trains a generator and a discriminator", 'set model.name = "gan"'),
+        (method("scaffold"), f.NOT_PLAIN_SGD, "its control variates are gradients only under plain SGD",
+         'set training.optimizer = "sgd" without momentum'),
+        (f.SPSA, f.NOT_PLAIN_SGD, "it takes plain steps with lr and weight_decay",
+         'set training.optimizer = { name = "sgd", lr = ... } without momentum'),
+        (_FEDNOVA, feature("an optimiser other than SGD", lambda s: not s.choices("training.optimizer", "sgd"),
+                           "training.optimizer"),
+         "it normalises a sum of gradients", 'set training.optimizer = "sgd"'),
+        (_FEDNOVA, f.NOT_PLAIN_SGD, feature("`training.keep_optimizer`", lambda s: s["training.keep_optimizer"]),
+         "it needs momentum that is reset every round", "set training.keep_optimizer = false"),
+        (method("fedbn"), feature("a model that trains no norm layer", lambda s: not _inner_method(s).own_names()),
+         "it keeps the parameters of norm layers with the clients",
+         'set model.norm = "batch" and model.trained = "all", or choose a model with norm layers'),
+        (method("fedrep"), feature("a model that does not train its last layer and another one", lambda s: not (
+            0 < len(_inner_method(s).own_names()) < len(s.built("learner").model.parameters.shapes))),
+         "it keeps the last layer with each client and shares those before it, and both must be trained",
+         'choose a model with several layers, such as "mlp", and model.trained = "all"'),
+        (chosen("training.wrappers", "worker_momentum"), f.NO_GRADIENTS,
+         "it averages weight updates, and clients of this method send none", "leave it out"),
+        (f.NO_GRADIENTS, feature("an engine for gradients", lambda s: (
+            s["training.engine"] not in ("auto", "stacked", "sequential") and not s.built("answers")
+         ), "training.engine"),
+         "the engine is for gradients, of which this method needs none", 'set training.engine = "auto"'),
+        (engine_except("sequential", "planar", "reference"), f.ANSWERS,
+         "the engine weights all samples of a batch equally, and the data set chat weights all tokens equally",
+         'set training.engine = "auto" or "sequential"'),
+        # Custom training loops.
+        (given("training.fit"), f.NOT_SGD, "it replaces the local steps, which the method controls",
+         'set training.method = "sgd"'),
+        (engine_except("sequential"), f.CUSTOM_LOOP, "only the sequential engine runs your code"),
+        (f.SAMPLE_LEVEL, f.CUSTOM_LOOP, "fedgen cannot clip the gradient of every sample inside your code",
+         'set privacy.unit = "participant"'),
+        (f.POISONING, f.FLOWER, "the attack poisons training data, and a Flower app loads its own",
+         "choose an attack on updates, or port the training loop to training.fit"),
+        (f.FLOWER, f.ROOT_SAMPLES, "the rule trains on the server's samples, which a Flower app cannot load",
+         "choose another rule"),
+        (f.FLOWER, f.GGEUR, "GGEUR adds training samples, and a Flower app loads its own", "use training.fit"),
+        # Differential privacy.
+        (f.EPSILON | f.RELEASE, f.REPLICATED, "privacy adds noise to models, and this method sends none",
+         "choose another method"),
+        (f.EPSILON | f.RELEASE, f.PLAIN_SETUP, "statistics are sent before round 0, where this noise does not apply",
+         "set epsilon of the wrapper that sends them"),
+        (f.CLIENT_LEVEL | f.RELEASE, f.SHOWS_CLIENTS,
+         "privacy adds noise to aggregates, and samples are also drawn with networks of single clients",
+         'leave training.method.keep = 1 and sync = "both", or set privacy.epsilon and unit = "sample"'),
+        (f.EPSILON, f.SAMPLE_WEIGHTS, "weights reveal how many samples a client has",
+         'set aggregation.weights = "equal"'),
+        (f.CLIENT_LEVEL, f.GOSSIP, "it trusts a server, and gossip has none", _PER_SAMPLE),
+        (f.RELEASE_LACKS_MODE, f.GOSSIP | f.STAR,
+         "it does not run in this mode, as central noise trusts a server", 'set privacy.release = "local"'),
+        (f.CLIENT_LEVEL, f.RUNNING, "noise breaks running variances",
+         'set model.norm = "layer", or "group" for images'),
+        (f.CENTRAL_NOISE, f.NONLINEAR, "the noise relies on the sensitivity of the mean", _MEAN),
+        (f.CLIENT_LEVEL, f.OWN_NOISE, "the noise that the method adds itself protects only samples", _PER_SAMPLE),
+        (f.SAMPLE_LEVEL, engine_except("vmap"), "the engine adds up the gradients of samples, and DP-SGD clips each",
+         'set training.engine = "vmap" or "auto"'),
+        (f.NOISY_GGEUR, f.ROBUST, "its noise protects only the sum of the statistics, so the rule cannot check them",
+         'leave epsilon out, or accept the risk with aggregation.scope = "update"'),
+        (chosen("training.wrappers", "ggeur", having='a `mode` other than "centred"',
+                holds=lambda params: params["epsilon"] and params["mode"] != "centred"), f.EPSILON,
+         "this mode repeats samples of a client in new ones", 'set mode = "centred"'),
+        (f.MARGINAL_SUMS, f.SITES, _absent("privacy.sums"),
+         "the server sees what each site sends, which this noise does not protect",
+         'set privacy.sums = "secure", or noise = "each"'),
+        (f.MARGINAL_SUMS, feature("robust `pooling`", lambda s: s["training.method"].params["pooling"] != "sum"),
+         "it looks at what each participant sends, which this noise does not protect",
+         'set noise = "each", or epsilon = "none"'),
+        # Secure aggregation.
+        (f.SECURE, f.GOSSIP, "in gossip there is no server that adds any updates", _STAR),
+        (f.SECURE, feature("a cohort of one", lambda s: (
+            s.experiment.cohort_size if s["federation.rounds"] else s["data.clients"]) < 2),
+         "the sum of one client is its update", "raise federation.cohort"),
+        (f.SECURE, f.NONLINEAR, "it hides individual updates from the server, and the rule compares them",
+         f"{_MEAN}, and rely on what participants say"),
+        (f.SECURE, f.CLIENT_LEVEL, "Poisson sampling may select a single participant", _PER_SAMPLE),
+        (f.SECURE, f.NEEDS_EACH_ROW, "it hides individual updates from the server, and the method needs them", _OTHER),
+        # Backdoor unlearning.
+        (f.UNLEARNING, f.GOSSIP | f.SITES, "it needs a server with simulated clients",
+         'simulate federation.mode = "star", or leave {them} out'),
+        (f.UNLEARNING, f.NO_LABELLED_IMAGES, "it searches images for patches that lead to a class",
+         "classify images, or leave {them} out"),
+        (f.UNLEARNING, f.NO_CLASSIFIER, "it trains one global classifier by gradients",
+         'set training.method = "sgd", or leave {them} out'),
+        (f.UNLEARNING, f.FROZEN, "it needs gradients through all layers, and some are frozen",
+         'set model.trained = "all", or leave {them} out'),
+        (f.UNLEARNING, f.EPSILON | f.RELEASE,
+         "it trains on held-out samples of the clients without noise, which no guarantee covers",
+         "remove [privacy], or leave {them} out"),
+        (f.UNLEARNING, f.EARLY_STOPPING | given("privacy.epsilon_budget"),
+         "it acts in the last planned round, which a run may not reach",
+         "remove federation.stop and epsilon_budget, or leave {them} out"),
+        (f.UNLEARNING, f.NO_ROUNDS, "it acts in the last round", "set federation.rounds to at least 1"),
+    ),
+    *_rows(
+        "refused", Stage.RUN,
+        # Modes and rounds.
+        (f.LACKS_MODE, f.GOSSIP, "it needs a server", f"{_STAR}, or choose another method"),
+        (f.LACKS_MODE, f.STAR, "it runs only among peers", 'set federation.mode = "gossip", or choose another method'),
+        (f.NOISY_SUMS, f.GOSSIP, "its noise protects sums, and peers see what each of them sends",
+         'leave its epsilon out (of marginals, set epsilon = "none" or noise = "each")'),
+        (f.ONCE, f.ROUNDS, "it finishes in the setup phase", "leave federation.rounds out"),
+        (f.NO_ROUNDS, f.NO_SETUP, "that runs only the setup phase, and this method has none",
+         'set federation.rounds to at least 1, or training.wrappers = [{ name = "ggeur", start = "ridge" }]'),
+        (f.SENDS_CHANGE, f.STAR, "it corrects the merges of peers",
+         'set federation.mode = "gossip", or raise federation.server_optimizer.lr instead'),
+        (f.METROPOLIS, f.SAMPLE_WEIGHTS, "it fixes the weights of the neighbours", 'set aggregation.weights = "equal"'),
+        (f.ROOT_SAMPLES, f.GOSSIP, "it needs samples at a server, and gossip has no server",
+         "choose another rule, such as monna"),
+        (f.REPLICATED, f.GOSSIP, given("training.wrappers") | f.EVENTS | f.NOT_SPSA,
+         "only plain spsa floods its messages, round by round",
+         f'leave out training.wrappers and gossip.clock = "events", or {_STAR}'),
+        (feature("`gossip.signatures = false`", lambda s: s["gossip.signatures"] is False, "gossip.signatures"),
+         f.EQUIVOCATION, "a Byzantine peer could forge messages or send conflicting ones, which splits the network"),
+        (f.SITES, f.GOSSIP, f.SETUP, "in an exchange before the first round, peers would see what each one sends",
+         f"leave out training.wrappers, or {_STAR}"),
+        # Compression.
+        (f.COMPRESSION, f.NO_UPDATES, "this method sends no model updates", _OTHER),
+        (f.COMPRESSION, f.SECURE, "secure aggregation masks every coordinate, so its messages are dense",
+         "leave one of them out"),
+        (f.COMPRESSION, f.CENTRAL_NOISE,
+         "the server's noise is calibrated to clipped updates, and a decoded update can exceed the clipping norm",
+         f'{_PER_SAMPLE} or privacy.release = "local", or leave {{them}} out'),
+        (f.COMPRESSION, f.GOSSIP, f.CHANGING_GRAPH,
+         "CHOCO-SGD sends differences to neighbours that hold the earlier messages", "choose a fixed gossip.topology"),
+        (f.COMPRESSION, f.EVENTS, given("gossip.protocol"),
+         "in CHOCO-SGD, neighbours need every message and not only the latest", 'set gossip.protocol = "push"'),
+        # Client selection and the asynchronous server.
+        (f.USES_LOSSES, f.ROBUST, "Byzantine clients could claim high losses, fill the cohort and exceed aggregation.f",
+         f'{_UNIFORM} or "by_size", or accept the risk with aggregation.scope = "update"'),
+        (f.USES_LOSSES, f.EPSILON | f.RELEASE | f.SECURE,
+         "it uses the losses that clients report, which [privacy] does not protect", _UNIFORM),
+        (f.USES_LOSSES, f.GENERATIVE, "a GAN has no single loss", _UNIFORM),
+        (f.CLIENT_LEVEL, f.RESAMPLING,
+         "it assumes Poisson sampling, in which each client takes part independently and with a fixed probability",
+         f"{_PER_SAMPLE} or use privacy.release"),
+        (f.SAMPLE_LEVEL, f.SELECTION, "it assumes that the selection does not depend on the clients' data", _UNIFORM),
+        (given("byzantine.per_cohort"), f.RESAMPLING, "per_cohort samples the cohort itself"),
+        (f.BUFFER, f.NO_UPDATES, "this method sends no model updates that could be applied late", _OTHER),
+        (f.BUFFER, method("feddyn"), feature("scaled stale updates", lambda s: s["federation.staleness_exponent"]),
+         "FedDyn's server state must add up unscaled updates", "set federation.staleness_exponent = 0"),
+        (f.BUFFER, f.SECURE, "secure aggregation needs a cohort that agrees on its masks in advance",
+         "leave one of them out"),
+        (f.BUFFER, given("byzantine.redraw"), "that would change the role of clients while they train",
+         "leave byzantine.redraw out"),
+    ),
+    *_rows(
+        "refused", Stage.NEW_RUN,
+        (f.USES_LOSSES, f.FLOWER, "fedgen cannot compute losses on the data that a Flower app loads", _UNIFORM),
+        (chosen("federation.selection", "by_size"), f.FLOWER,
+         "fedgen does not know how many samples a Flower app loads before it asks the app to train", _UNIFORM),
+    ),
+    *_rows(
+        "note", Stage.NEW_RUN,
+        (chosen("training.compression", "top_k", "random_k"), chosen("aggregation.rule", "median"),
+         "most clients send 0 in each coordinate, so the rule returns 0 and training stalls",
+         'set training.compression = "qsgd", or choose a rule that keeps whole updates, such as "multi_krum"'),
+        (_FEDNOVA, f.CLIENT_LEVEL | f.RELEASE,
+         "the number of local steps is clipped and noised with the update, so the model hardly learns",
+         'set training.method = "sgd", or privacy.epsilon with unit = "sample"'),
+    ),
+)
+# fmt: on

@@ -1,0 +1,349 @@
+"""The features that the table of combinations names, and how each is detected in an experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from fedgen import registry
+from fedgen.errors import SettingError
+from fedgen.settings.choice import Choice, replicated, within
+from fedgen.settings.idle import SIMULATED, SettingValues
+
+KINDS = {
+    "training.method": "method",
+    "training.wrappers": "wrapper",
+    "training.optimizer": "optimizer",
+    "training.compression": "compression",
+    "federation.selection": "selection",
+    "aggregation.rule": "rule",
+    "aggregation.wrappers": "rule_wrapper",
+    "privacy.release": "release",
+    "byzantine.attack": "attack",
+}
+"""Key -> the kind of component that it names."""
+
+
+class Undecided(Exception):
+    """A feature depends on something that has not been built yet."""
+
+
+class Setup(SettingValues):
+    """An experiment's settings by dotted key, and the `Agreement` or `Federation` as far as it has been built."""
+
+    experiment: Any
+
+    def __init__(self, experiment: Any, built: object = None) -> None:
+        super().__init__(experiment, "", {}, {})
+        self._built = built
+
+    def built(self, name: str) -> Any:
+        """Return an attribute of the federation, such as "method". Raises Undecided if it has none yet."""
+        try:
+            return getattr(self._built, name)
+        except (AttributeError, SettingError):
+            raise Undecided from None
+
+    def declared(self, key: str) -> Any:
+        """Return the class of the component that a key names."""
+        try:
+            return registry.declared(KINDS[key], self[key].name)
+        except SettingError:  # building the component reports it
+            raise Undecided from None
+
+    def attribute(self, key: str, name: str) -> Any:
+        """Return an attribute of the component under a key, or of its class if it is not built yet."""
+        with suppress(Undecided):
+            return getattr(self.built(KINDS[key]), name)
+        value = getattr(self.declared(key), name)
+        if hasattr(value, "__get__"):  # a property
+            raise Undecided
+        return value
+
+    def choices(self, key: str, *names: str) -> list[Choice]:
+        """Return the components under a key that are one of these built-in ones, or a custom subclass of one."""
+        kind, value = KINDS[key], self[key]
+        chosen = value if isinstance(value, tuple) else (value,)
+        # A class whose module was never imported has no subclass, so nothing is imported here.
+        bases = tuple(registry.find(kind, name) for name in names if registry.is_registered(kind, name))
+        custom = [each for each in chosen if ":" in each.name and _extends(registry.find(kind, each.name), bases)]
+        return [each for each in chosen if each.name in names] + custom
+
+    def named(self, key: str) -> str:
+        """Return a setting with its value, or with the name of its component."""
+        if key == "aggregation.rule":
+            return f"{key} {within(self[key], self['aggregation.wrappers'])}"
+        return f"{key} {self[key].name!r}" if isinstance(self[key], Choice) else self.phrase(key)
+
+
+def _extends(member: object, bases: tuple[Any, ...]) -> bool:
+    return isinstance(member, type) and issubclass(member, bases)
+
+
+class Match(NamedTuple):
+    """How a message names a feature of an experiment, and the keys that ask for it."""
+
+    phrase: str
+    keys: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Feature:
+    """A feature's title in the reference, and a function that finds it in a setup or raises Undecided."""
+
+    title: str
+    find: Callable[[Setup], Match | None]
+
+    def match(self, setup: Setup) -> Match | None:
+        """Return the feature as the experiment has it, or None if it is absent or undecided."""
+        try:
+            return self.find(setup)
+        except Undecided:
+            return None
+
+    def __or__(self, other: Feature) -> Feature:
+        return Feature(f"{self.title} or {other.title}", lambda setup: self.match(setup) or other.match(setup))
+
+
+def feature(title: str, holds: Callable[[Setup], object], *keys: str) -> Feature:
+    """Define a feature by a predicate. Messages name it by these keys and their values, or else by its title."""
+
+    def find(setup: Setup) -> Match | None:
+        return Match(", ".join(map(setup.named, keys)) or title.replace("`", ""), keys) if holds(setup) else None
+
+    return Feature(title, find)
+
+
+def given(*keys: str, with_sites: bool = True) -> Feature:
+    """Define the feature that any of these keys differs from its default.
+
+    with_sites: whether keys for simulations count beside `runtime.sites`, which refuses them anyway.
+    """
+
+    def find(setup: Setup) -> Match | None:
+        skipped = () if with_sites or setup["runtime.sites"] is None else SIMULATED
+        found = tuple(key for key in keys if key not in skipped and setup.is_set(key))
+        return Match(", ".join(map(setup.phrase, found)), found) if found else None
+
+    return Feature(", ".join(f"`{key}`" for key in keys), find)
+
+
+def chosen(key: str, *names: str, having: str = "", holds: Callable[[Any], object] = lambda params: True) -> Feature:
+    """Define the feature that a key names one of these components, with parameters as `having` describes."""
+    suffix = f" with {having}" if having else ""
+
+    def find(setup: Setup) -> Match | None:
+        found = next((each for each in setup.choices(key, *names) if holds(each.params)), None)
+        return None if found is None else Match(f"{key} {found.name!r}{suffix.replace('`', '')}", (key,))
+
+    return Feature(f"`{key}` {', '.join(f'`{name}`' for name in names)}{suffix}", find)
+
+
+def method(*names: str) -> Feature:
+    """Define the feature that `training.method` is one of these."""
+    return chosen("training.method", *names)
+
+
+def equals(key: str, value: str) -> Feature:
+    """Define the feature that a key has this value."""
+    return feature(f'`{key} = "{value}"`', lambda setup: setup[key] == value, key)
+
+
+def engine_except(*names: str) -> Feature:
+    """Define the feature that `training.engine` is neither "auto" nor one of these."""
+    title = f"a `training.engine` other than {', '.join(f'`{name}`' for name in names)}"
+    return feature(title, lambda setup: setup["training.engine"] not in ("auto", *names), "training.engine")
+
+
+def _trait(title: str, name: str, value: bool = True) -> Feature:
+    return feature(title, lambda s: getattr(s.declared("training.method").traits, name) == value, "training.method")
+
+
+def _of_wrapped_method(title: str, holds: Callable[[Setup], object]) -> Feature:
+    def find(s: Setup) -> Match | None:
+        return Match(f"training.method {within(s['training.method'], s['training.wrappers'])}") if holds(s) else None
+
+    return Feature(title, find)
+
+
+# Modes.
+
+STAR, GOSSIP = equals("federation.mode", "star"), equals("federation.mode", "gossip")
+EVENTS = equals("gossip.clock", "events")
+NO_SERVER = feature("without a server", GOSSIP.find)
+NO_GOSSIP = feature("outside gossip", STAR.find)
+NO_MESSAGES = feature("outside gossip", lambda s: STAR.find(s) and not replicated(s["training.method"]))
+NO_EVENTS = feature("outside gossip in virtual time", lambda s: STAR.find(s) or not EVENTS.find(s))
+NO_SIMULATION = feature("outside simulations", lambda s: s["runtime.sites"] is not None)
+SITES = feature("`--sites`", lambda s: s.experiment.apart)
+ROUNDS = feature("`federation.rounds` above 0", lambda s: s["federation.rounds"], "federation.rounds")
+NO_ROUNDS = feature("`federation.rounds = 0`", lambda s: not s["federation.rounds"])
+EARLY_STOPPING = feature("`federation.stop`", lambda s: s["federation.stop.on"])
+CHANGING_GRAPH = feature("a changing `gossip.topology`", lambda s: not s.built("network").static, "gossip.topology")
+METROPOLIS = equals("gossip.mixing", "metropolis_hastings")
+SAMPLE_WEIGHTS = equals("aggregation.weights", "samples")
+
+# Methods.
+
+
+def _lacks_mode(setup: Setup) -> bool:
+    return setup["federation.mode"] not in setup.attribute("training.method", "modes") and not NOISY_SUMS.match(setup)
+
+
+def _broadcasts(setup: Setup, rounds: range) -> list[Any]:
+    built = setup.built("method")
+    state = built.initial_state(0)
+    return [built.broadcast(state, round) for round in rounds]
+
+
+def _needs_each_row(setup: Setup) -> bool:
+    rounds = range(-setup.built("method").setup_rounds, min(1, setup["federation.rounds"]))
+    return any(broadcast.reduce not in ("aggregate", "sum") for broadcast in _broadcasts(setup, rounds))
+
+
+def _shows_clients(setup: Setup) -> bool:
+    shows = setup.built("method").shows
+    return bool(shows == "networks" or (shows == "rows" and CENTRAL_NOISE.match(setup)))
+
+
+def _has_no_global_classifier(setup: Setup) -> bool:
+    if GENERATIVE.find(setup) or NO_GRADIENTS.find(setup):
+        return True
+    built = setup.built("method")
+    return bool(built.personal or built.layout != setup.built("learner").model.layout)
+
+
+def _has_plain_sgd(setup: Setup) -> bool:
+    return any(not each.params.get("momentum") for each in setup.choices("training.optimizer", "sgd"))
+
+
+FLOWER, SPSA = method("flower"), method("spsa")
+CUSTOM_LOOP = given("training.fit") | FLOWER
+NOT_SPSA = feature("a custom method", lambda s: not SPSA.find(s))
+NOT_SGD = feature("a method other than `sgd`", lambda s: s["training.method"].name != "sgd", "training.method")
+GENERATIVE = _trait("a method for GANs", "in_turns")
+NOT_GENERATIVE = _trait("a method with one loss", "in_turns", False)
+NO_GRADIENTS = _trait("a method without gradients", "gradients", False)
+REPLICATED = _trait("a method that sends all messages to all clients (`spsa`)", "replicated")
+MERGES_MODELS = _trait("a method that merges models", "replicated", False)
+ONCE = _trait("a method that ends in the setup phase", "once")
+LACKS_MODE = _of_wrapped_method("a method whose `modes` lack the mode", _lacks_mode)
+SETUP = _of_wrapped_method("a setup exchange", lambda s: s.built("method").setup_rounds)
+NO_SETUP = _of_wrapped_method("a method without a setup exchange", lambda s: not s.built("method").setup_rounds)
+PLAIN_SETUP = _of_wrapped_method("a setup exchange without noise", lambda s: not s.built("method").setup_protected)
+NEEDS_EACH_ROW = _of_wrapped_method("a method that reads individual updates", _needs_each_row)
+SHOWS_CLIENTS = _of_wrapped_method("a generator that samples with networks of single clients", _shows_clients)
+NO_UPDATES = REPLICATED | ONCE
+NO_UPDATES |= _of_wrapped_method("another method without updates", lambda s: not _broadcasts(s, range(1))[0].changes)
+NO_CLASSIFIER = feature("a method without one global classifier", _has_no_global_classifier, "training.method")
+NOT_PLAIN_SGD = feature("an optimiser other than plain SGD", lambda s: not _has_plain_sgd(s), "training.optimizer")
+GGEUR = chosen("training.wrappers", "ggeur")
+NOISY_GGEUR = chosen("training.wrappers", "ggeur", having="`epsilon`", holds=lambda params: params["epsilon"])
+MARGINAL_SUMS = chosen(
+    "training.method",
+    "marginals",
+    having='`epsilon` and `noise = "sum"`',
+    holds=lambda params: params["epsilon"] != "none" and params["noise"] == "sum",
+)
+NOISY_SUMS = NOISY_GGEUR | MARGINAL_SUMS
+SAVES_MEMORY = given("training.micro_batch_size", "training.checkpoint_activations")
+COMPRESSION = feature("`training.compression`", lambda s: s.experiment.compresses, "training.compression")
+
+# Models and data.
+
+
+def _is_gan(setup: Setup) -> bool:
+    return bool(setup["model.name"] == "gan" or setup.built("alternates"))
+
+
+GAN = feature("a GAN", _is_gan, "model.name")
+NO_GAN = feature("a model that is no GAN", lambda s: not _is_gan(s), "model.name")
+ANSWERS = feature("prompts with answers", lambda s: s.built("answers") and not s.experiment.privacy.per_sample)
+RUNNING = feature("a model with running statistics", lambda s: s.built("method").layout.running)
+FROZEN = feature(
+    "a model with frozen layers",
+    lambda s: not all(each.requires_grad for each in s.built("learner").model.skeleton.parameters()),
+)
+NO_LABELLED_IMAGES = feature(
+    "data other than images with classes", lambda s: not s.built("classifies_images"), "data.dataset"
+)
+
+# Aggregation and attacks.
+
+
+def _is_robust(setup: Setup) -> bool:
+    with suppress(Undecided):
+        return bool(setup.built("facts").robust)
+    return setup["aggregation.scope"] == "all" and bool(NONLINEAR.find(setup))
+
+
+def _has_root_samples(setup: Setup) -> bool:
+    return bool(setup["aggregation.rule"].params.get("root_samples") or setup.built("rule").root_samples)
+
+
+def _poisons_data(setup: Setup) -> bool:
+    return setup.declared("byzantine.attack").poison is not registry.declared("attack", "none").poison
+
+
+NONLINEAR = feature(
+    "a rule other than the plain mean", lambda s: not s.attribute("aggregation.rule", "linear"), "aggregation.rule"
+)
+ROBUST = feature('a robust rule with `aggregation.scope = "all"`', _is_robust, "aggregation.rule")
+ROOT_SAMPLES = feature("a rule with `root_samples`", _has_root_samples, "aggregation.rule")
+SENDS_CHANGE = chosen("aggregation.wrappers", "delta_sum") | feature(
+    "a custom rule like it", lambda s: s.built("rule").sends_change, "aggregation.rule"
+)
+UNLEARNING = given("aggregation.unlearning_samples")
+POISONING = feature("an attack on the training data", _poisons_data, "byzantine.attack")
+EQUIVOCATION = feature(
+    "Byzantine peers that forge messages or attack each neighbour",
+    lambda s: s["byzantine.clients"] and (s["byzantine.per_neighbour"] or s.built("attack").forger()),
+    "byzantine.attack",
+)
+
+# Privacy.
+
+
+def _adds_noise(setup: Setup) -> bool:
+    built = setup.built("method")
+    return any(map(built.planned, range(-built.setup_rounds, setup["federation.rounds"])))
+
+
+EPSILON, SECURE = given("privacy.epsilon"), equals("privacy.sums", "secure")
+RELEASE = feature("`privacy.release`", lambda s: s["privacy.release"].name != "none", "privacy.release")
+SAMPLE_LEVEL, CLIENT_LEVEL = (
+    feature(f"{title} `privacy.epsilon`", holds, "privacy.epsilon", "privacy.unit")
+    for title, holds in (
+        ("sample-level", lambda s: s.experiment.privacy.per_sample),
+        ("client-level", lambda s: EPSILON.find(s) and s["privacy.unit"] == "participant"),
+    )
+)
+CENTRAL_NOISE = CLIENT_LEVEL | feature(
+    "a `privacy.release` at the server", lambda s: s.attribute("privacy.release", "linear"), "privacy.release"
+)
+OWN_NOISE = _of_wrapped_method("a method or wrapper with an `epsilon`", _adds_noise)
+RELEASE_LACKS_MODE = feature(
+    "a `privacy.release` whose `modes` lack the mode",
+    lambda s: RELEASE.find(s) and s["federation.mode"] not in s.attribute("privacy.release", "modes"),
+    "privacy.release",
+)
+
+# Scheduling.
+
+
+def _resampling(setup: Setup) -> Match | None:
+    key = setup.experiment.resampled_by
+    always_online = key.startswith("virtual_time.") and setup.built("devices").windows is None
+    return Match(setup.named(key), (key,)) if key and not always_online else None
+
+
+BUFFER = feature("`federation.buffer`", lambda s: s["federation.buffer"] and STAR.find(s), "federation.buffer")
+SELECTION = given("federation.selection")
+RESAMPLING = Feature("`federation.selection`, `over_selection`, `buffer`, or clients that go offline", _resampling)
+USES_LOSSES = feature(
+    "a selection by loss (`oort`, `power_of_choice`)",
+    lambda s: s.attribute("federation.selection", "uses_losses"),
+    "federation.selection",
+)

@@ -1,0 +1,113 @@
+"""The table of combinations: all conflicts are reported at once, and custom components take part."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+
+from fedgen import Experiment
+from fedgen.data.targets import TargetKind
+from fedgen.errors import SettingError
+from fedgen.federation import Federation
+from fedgen.federation.notes import notes
+from fedgen.methods.feddyn import FedDyn
+from fedgen.methods.sgd import LocalSgd
+from fedgen.server.cli import main
+from fedgen.server.run.loops import check_federation
+from fedgen.settings.idle import Idle, unused
+
+Tiny = Callable[..., Experiment]
+
+
+def refusal(tiny: Tiny, **tables: Any) -> list[str]:
+    with pytest.raises(SettingError) as caught:
+        check_federation(tiny(**tables), begins=True)
+    return str(caught.value).splitlines()
+
+
+def assert_one_line_each(lines: list[str], *conflicts: tuple[str, ...]) -> None:
+    assert [sum(all(word in line for word in words) for line in lines) for words in conflicts] == [1] * len(conflicts)
+    assert len(lines) == len(conflicts)
+
+
+def test_check_reports_the_conflicts_of_all_stages(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "many.toml"
+    file.write_text(
+        'federation = { mode = "gossip", selection = "by_size" }\n'
+        'training = { method = "scaffold", optimizer = "adam" }\n'
+        'aggregation = { rule = "fltrust", unlearning_samples = 10 }\n'
+    )
+    assert main(["run", "--check", str(file)]) == 2
+    assert_one_line_each(
+        capsys.readouterr().err.strip().splitlines(),
+        ("by_size", "without a server"),
+        ("scaffold", "adam"),
+        ("scaffold", "gossip"),
+        ("fltrust", "gossip"),
+        ("unlearning_samples", "gossip"),
+    )
+
+
+def test_conflicts_that_need_the_model_are_reported_with_the_others(tiny: Tiny) -> None:
+    assert_one_line_each(
+        refusal(
+            tiny,
+            model={"name": "mlp", "norm": "batch"},
+            training={"compression": "sign", "wrappers": [{"name": "ggeur", "start": "none"}]},
+            aggregation={"rule": "median"},
+            privacy={"epsilon": 8.0},
+        ),
+        ("epsilon", "running statistics"),
+        ("epsilon", "ggeur"),
+        ("epsilon", "median"),
+        ("epsilon", "compression"),
+    )
+
+
+def test_another_error_does_not_hide_conflicts(tiny: Tiny) -> None:
+    lines = refusal(tiny, data={"clients": 100_000}, training={"method": "feddyn", "proximal": 0.1})
+    assert_one_line_each(lines, ("proximal", "feddyn"), ("data.clients = 100000", "training samples"))
+
+
+class Subclass(FedDyn):
+    pass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Declaring(LocalSgd):
+    modes: ClassVar[frozenset[str]] = frozenset({"star"})
+    takes: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
+    idle: ClassVar[tuple[Idle, ...]] = (unused("it clips by itself", "training.clip_norm"),)
+
+
+@pytest.fixture
+def module(monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    return Path(__file__).stem
+
+
+def test_a_subclass_has_the_rows_of_its_base(tiny: Tiny, module: str) -> None:
+    lines = refusal(tiny, training={"method": f"{module}:Subclass", "proximal": 0.1})
+    assert_one_line_each(lines, ("proximal", "Subclass", "alpha is the weight"))
+
+
+def test_a_custom_method_declares_its_limits(tiny: Tiny, module: str) -> None:
+    lines = refusal(tiny, training={"method": f"{module}:Declaring", "clip_norm": 1.0}, federation={"mode": "gossip"})
+    assert_one_line_each(lines, ("Declaring", "gossip"), ("Declaring", "numbers"), ("clip_norm", "clips by itself"))
+
+
+@pytest.mark.parametrize(
+    ("tables", "words"),
+    [
+        ({"training": {"compression": "top_k"}, "aggregation": {"rule": "median"}}, ("top_k", "median", "stalls")),
+        ({"training": {"method": "fednova"}, "privacy": {"epsilon": 8.0}}, ("fednova", "epsilon", "clipped")),
+        ({"training": {"method": "fednova"}, "privacy": {"release": "local"}}, ("fednova", "local", "clipped")),
+    ],
+    ids=str,
+)
+def test_a_poor_combination_gets_a_note(tiny: Tiny, tables: dict[str, Any], words: tuple[str, ...]) -> None:
+    assert_one_line_each(notes(Federation(tiny(**tables))), words)
+    for table in tables:
+        assert notes(Federation(tiny(**{table: tables[table]}))) == []
