@@ -6,7 +6,9 @@ import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from difflib import get_close_matches
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
+
+from fedgen.old_names import old_functions, with_old_members
 
 T = TypeVar("T")
 
@@ -26,6 +28,7 @@ class SettingError(FedgenError, ValueError):
     """An invalid setting, argument or file, which the user can correct (exit code 2)."""
 
 
+@with_old_members
 class ErrorCollector:
     """Several errors that are reported together, one per line, up to `MOST_SHOWN`.
 
@@ -119,3 +122,7 @@ def nearest(word: str, known: Iterable[str]) -> str:
     if typed in plain:
         return plain[typed]
     return next(iter(get_close_matches(word, names, n=1, cutoff=0.6)), "")
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

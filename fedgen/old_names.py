@@ -20,15 +20,16 @@ Made = TypeVar("Made", bound=Callable[..., Any])
 
 
 class Old(NamedTuple):
-    """kind: "module"; "function" of a module; "argument" of a function or class, by which objects of the class are
-    read, too; "arguments" of a class, which were others, or in another order; "attribute", which is only read;
-    "ability" of parts, which users may define; "joined" ability, that is a part of today's.
+    """kind: "module"; "function" or class of a module; "member" of a class, renamed; "argument" of a function or
+    class, by which objects of the class are read, too; "arguments" of a class, which were others, or in another order;
+    "attribute", which is only read; "ability" of parts, which users may define; "joined" ability, that is a part of
+    today's.
 
     of: the function or class.  by: "module:function" that gives today's arguments for "arguments", the value for an
     "attribute", what stands under the new name for abilities of a class.
     """
 
-    kind: Literal["module", "function", "argument", "arguments", "attribute", "ability", "joined"]
+    kind: Literal["module", "function", "member", "argument", "arguments", "attribute", "ability", "joined"]
     of: str
     old: str
     new: str
@@ -48,6 +49,14 @@ OLD = (
     Old("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
     Old("function", _OPTIMIZERS, "opened", "initial_server_state"),
     Old("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),
+    Old("function", "fedgen.errors", "Mistakes", "ErrorCollector"),
+    Old("function", "fedgen.errors", "SeveralMistakes", "SeveralErrors"),
+    Old("function", "fedgen.evaluation.measure", "declared", "declared_traits"),
+    Old("function", "fedgen.evaluation.measure", "finished", "finish_metric"),
+    Old("member", "ErrorCollector", "noted", "collecting"),
+    Old("member", "Experiment", "sealed", "end_to_end_encrypted"),
+    Old("member", "Model", "moved", "apply_update"),
+    Old("member", "Trainer", "slopes", "gradients"),
     Old("argument", "run", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     Old("argument", "resume", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     Old("argument", "BaseAttack.__call__", "liars", "byzantine"),
@@ -110,6 +119,26 @@ def old_functions(module: str) -> Callable[[str], Any]:
         return getattr(sys.modules[module], renamed[name])
 
     return find
+
+
+class _OldMember:
+    """A descriptor that forwards to a renamed method or property."""
+
+    def __init__(self, row: Old) -> None:
+        self.row = row
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is not None:  # tools read all members of a class
+            warn(f"{self.row.of}.{self.row.old}", self.row.new)
+        return getattr(owner if instance is None else instance, self.row.new)
+
+
+def with_old_members(part: Made) -> Made:
+    """Give a class its renamed methods and properties under their old names."""
+    for row in OLD:
+        if row.kind == "member" and row.of == part.__name__:
+            setattr(part, row.old, _OldMember(row))
+    return part
 
 
 def with_old_names(part: Made) -> Made:

@@ -20,6 +20,7 @@ from torch import Tensor
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Limits, decide
 from fedgen.aggregation.aggregate import rule_of
 from fedgen.contracts import Context
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.streams import Streams
@@ -109,6 +110,7 @@ def _weight(content: RecordDict, name: str) -> float:
     return float(value) if isinstance(value, int | float) else np.nan
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Model:
     """The arrays that a round starts from: floating-point arrays as one row, others unchanged.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from torch import Tensor
 
 from fedgen.data.targets import KINDS, ORDINARY, TargetKind
 from fedgen.exhibits import Exhibit
 from fedgen.machine.device import on_host
+from fedgen.old_names import old_functions
 
 T = TypeVar("T", bound=Callable[..., object])
 
@@ -124,3 +125,7 @@ def declared_traits(part: object) -> Declared:
         traits |= vars(each)
     traits |= vars(part) if type(part).__dictoffset__ else {}
     return Declared(**{name: traits[name] for name in ("takes", "lower_is_better", "weigh") if name in traits})
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -16,6 +16,7 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get
 from fedgen.files.toml_json import Table, number_in_toml, read_toml
+from fedgen.old_names import with_old_members
 from fedgen.own_code import by_path
 from fedgen.settings.attack_schedule import schedule_conflicts
 from fedgen.settings.choice import (
@@ -182,6 +183,7 @@ Keys = Mapping[str, Any]
 """The keys and values of one table of the experiment file."""
 
 
+@with_old_members
 class Experiment(SettingsInUse, Section):
     """A validated, immutable experiment: the data, the model, the method, the attack and the runtime.
 

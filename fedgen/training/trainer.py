@@ -15,6 +15,7 @@ from fedgen.machine.device import HOST, Stack, computing_in, gpu_errors
 from fedgen.machine.generator import seed_generator
 from fedgen.models.goals import Draws, Goal
 from fedgen.models.model import Model
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.training.augment import Augmenter
 from fedgen.training.batches import Batches, all_at_once, draw_batches
@@ -203,6 +204,7 @@ class Noisy(Protocol):
     def train(self, task: Task, counts: Tensor, steps: int) -> Trained: ...
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Trainer:
     """Local training as the experiment's [training] table specifies it.
