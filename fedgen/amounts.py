@@ -1,6 +1,8 @@
-"""Formats counts and byte sizes for messages."""
+"""Formats counts, byte sizes and lists for messages."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 
 def human_bytes(size_bytes: float) -> str:
@@ -27,3 +29,14 @@ def human_count(count: float) -> str:
 def counted(count: int, one: str, many: str = "") -> str:
     """1, ``round`` -> ``1 round``; 2 -> ``2 rounds``."""
     return f"{human_count(count)} {one if count == 1 else many or one + 's'}"
+
+
+def note_unused(source: str, what: str, names: Iterable[object], remedy: str = "") -> tuple[str, ...]:
+    """Return one note that names the parts of an input that are not used, or no note if there are none.
+
+    >>> note_unused("a.npz", "arrays", ["x_val", "y_val"])
+    ("a.npz: unused arrays: 'x_val', 'y_val'",)
+    """
+    quoted = [repr(name[:60]) for name in dict.fromkeys(map(str, names))]
+    more = f" and {len(quoted) - 12:,} more" if len(quoted) > 12 else ""
+    return (f"{source}: unused {what}: {', '.join(quoted[:12])}{more}{remedy and f'; {remedy}'}",) if quoted else ()

@@ -119,7 +119,7 @@ TABLE: Mapping[str, Row] = {
     **_settings("experiment", "name seed label"),
     **_settings(
         "data",
-        "clients standardise standardise_images",
+        "clients standardise standardise_images augment_dataset",
         augment=Row(Values(lambda value: not value, f"{SIMULATED}; leave it out"), kind="augmentation"),
         dataset=Row(kind="dataset"),
         partition=Row(kind="partition"),
@@ -165,7 +165,9 @@ TABLE: Mapping[str, Row] = {
         "federation", over_selection=0.0, buffer=None, concurrency=None, staleness_exponent=0.5, max_staleness=None
     ),
     **dict.fromkeys(DEVICES, Row(kind="distribution")),
-    **_simulated("virtual_time", availability_period_s=None, trace=None, deadline_s=None, tick_s=None),
+    **_simulated(
+        "virtual_time", availability_period_s=None, trace=None, trace_start_s="auto", deadline_s=None, tick_s=None
+    ),
     **_settings("gossip", "mixing keep protocol seed_agreement", topology=Row(kind="topology")),
     **_simulated("gossip", clock="rounds", consensus_step=0.2, hops=1, signatures=None),
     **_simulated(

@@ -8,7 +8,7 @@ from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
-from zipfile import BadZipFile
+from zipfile import BadZipFile, ZipFile
 
 import numpy as np
 import torch
@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedgen import registry
+from fedgen.amounts import note_unused
 from fedgen.errors import SettingError, suggest
 from fedgen.files.atomic import Unwritable, is_read_only, whole
 from fedgen.parameters import Array, Tensors
@@ -66,6 +67,13 @@ def read_own(path: Path, names: Sequence[str], optional: Sequence[str] = (), key
             f"{key}: {path} cannot be read ({error}); expected an .npz file with {', '.join(names)}"
             f"{objects if 'allow_pickle' in str(error) else ''}"
         ) from error
+
+
+def note_unused_arrays(path: Path, used: Collection[str]) -> tuple[str, ...]:
+    """Return a note that names the other arrays of an .npz file, if there are any."""
+    with ZipFile(path) as file:
+        names = [name.removesuffix(".npy") for name in file.namelist()]
+    return note_unused(path.name, "arrays", (name for name in names if name not in used))
 
 
 def real(*parts: Array, where: str, reading: int = 2) -> list[Array]:

@@ -8,12 +8,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 
+from fedgen.amounts import note_unused
 from fedgen.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError, suggest
-from fedgen.files.delimited import NUMERIC, framed, rows_of
+from fedgen.files.delimited import IS_SAMPLE, NUMERIC, framed, rows_of
 from fedgen.files.text import read_text
 from fedgen.tables.numerals import READINGS, Mark, keyed
 
@@ -29,6 +31,9 @@ SEPARATORS = {".": str.maketrans("", "", ", '"), ",": str.maketrans(",", ".", ".
 UNITS = {"s": ("s", "sec", "seconds"), "mbps": ("mbps", "mbit/s"), "availability": ("fraction", "%")}
 """The end of a column's name -> how a row of units below the header may spell its unit."""
 
+YEAR_S = 365 * 86_400
+"""Windows that all begin later than this are timestamps, not times since the start of the run."""
+
 
 def out_of_range(name: str, values: Array) -> tuple[Array, str]:
     """Return which values of a property are invalid, and what is expected instead."""
@@ -42,14 +47,22 @@ def out_of_range(name: str, values: Array) -> tuple[Array, str]:
 @dataclass(frozen=True)
 class Trace:
     """The properties {name: float64[N]} that a file gives, and the windows float64[m, 3] of (client, from, until) in
-    which clients are online, if it has any. A client without a window is always online."""
+    which clients are online, if it has any. A client without a window is always online. `remarks` name what is left
+    out or shifted."""
 
     properties: dict[str, Array]
     windows: Array | None = None
+    remarks: tuple[str, ...] = ()
 
 
-def read_trace(path: Path, clients: int, names: Sequence[str] = (), period_s: float | None = None) -> Trace:
-    """Read the devices of the first `clients` clients, which may have `names`.
+def read_trace(
+    path: Path,
+    clients: int,
+    names: Sequence[str] = (),
+    period_s: float | None = None,
+    start_s: float | Literal["auto"] = "auto",
+) -> Trace:
+    """Read the devices of the first `clients` clients, which may have `names`. The run begins at the trace's `start_s`.
 
     Raises:
         SettingError: The file is invalid. The message names the line.
@@ -64,9 +77,10 @@ def read_trace(path: Path, clients: int, names: Sequence[str] = (), period_s: fl
     errors.check()
     lines = np.array([line for line, _ in frame.rows])
     header = next((line for line, cells in rows if frame.names[-1] in map(str.strip, cells)), rows[0][0])
-    table = _Table(path, lines, {})
+    table, unused = _Table(path, lines, {}), []
     for name, cells in zip(frame.names, zip(*(cells for _, cells in frame.rows), strict=True), strict=True):
         column = table.add(name, [*map(str.strip, cells)], header)
+        unused += [name] if name and not column else []
         unit, allowed = frame.units.get(name), UNITS.get(column.rpartition("_")[2])
         if unit and allowed and unit.strip("[]() ").casefold() not in allowed:
             line = next(line for line, _ in rows if line > header)
@@ -89,13 +103,27 @@ def read_trace(path: Path, clients: int, names: Sequence[str] = (), period_s: fl
     properties = {
         name: table.by_client(name, numbers[name], owners)[:clients] for name in PROPERTIES if name in numbers
     }
+    unused += [f"line {line}" for line in lines[owners >= clients]]
+    remarks = tuple(remark.replace(IS_SAMPLE, "") for remark in frame.remarks)
+    remarks += note_unused(f"{KEY} {path.name}", "columns and rows", unused)
     if FROM not in numbers:
-        return Trace(properties)
+        return Trace(properties, None, remarks)
     start, end = numbers[FROM], numbers[UNTIL]
     given = ~(np.isnan(start) & np.isnan(end))
     table.check(given & ~(start < end), UNTIL, f"a time after {FROM}")
+    used = given & (owners < clients)
+    first = float(start[used].min()) if used.any() else 0.0
+    if start_s == "auto":
+        table.check(start > 1e4 * YEAR_S, FROM, "seconds; divide Unix times in milliseconds by 1000")
+        start_s = first if first > YEAR_S else 0.0
+        remarks += (f"{KEY} has timestamps, so the run begins with its first window, at {first:.0f}",) * (start_s > 0)
+    if first > start_s and len({*owners[used]}) == clients:
+        wait = f"no client is online in the first {first - start_s:,.0f} s, which count as simulated time"
+        remarks += (f"{KEY}: {wait}; virtual_time.trace_start_s = {first:.0f} skips them",)
+    start, end = start - start_s, end - start_s
+    table.check(used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {start_s:.0f}")
     table.check(end > (period_s or np.inf), UNTIL, f"at most virtual_time.availability_period_s = {period_s}")
-    return Trace(properties, np.stack([owners, start, end], axis=1)[given & (owners < clients)])
+    return Trace(properties, np.stack([owners, start.clip(min=0), end], axis=1)[used], remarks)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import torch
 from pydantic import Field
@@ -29,9 +29,12 @@ from fedgen.data.hub import Revision
 from fedgen.data.intake import TOGETHER
 from fedgen.data.lazy_samples import is_random
 from fedgen.data.preparation import intake_of
-from fedgen.data.targets import FirstReading, reading_of
+from fedgen.data.targets import reading_of
 from fedgen.files.progress import say
 from fedgen.registry import find, is_pretrained, parameters, register
+
+SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
+"""The readings that were the default of these data sets when that of `encoded` was 2."""
 
 
 @register("dataset", "encoded")
@@ -57,7 +60,9 @@ class Encoded(Source):
     )
     revision: Revision = None
     norm: Annotated[float | None, Field(gt=0, description="mean L2 norm of a training embedding")] = 10.0
-    reading: FirstReading = 2
+    reading: Annotated[
+        Literal[0, 1, 2, 3], Field(description="version of the rules for reading samples; 0 to 2 reproduce older runs")
+    ] = 3
 
     def load(self, folder: Path) -> Dataset:
         inner = self._samples(folder)
@@ -76,7 +81,9 @@ class Encoded(Source):
         """The data set that is encoded, by its name and parameters."""
         table = {"name": self.dataset} if isinstance(self.dataset, str) else dict(self.dataset)
         name = str(table.pop("name", ""))
-        reading = None if self.reading == 2 else reading_of(parameters(find("dataset", name)), self.reading)
+        reading = SECOND_READINGS.get(name) if self.reading == 2 else None
+        if self.reading < 2:
+            reading = reading_of(parameters(find("dataset", name)), self.reading)
         return {"name": name, **({} if reading is None else {"reading": reading}), **table}
 
     def _samples(self, folder: Path) -> Dataset:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.data.archive import Arrays, read_own, real, scaled
+from fedgen.data.archive import Arrays, note_unused_arrays, read_own, real, scaled
 from fedgen.data.dataset import Dataset, Source
 from fedgen.data.targets import (
     KINDS,
@@ -76,6 +76,8 @@ class Features(Source):
         if "domain_train" in arrays and "domain_test" in arrays:
             both = arrays["domain_train"], arrays["domain_test"]
             domains, (domain, test_domain) = labels_as_read(self.reading, numbered(*both), *both)
+        unused = {"domain_train", "domain_test"} if domain is None else set()
+        unused |= {"classes"} if kind in ("classes", "numbers") else set()
         return Dataset(
             scaling=scaling,
             name=path.stem,
@@ -91,6 +93,7 @@ class Features(Source):
             clients=clients,
             places=places_of(arrays),
             client=client,
+            remarks=note_unused_arrays(path, arrays.keys() - unused),
         )
 
 

@@ -19,7 +19,7 @@ from fedgen.data.dataset import Dataset, Places, Source
 from fedgen.data.images import pixels_of, seen, stored_images, together
 from fedgen.data.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.data.on_demand import DatasetReader
-from fedgen.data.records import TARGETS, array_of, split_record
+from fedgen.data.records import TARGETS, array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
 from fedgen.data.targets import classified, labels_as_read, owners, owners_as_read, token_names
 from fedgen.data.test_part import drawn
@@ -209,7 +209,7 @@ def _part(call: Call, data: Any, number: int) -> Part:
         why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens"
         remark = f"data.dataset {name!r} is read only once, as {why}; its random transforms are drawn once per sample"
         varies = behaviour.is_random or behaviour.has_random_targets
-        return replace(_whole_part(name, data, call.reading), remarks=(remark,) if varies else ())
+        return replace(_whole_part(name, data, call.reading), remarks=(*reader.remarks, *[remark] * varies))
     most = SMALL_BYTES // 4 if behaviour.sample.ndim > 1 else KEPT_BYTES
     if not behaviour.is_random and len(data) * behaviour.sample.nbytes <= most:
         generators = Generators(data)
@@ -223,7 +223,8 @@ def _part(call: Call, data: Any, number: int) -> Part:
         f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
         "repeatable; use the global generator of torch, NumPy or Python"
     )
-    return Part(x, reader.targets, _owners(reader.owners), remarks=() if behaviour.is_repeatable else (remark,))
+    remarks = reader.remarks if behaviour.is_repeatable else (*reader.remarks, remark)
+    return Part(x, reader.targets, _owners(reader.owners), remarks=remarks)
 
 
 def _is_indexed(data: object) -> bool:
@@ -241,7 +242,7 @@ def _iterated_part(name: str, data: Any, reading: int) -> Part:
         f"data.dataset {name!r} is read only once, as it cannot be indexed; any random transforms are drawn once per "
         "sample, unless you give it __getitem__ and __len__"
     )
-    return part if generators.state() == before else replace(part, remarks=(remark,))
+    return part if generators.state() == before else replace(part, remarks=(*part.remarks, remark))
 
 
 def _owners(owners: Sequence[object]) -> Array | None:
@@ -270,6 +271,7 @@ def _whole_part(name: str, data: Any, reading: int) -> Part:
         _stacked(name, [y for _, y, _ in rows], "targets"),
         _owners([owner for _, _, owner in rows]),
         images,
+        note_unused_columns(name, records[0]),
     )
 
 

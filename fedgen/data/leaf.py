@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.amounts import note_unused
 from fedgen.data.dataset import Dataset, Source
+from fedgen.data.images import visible
 from fedgen.data.targets import IGNORED, Reading, classified, labels_as_read, named, owners_as_read
 from fedgen.errors import SettingError
 from fedgen.files.folders import OwnFile, locate
@@ -50,29 +53,33 @@ class Leaf(Source):
 
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")
-        training, test = (_read(path / part) for part in ("train", "test"))
+        unused = [each.name for each in visible(path) if each.name not in ("train", "test")] if path.is_dir() else []
+        training, test = (_read(path / part, unused) for part in ("train", "test"))
         if training.x.dtype.kind != test.x.dtype.kind or training.x.shape[1:] != test.x.shape[1:]:
             raise SettingError(
                 f"{path}: samples of test are {test.x.dtype}{list(test.x.shape[1:])}, and those of train "
                 f"{training.x.dtype}{list(training.x.shape[1:])}; expected one form"
             )
         clients, client = owners_as_read(self.reading, named(training.users), training.users)
+        remarks = note_unused(path.name, "files, folders and fields", unused)
+        dataset = partial(Dataset, path.name, client=client, clients=clients, remarks=remarks)
         if training.x.dtype.kind == "U":
             characters, parts = _characters(path, training, test)
             (x, y), (test_x, test_y) = parts
-            return Dataset(path.name, x, y, test_x, test_y, characters, kind="tokens", client=client, clients=clients)
+            return dataset(x, y, test_x, test_y, characters, kind="tokens")
         labels = training.y, test.y
         classes, (y, test_y) = labels_as_read(self.reading, classified(*labels, str(path)), *labels)
         x, test_x = map(_numbers, single(training.x, test.x, reading=self.reading))
-        return Dataset(path.name, x, y, test_x, test_y, classes, client=client, clients=clients)
+        return dataset(x, y, test_x, test_y, classes)
 
 
-def _read(folder: Path) -> Part:
-    """The samples of all files of a folder, in the order of their names."""
+def _read(folder: Path, unused: list[str]) -> Part:
+    """The samples of all files of a folder, in the order of their names. Adds what it leaves out to `unused`."""
     files = sorted(folder.glob("*.json"))
     if not files:
         raise SettingError(f"{folder} holds no .json files; expected LEAF's folders train and test")
-    users = [each for file in files for each in _users(file)]
+    unused += [f"{folder.name}/{each.name}" for each in visible(folder) if each not in files]
+    users = [each for file in files for each in _users(file, unused)]
     if not users:
         raise SettingError(f"{folder}: no user has samples")
     forms = {(x.dtype.kind == "U", x.shape[1:]): (file, user) for file, user, x, _ in reversed(users)}
@@ -89,17 +96,19 @@ def _read(folder: Path) -> Part:
     )
 
 
-def _users(file: Path) -> Iterator[tuple[Path, str, Array, Array]]:
+def _users(file: Path, unused: list[str]) -> Iterator[tuple[Path, str, Array, Array]]:
     """(file, user, x, y) of all users that have samples."""
     content: Any = read_json(file)
     users = content.get("user_data") if isinstance(content, Mapping) else None
     if not isinstance(users, Mapping):
         raise SettingError(f"{file} has no table user_data; expected LEAF's form {{users, num_samples, user_data}}")
+    unused += [key for key in content if key not in ("users", "num_samples", "user_data")]
     for user, samples in users.items():
         if not isinstance(samples, Mapping) or not all(isinstance(samples.get(key), list) for key in "xy"):
             raise SettingError(f"{file}: user {user!r} has no lists x and y")
         if len(samples["x"]) != len(samples["y"]):
             raise SettingError(f"{file}: user {user!r} has {len(samples['x'])} x and {len(samples['y'])} y")
+        unused += [key for key in samples if key not in ("x", "y")]
         if samples["y"]:
             yield file, user, _array(samples["x"], file, user), _array(samples["y"], file, user)
 

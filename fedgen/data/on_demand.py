@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.arrays import Array
 from fedgen.data.images import channels_first, pixels_of, seen
 from fedgen.data.lazy_samples import Reader
-from fedgen.data.records import array_of, split_record
+from fedgen.data.records import array_of, note_unused_columns, split_record
 from fedgen.data.scan import fingerprint, scan, store
 from fedgen.data.user_generators import Generators
 from fedgen.errors import FedgenError, SettingError
@@ -64,6 +64,7 @@ class DatasetReader(Reader):
         self._opened: tuple[int, Any, Generators] | None = os.getpid(), data, Generators(data)
         self.targets: list[Array] | Array = []
         self.owners: list[object] = []
+        self.remarks: tuple[str, ...] = ()
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_opened": None, "owners": []}
@@ -154,7 +155,9 @@ class DatasetReader(Reader):
         """Return (sample, target, owner). Images have their channels first, and other numbers their final dtype."""
         from PIL.Image import Image
 
-        x, y, owner = split_record(self.name, data[number])
+        x, y, owner = split_record(self.name, record := data[number])
+        if number == 0:
+            self.remarks = note_unused_columns(self.name, record)
         if isinstance(x, Image):
             array = pixels_of(seen(x))
             return array[None] if array.ndim == 2 else array.transpose(2, 0, 1), y, owner

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedgen.data.archive import Arrays, read_own
+from fedgen.data.archive import Arrays, note_unused_arrays, read_own
 from fedgen.data.dataset import Dataset, Source
 from fedgen.data.targets import IGNORED, Reading, classified, labels_as_read, owners, owners_as_read, token_names
 from fedgen.data.test_part import ShareOfFile, places_of, with_test_part
@@ -67,6 +67,7 @@ class OwnSequences(Source):
         else:
             classes = tokens
             y, test_y = (torch.from_numpy(_whole(each, f"{path}: y")) for each in targets)
+        has_lengths = "y_train" not in arrays and {*LENGTHS} <= arrays.keys()
         return Dataset(
             name=path.stem,
             x=torch.from_numpy(x),
@@ -78,6 +79,7 @@ class OwnSequences(Source):
             client=client,
             clients=clients,
             places=places_of(arrays),
+            remarks=note_unused_arrays(path, arrays.keys() - (() if has_lengths else LENGTHS)),
         )
 
     def _filled(self, path: Path, arrays: Arrays) -> list[Array]:

@@ -90,8 +90,8 @@ class OwnTable(Source):
         False
     )
     reading: Annotated[
-        Literal[1, 2, 3], Field(description="version of the parsing rules; 1 and 2 reproduce older runs")
-    ] = 3
+        Literal[1, 2, 3, 4], Field(description="version of the parsing rules; 1 to 3 reproduce older runs")
+    ] = 4
 
     def load(self, folder: Path) -> Dataset:
         return self.load_for(folder, "")
@@ -134,7 +134,7 @@ class OwnTable(Source):
 
     def draft(self, path: Path, label: str) -> str:
         """What `fedgen describe` drafts of the columns that are not ignored."""
-        raw = samples_of(read_table(path, self.header), TODAY)
+        raw = samples_of(read_table(path, self.header, version=self.reading), TODAY)
         ignored = {matching_name(name, raw.columns) for name in self.ignore}
         raw = replace(raw, columns={name: cells for name, cells in raw.columns.items() if name not in ignored})
         return str(draft_of(raw, path, label, self.client, self.decimal))
@@ -174,7 +174,7 @@ class OwnTable(Source):
         """
         if self.reading == 1:
             return first_table(path, self.header)
-        whole = read_table(path, self.header, errors, every_row=self.every_row)
+        whole = read_table(path, self.header, errors, every_row=self.every_row, version=self.reading)
         return self.with_numbers(samples_of(whole, self.settings.reader, self.every_row), texts, like)
 
     def with_numbers(self, table: Table, texts: Collection[str | None] = (), like: Table | None = None) -> Table:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fedgen.amounts import note_unused
 from fedgen.arrays import Array
 from fedgen.errors import SettingError
 
@@ -21,15 +22,13 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
     """(x, y, client) of one record."""
     if isinstance(record, Mapping):
         target = next((key for key in TARGETS if key in record), None)
-        columns = [value for key, value in record.items() if key not in (target, "client")]
+        unused = _identifiers(record)
+        columns = [value for key, value in record.items() if key not in (target, "client", *unused)]
         if target is None or not columns:
             raise SettingError(
                 f"data.dataset {name!r} gives records with the columns {', '.join(map(str, record))}; expected one "
                 f"called {' or '.join(TARGETS)}, and others with the sample"
             )
-        if len(columns) > 1 and any(key in record for key in IDENTIFIERS):
-            others = [value for key, value in record.items() if key not in (target, "client", *IDENTIFIERS)]
-            columns = others if len(others) == 1 and np.ndim(others[0]) else columns
         x = columns[0] if len(columns) == 1 else columns
         return x, np.asarray(record[target]), record.get("client")
     if isinstance(record, tuple | list) and len(record) == 2:
@@ -38,6 +37,20 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
     raise SettingError(
         f"data.dataset {name!r} gives {type(record).__name__}{count}; expected samples (x, y), or records"
     )
+
+
+def _identifiers(record: Mapping[str, Any]) -> list[str]:
+    """Return the columns that only name a sample, if the sample is a single image or array."""
+    if not (names := [key for key in IDENTIFIERS if key in record]):
+        return []
+    target = next((key for key in TARGETS if key in record), None)
+    others = [value for key, value in record.items() if key not in (target, "client", *names)]
+    return names if len(others) == 1 and np.ndim(others[0]) else []
+
+
+def note_unused_columns(name: str, record: object) -> tuple[str, ...]:
+    """Return a note on the columns that `split_record` leaves out, if there are any."""
+    return note_unused(f"data.dataset {name!r}", "columns", _identifiers(record) if isinstance(record, Mapping) else ())
 
 
 def array_of(name: str, x: object) -> Array:

@@ -157,7 +157,7 @@ class DeclaredTable:
 
     def _read(self, path: Path, errors: ErrorCollector | None = None) -> Table:
         settings = self.settings
-        table = read_table(path, settings.header, errors, every_row=settings.every_row)
+        table = read_table(path, settings.header, errors, every_row=settings.every_row, version=settings.reading)
         return samples_of(table, settings.reader, settings.every_row)
 
     def _with_numbers(self, table: Table, agreement: AgreedRoles, like: Table | None = None) -> Table:

@@ -43,7 +43,7 @@ class TableIntake(TableForm, Intake):
         first = 0
         errors = ErrorCollector()
         form = {"header": not self.every, "blank_rows": True, "every_row": self.every_row}
-        for rows in table_blocks(self._existing(path), errors=errors, **form):
+        for rows in table_blocks(self._existing(path), errors=errors, version=self.reading, **form):
             table = samples_of(rows, READERS[self.reading], self.every_row)
             samples, decimal = errors.also(partial(self.samples, table, skip, decimal, first))
             yield samples if len(samples.x) == len(rows.places) else _in_place(samples, rows.places, first)
@@ -51,7 +51,7 @@ class TableIntake(TableForm, Intake):
 
     def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         errors = ErrorCollector()
-        rows = read_table(self._existing(path), not self.every, errors, every_row=self.every_row)
+        rows = read_table(self._existing(path), not self.every, errors, every_row=self.every_row, version=self.reading)
         table = samples_of(rows, READERS[self.reading], self.every_row)
         yield errors.also(partial(self.samples, table, False, labelled=True))[0]
 

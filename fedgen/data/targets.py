@@ -192,6 +192,11 @@ Reading: TypeAlias = Annotated[
 ]
 """Type of the parameter `reading` of data sets and partitions, whose samples were once made otherwise."""
 
+ThirdReading: TypeAlias = Annotated[
+    Literal[1, 2, 3], Field(description="version of the rules for reading samples; 1 and 2 reproduce older runs")
+]
+"""The same for texts, which keep their backslashes from reading 3 on, and for images, with more names of splits."""
+
 FirstReading: TypeAlias = Annotated[
     Literal[0, 1, 2],
     Field(description="version of the rules for reading and splitting samples; 0 or 1 reproduces runs of that format"),

@@ -19,7 +19,7 @@ from fedgen.arrays import Array
 from fedgen.data.dataset import Dataset, Source
 from fedgen.data.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, Intake, RawSamples, existing, row_numbers, whole
-from fedgen.data.targets import IGNORED, Reading, classified, labels_as_read, named, owners_as_read
+from fedgen.data.targets import IGNORED, ThirdReading, classified, labels_as_read, named, owners_as_read
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.folders import locate
 from fedgen.files.text import read_text
@@ -140,7 +140,7 @@ class Sentences(Source):
     text: Annotated[str, Field(description="text column; without a header, its index from 0")] = "text"
     label: Annotated[str, Field(description="label column")] = "category"
     client: Annotated[str | None, Field(description="column that names the client of each training text")] = None
-    reading: Reading = 2
+    reading: ThirdReading = 3
 
     def dataset(self, folder: Path, name: str, encode: Callable[[list[str], list[str]], Sequence[Tensor]]) -> Dataset:
         """The data set whose samples are what `encode` makes of the training and of the test sentences.

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.data.dataset import Dataset, Source
 from fedgen.data.embeddings import build_component, pin_revision
 from fedgen.data.hub import Revision
-from fedgen.data.targets import Reading
+from fedgen.data.targets import ThirdReading
 from fedgen.data.text_pairs import TokenPairs, encode_pairs
 from fedgen.data.texts import LearnedTokenizer, Sentences, Tokenizer, Tokens, cut_remark, filled, owners, sequences
 from fedgen.files.folders import locate
@@ -108,7 +108,7 @@ class Corpus(Source):
     parameters: Parameters = field(default_factory=dict)
     revision: Revision = None
     length: Annotated[int, Field(ge=2, description="number of tokens per sequence")] = 64
-    reading: Reading = 2
+    reading: ThirdReading = 3
 
     def load(self, folder: Path) -> Dataset:
         parameters = pin_revision(self.parameters, self.revision)

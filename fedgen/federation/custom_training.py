@@ -24,4 +24,4 @@ def fit_of(experiment: Experiment) -> Fit | None:
         signature(function).bind("model", "loader", "context")
     except TypeError as error:
         raise SettingError(f"training.fit {path!r} must be a function of (model, loader, context): {error}") from None
-    return Fit(function)
+    return Fit(function, experiment.data.augment_dataset)

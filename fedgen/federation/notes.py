@@ -48,6 +48,7 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
         *experiment.old.notes(),
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),
+        *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *federation.method.notes(),
         *filter(None, (check(federation) for check in checks)),
     ]

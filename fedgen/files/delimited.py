@@ -55,6 +55,7 @@ def rows_of(
     spare: bool | None = None,
     text_column: str | None = None,
     verbatim: bool = False,
+    drops_backslashes: bool = False,
 ) -> tuple[Sequence[Row], str]:
     """(all rows of a text with anything in them, what separates their cells).
 
@@ -62,6 +63,7 @@ def rows_of(
     without anything are there, too, but for empty lines at the end, and those that follow every row.  spare: whether
     such lines do; None where the text alone says it.  text_column: the only column that is wanted, whose texts may have
     blanks and commas.  verbatim: a file with standard quoting keeps all backslashes and leading blanks.
+    drops_backslashes: as in older readings, all are escape characters if one precedes a quotation mark.
 
     Raises SettingError for a cell without an end.
     """
@@ -79,7 +81,9 @@ def rows_of(
         if verbatim and separator != " " and _has_standard_quotes(lines, separator):
             rows: Sequence[Row] = _numbered(csv.reader(_lines(lines), delimiter=separator), path.name, blank_rows)
         else:
-            rows = _read(lines, separator, literal, path.name, blank_rows)
+            escapes = '\\"' in lines and (drops_backslashes or _has_escaped_quotes(lines, separator))
+            text = _protect_backslashes(lines, separator) if escapes and not drops_backslashes else lines
+            rows = _read(text, separator, literal, path.name, blank_rows, escapes)
     except csv.Error as error:
         raise SettingError(
             f"{path} cannot be read as a table ({error}); a cell has at most {MOST_CHARACTERS:,} characters: look for "
@@ -127,10 +131,10 @@ def _separator(content: str, words: bool = True) -> str:
     return likeliest
 
 
-def _read(content: str, separator: str, literal: bool, name: str, blank_rows: bool) -> Sequence[Row]:
+def _read(content: str, separator: str, literal: bool, name: str, blank_rows: bool, escapes: bool) -> Sequence[Row]:
     """Quotation marks of tab-separated files are part of the text, unless all enclose cells; name: of the file."""
     form: dict[str, Any] = {"delimiter": separator, "skipinitialspace": separator == " " or f'{separator} "' in content}
-    if '\\"' in content:
+    if escapes:
         form |= {"escapechar": "\\"}
     if separator == "\t" and '"' in content:
         try:
@@ -146,6 +150,24 @@ def _has_standard_quotes(content: str, separator: str) -> bool:
     """Return whether every quotation mark encloses a cell or is doubled inside one, as in RFC 4180."""
     other = rf"[^{re.escape(separator)}\r\n]"
     return '"' not in re.sub(rf'(?<!{other})"[^"]*(?:""[^"]*)*"(?!{other})', "", content)
+
+
+def _has_escaped_quotes(content: str, separator: str) -> bool:
+    """Return whether a backslash escapes a quotation mark inside quoted cells, as R, Spark and MySQL write them."""
+    if _has_standard_quotes(content.replace(f'{separator} "', f'{separator}"'), separator):
+        return False
+    other = rf"[^{re.escape(separator)}\r\n]"
+    quoted = re.finditer(rf'(?<!{other}) *+"(?:[^"\\]++|\\.|"")*+"(?!{other})', content, re.DOTALL)
+    never_quotes = not re.search(r'(?<!\\)"', content) and f"\\{separator}" in content
+    return never_quotes or any('\\"' in cell[0] for cell in quoted)
+
+
+def _protect_backslashes(content: str, separator: str) -> str:
+    """Double the backslashes that escape nothing. Where there are such, the writer has escaped only quotation marks."""
+    special = f'"\\\r\n{separator}'
+    if {*re.findall(r"\\(.)", content, re.DOTALL)} <= {*special, "N"}:  # MySQL's NULL
+        return re.sub(r"\\(.)", lambda found: found[0] if found[1] in special else f"\\{found[0]}", content, flags=re.S)
+    return re.sub(r'\\(?!")', r"\\\\", content)
 
 
 def _numbered(reader: Any, name: str, blank_rows: bool) -> PackedRows:

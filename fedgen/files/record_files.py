@@ -38,7 +38,7 @@ def read_records(path: Path, is_header: Callable[[Collection[str]], bool]) -> It
         return iter(())
     if is_json_lines(path) or path.name.lower().removesuffix(".gz").endswith(".json") or content.lstrip()[0] == "{":
         return _of_json(path, with_line_feeds(content))
-    return _of_table(path, rows_of(content, path, verbatim=True)[0], is_header)
+    return _of_table(path, rows_of(content, path, verbatim=True, drops_backslashes=True)[0], is_header)
 
 
 def _of_json(path: Path, content: str) -> Iterator[Placed]:

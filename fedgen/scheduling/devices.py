@@ -56,6 +56,7 @@ class Devices:
         windows: When the clients are online; None for always.
         has_speeds: Whether the experiment gives `step_s`.
         dropout: The probability that a client abandons its work.
+        remarks: The notes on the trace.
     """
 
     step_s: Array
@@ -67,6 +68,7 @@ class Devices:
     has_speeds: bool
     dropout: float
     streams: Streams
+    remarks: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, experiment: Experiment, steps: Array, streams: Streams, names: Sequence[str] = ()) -> Devices:
@@ -75,7 +77,7 @@ class Devices:
         trace = Trace({})
         if section.trace is not None:
             path = locate(data_folder(experiment.runtime.data_dir), section.trace, KEY)
-            trace = read_trace(path, clients, names, section.availability_period_s)
+            trace = read_trace(path, clients, names, section.availability_period_s, section.trace_start_s)
         given = dict(trace.properties)
         for name in PROPERTIES:
             if (choice := getattr(section, name)).name == "none":
@@ -95,7 +97,10 @@ class Devices:
         up_s, down_s = (1 / (BYTES_PER_MEGABIT * given.get(name, np.full(clients, np.inf))) for name in PROPERTIES[1:3])
         windows = _windows(trace.windows, given.get("availability"), section.availability_period_s, clients, streams)
         latency_s, dropout = given.get("latency_s", np.zeros(clients)), experiment.faults.dropout
-        return cls(step_s, steps * step_s, up_s, down_s, latency_s, windows, "step_s" in given, dropout, streams)
+        has_speeds = "step_s" in given
+        return cls(
+            step_s, steps * step_s, up_s, down_s, latency_s, windows, has_speeds, dropout, streams, trace.remarks
+        )
 
     def online_s(self, now: float) -> Array:
         """Return for how much longer each client is online, float64[N]; 0 if it is offline."""

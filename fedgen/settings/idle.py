@@ -178,7 +178,8 @@ DEVICES = tuple(
 
 IN_SECONDS = (
     *DEVICES,
-    *("virtual_time.availability_period_s", "virtual_time.trace", "virtual_time.deadline_s", "faults.dropout"),
+    *("virtual_time.availability_period_s", "virtual_time.trace", "virtual_time.trace_start_s"),
+    *("virtual_time.deadline_s", "faults.dropout"),
 )
 """The settings of simulated time that every mode has."""
 

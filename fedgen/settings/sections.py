@@ -134,6 +134,7 @@ class DataSection(Section):
     augment: Annotated[tuple[Annotated[Choice, Kind("augmentation")], ...], Field(strict=False)] = Field(
         (), description="augmentations of the training images, in this order, drawn for each sample and step"
     )
+    augment_dataset: bool = Field(True, description="also augment the samples of `loader.dataset` in `training.fit`")
 
 
 ClassWeights = Literal["balanced"] | Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(strict=False)] | None
@@ -383,6 +384,7 @@ class VirtualTimeSection(Section):
                 and not (values.is_set("step_s") or values["trace"])
             ),
         ),
+        Idle(("trace_start_s",), ": there is no trace", "leave {them} out", lambda values: not values["trace"]),
         Idle(
             ("availability_period_s",),
             ": clients are always online",
@@ -400,6 +402,9 @@ class VirtualTimeSection(Section):
     )
     trace: Annotated[str, Field(min_length=1)] | None = Field(
         None, description="CSV file with these properties for each client, or with the times at which it is online"
+    )
+    trace_start_s: Literal["auto"] | Annotated[float, Field(ge=0, allow_inf_nan=False)] = Field(
+        "auto", description="the trace's time at which the run begins; auto: 0, or the first one of Unix times"
     )
     deadline_s: Seconds | None = Field(None, description="seconds after which a client's work is discarded")
     tick_s: Seconds | None = Field(None, description="seconds per tick; default: 1")

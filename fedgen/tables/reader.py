@@ -77,5 +77,5 @@ class SecondReader(Reader):
 
 TODAY = Reader()
 
-READERS = {1: SecondReader(), 2: SecondReader(), 3: TODAY}
+READERS = {1: SecondReader(), 2: SecondReader(), 3: TODAY, 4: TODAY}
 """By the `reading` of the data set "table"."""

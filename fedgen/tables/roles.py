@@ -191,7 +191,7 @@ class TableSettings:
     missing: Missing = "refuse"
     decimal: Mark | None = None
     header: bool = True
-    reading: int = 3
+    reading: int = 4
     same: Mapping[str, Same] = field(default_factory=dict)
     every_row: bool = False
 

@@ -23,6 +23,9 @@ from fedgen.files.workbook import is_workbook, sheet_rows
 from fedgen.tables.categories import reading
 from fedgen.tables.numerals import Mark
 
+READING = 4
+"""The current version of the rules for reading tables. Earlier ones could drop backslashes."""
+
 MINUS = "\u2212"
 """As word processors and some spreadsheets write it."""
 
@@ -201,11 +204,12 @@ def read_table(
     errors: ErrorCollector | None = None,
     blank_rows: bool = False,
     every_row: bool = False,
+    version: int = READING,
 ) -> Table:
     """All columns of a file by the names in its first line; without such a line by numbers, from 0 on.
 
     errors: collects those of single lines, which the table lacks; without it, they are raised.  blank_rows: of text, as
-    `rows_of` says; Parquet files always have them.  every_row: as `framed` says.
+    `rows_of` says; Parquet files always have them.  every_row: as `framed` says.  version: the reading.
 
     Raises SettingError that names file and line where it is no table.
     """
@@ -221,7 +225,7 @@ def read_table(
         rows = len(next(iter(columns.values())))
         places = Lines(path, range(1, rows + 1))
         return Table(columns, places, hidden, separator="", typed=fractions)
-    return table_of(read_text(path), path, header, errors, blank_rows=blank_rows, every_row=every_row)
+    return table_of(read_text(path), path, header, errors, blank_rows=blank_rows, every_row=every_row, version=version)
 
 
 def table_of(
@@ -233,11 +237,12 @@ def table_of(
     blank_rows: bool = False,
     spare: bool | None = None,
     every_row: bool = False,
+    version: int = READING,
 ) -> Table:
     """The same of the text of a file, or of a piece of it behind so many lines."""
     if re.match(r"\s*[\[{]\s*(\"|{)", text.content):
         raise SettingError(f"{path} is JSON, and no table; save it as CSV, as pandas' read_json and to_csv do")
-    rows, separator = rows_of(text.content, path, blank_rows=blank_rows, spare=spare)
+    rows, separator = rows_of(text.content, path, blank_rows=blank_rows, spare=spare, drops_backslashes=version < 4)
     if lines_before:
         rows = [(line + lines_before, cells) for line, cells in rows]
     table = _framed_table(rows, path, header, errors, blank_rows, text.remark, separator, every_row)
@@ -383,22 +388,7 @@ def placed_columns(
 
     Raises SettingError where the file cannot be read, or has no such columns.
     """
-    alone = columns[0] if len(columns) == 1 else None
-    if is_json_lines(path):
-        rows: Sequence[Row] = [(0, [*columns]), *_json_rows(path, columns)]
-    elif is_workbook(path):
-        rows = sheet_rows(path, blank_rows).rows
-    else:
-        rows, _ = rows_of(read_text(path).content, path, reading == 1, blank_rows, text_column=alone)
-    first = next((place for place, (_, cells) in enumerate(rows) if not is_blank(cells)), None)
-    if first is None:
-        raise SettingError(f"{path} is empty; expected one text per line")
-    names = [*map(str, range(len(rows[first][1])))]
-    if is_json_lines(path) or not all(column.isdecimal() for column in columns):
-        rows = rows[first:]
-        titles = next((place for place, (_, cells) in enumerate(rows[:TITLES]) if _has(cells, columns)), 0)
-        names = [*map(str.strip, rows[titles][1])]
-        rows = rows[titles + 1 :]
+    names, rows, _ = _named_rows(path, columns, reading, blank_rows)
     matched_names = [matching_name(column, names) for column in columns]
     for column, name in zip(columns, matched_names, strict=True):
         if name not in names:
@@ -417,6 +407,27 @@ def placed_columns(
     texts = [[cells[place] for _, cells in rows] for place in places]
     lines = [line for line, _ in rows]
     return (texts if reading == 1 else [[*map(_text, cells)] for cells in texts]), lines
+
+
+def _named_rows(
+    path: Path, columns: Sequence[str], reading: int, blank_rows: bool = False
+) -> tuple[list[str], Sequence[Row], Sequence[Row]]:
+    """Return the names of a file's columns, the rows below them, and the titles above them."""
+    if is_json_lines(path):
+        return [*columns], _json_rows(path, columns), ()
+    if is_workbook(path):
+        rows: Sequence[Row] = sheet_rows(path, blank_rows).rows
+    else:
+        alone, content = columns[0] if len(columns) == 1 else None, read_text(path).content
+        rows, _ = rows_of(content, path, reading == 1, blank_rows, text_column=alone, drops_backslashes=reading < 3)
+    first = next((place for place, (_, cells) in enumerate(rows) if not is_blank(cells)), None)
+    if first is None:
+        raise SettingError(f"{path} is empty; expected one text per line")
+    if all(column.isdecimal() for column in columns):
+        return [*map(str, range(len(rows[first][1])))], rows, ()
+    rows = rows[first:]
+    titles = next((place for place, (_, cells) in enumerate(rows[:TITLES]) if _has(cells, columns)), 0)
+    return [*map(str.strip, rows[titles][1])], rows[titles + 1 :], rows[:titles]
 
 
 def _json_rows(path: Path, columns: Sequence[str]) -> list[Row]:
@@ -456,6 +467,7 @@ def table_blocks(
     errors: ErrorCollector | None = None,
     blank_rows: bool = False,
     every_row: bool = False,
+    version: int = READING,
 ) -> Iterator[Table]:
     """The rows of `read_table`, in the order of the file; size: bytes of text that are read at a time.
 
@@ -469,13 +481,13 @@ def table_blocks(
             yield Table(columns, places, separator="", typed=fractions)
             before += rows
     elif path.is_dir() or is_workbook(path) or not is_long(path, size):
-        yield read_table(path, header, errors, blank_rows, every_row)
+        yield read_table(path, header, errors, blank_rows, every_row, version)
     else:
-        yield from _of_text(path, header, size, errors, blank_rows, every_row)
+        yield from _of_text(path, header, size, errors, blank_rows, every_row, version)
 
 
 def _of_text(
-    path: Path, header: bool, size: int, errors: ErrorCollector | None, blank_rows: bool, every_row: bool
+    path: Path, header: bool, size: int, errors: ErrorCollector | None, blank_rows: bool, every_row: bool, version: int
 ) -> Iterator[Table]:
     """Every piece behind the lines above the first row, so that it is read in the same way."""
     above = ""
@@ -490,7 +502,7 @@ def _of_text(
             spare = has_spare_lines(piece)
         text = Text(above + piece, marked=marked)
         lines_before = before - above.count("\n")
-        table = table_of(text, path, header, errors, lines_before, blank_rows, spare, every_row)
+        table = table_of(text, path, header, errors, lines_before, blank_rows, spare, every_row, version)
         yield table
         before += piece.count("\n")
         if not above:

@@ -18,6 +18,7 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
+from fedgen.training.augment import Augmenter
 from fedgen.training.batches import batches_per_epoch
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import client_batches
@@ -70,9 +71,9 @@ class ClientLoader:
     """Iterates over one client's (x, y) batches like a shuffling `DataLoader`. Every pass is shuffled and augmented
     again."""
 
-    def __init__(self, trainer: Trainer, block: Block) -> None:
+    def __init__(self, trainer: Trainer, block: Block, augments_dataset: bool = True) -> None:
         self.batch_size = trainer.batch_size
-        self.dataset = ClientDataset(block)
+        self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None)
         self._trainer = replace(trainer, epochs=None if trainer.steps else 1)
         self._block = block
         self._passes = 0
@@ -89,10 +90,10 @@ class ClientLoader:
 
 
 class ClientDataset(torch.utils.data.Dataset[tuple[Tensor, Tensor]]):
-    """The samples of one client, without `data.augment`."""
+    """The samples of one client, which are augmented again each time they are read."""
 
-    def __init__(self, block: Block) -> None:
-        self._samples = block.samples
+    def __init__(self, block: Block, augmenter: Augmenter | None = None) -> None:
+        self._samples, self._augmenter = block.samples, augmenter
         self._places = block.samples.index[0, : int(block.counts[0])]
 
     def __len__(self) -> int:
@@ -103,6 +104,8 @@ class ClientDataset(torch.utils.data.Dataset[tuple[Tensor, Tensor]]):
         # `fit` has seeded torch's generator, so the data set's own transforms are new each time and repeatable.
         read = next(read_ahead(pool, [(places, torch.randint(2**47, (1,)).numpy())])) if is_random(pool) else None
         x, y = self._samples.take(places, read)
+        if self._augmenter is not None and self._augmenter.parts:
+            x = self._augmenter.draws(torch.rand(1, self._augmenter.width).numpy(), x.device).augmented(x)
         return x[0], y[0]
 
 
@@ -111,6 +114,7 @@ class Fit:
     """Trains the clients of a block one after another with function(model, loader, context)."""
 
     function: Callable[[nn.Module, ClientLoader, FitContext], object]
+    augments_dataset: bool = True
 
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
@@ -118,7 +122,7 @@ class Fit:
         rows, states, losses = [], [], []
         for row, client in enumerate(block.clients.tolist()):
             module = module_at(model, block.start[row], {name: value[row] for name, value in buffers.items()})
-            loader = ClientLoader(trainer, one_client(block, row))
+            loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset)
             lr = trainer.optimizer_of(block.round).lr
             state = read_tree(block.client_state, row)
             epochs = trainer.epochs or 1

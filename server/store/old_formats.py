@@ -112,6 +112,11 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
             get(resolved, "data.standardise") is True and get(resolved, "data.dataset.name") not in WITHOUT_IMAGES
         ),
     ),
+    "data.augment_dataset": (
+        False,
+        lambda resolved: all(get(resolved, key) for key in ("training.fit", "data.augment")),
+    ),
+    "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),
     "byzantine.attack.raw": (True, lambda resolved: get(resolved, "byzantine.attack.name") == "backdoor"),
 }
 """Key -> (the value that describes runs from before the key existed, whether it matters for a stored experiment)."""

@@ -89,6 +89,7 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
     for run in {own_sources.named_modules(run.experiment): run for run in runs}.values() if begun else ():
         now |= own_sources.sources(run.experiment)
     seen = set[str]()
+    planned = [run.experiment.data.dataset for run in runs]
     for folder in begun:
         environment = read_object(folder / file_names.ENVIRONMENT)
         if not accept_code and (changed := sorted(changed_sources(environment.get("code"), now))):
@@ -101,12 +102,17 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
         if settings not in seen and data["feature_skew"]["name"] == "none":  # others have a hash of their own
             seen.add(settings)
             experiment = load_experiment(folder / file_names.RESOLVED)
+            chosen = experiment.data.dataset
+            readings = {each.params.get("reading") for each in planned if each.name == chosen.name} - {None}
+            if len(readings) == 1:  # with which further runs would read the samples
+                experiment = experiment.replace(data={"dataset": {**chosen.model_dump(), "reading": readings.pop()}})
             dataset = load_dataset(experiment).dataset
             if dataset.sha256 != environment["data"]["sha256"]:
                 if environment["data"]["sha256"] in _by_earlier_readings(experiment):
                     raise SettingError(
                         f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
-                        f"were made: resume them one by one, which keeps their samples, or {ANOTHER}"
+                        "were made: set data.dataset.reading as in their resolved.toml, resume them one by one, which "
+                        f"keeps their samples, or {ANOTHER}"
                     )
                 raise SettingError(
                     f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "

@@ -314,6 +314,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
     stored = decisive(runs[0].experiment.decisive)
     before = {**{key: value for key, value in base.items() if key not in stored}, **old.base}
     varying = {key for index in (old, new) for point in index.runs.values() for key in point}
+    varying.add("data.dataset.reading")  # whose default rises; `check_unchanged` compares the samples
     changed = [
         "{} was {}, is {}".format(key, *labels_of([before.get(key), base.get(key)]))
         for key in changed_settings(before, base)

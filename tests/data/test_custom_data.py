@@ -236,9 +236,6 @@ def spoilt(folder: Path, case: str) -> None:
             Image.new("F", (6, 5)).save(folder / "dog" / "0.tif")
         case "empty class":
             (folder / "eel").mkdir()
-        case "validation":
-            for part in ("train", "test", "val"):
-                write_images(folder, part)
         case "no folders":
             for name in ("cat", "dog"):
                 (folder / name).rename(folder / f".{name}")
@@ -252,7 +249,6 @@ def spoilt(folder: Path, case: str) -> None:
         ("half", r"dog/0\.png cannot be read as an image"),
         ("deep", r"dog/0\.tif cannot be read .*no known white; save eight or sixteen bits"),
         ("empty class", r"eel holds no images"),
-        ("validation", r"has the folders train, test and cat; move"),
         ("no folders", r"images holds no folders; expected one for each class.* go into one folder, .*/all$"),
     ],
 )

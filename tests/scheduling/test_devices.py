@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scipy import stats
 
-from fedgen import Experiment, SettingError, registry
+from fedgen import Experiment, SettingError, registry, resume
 from fedgen.data.device_trace import read_trace
 from fedgen.scheduling.devices import Devices, Windows
 from fedgen.streams import Streams
@@ -150,3 +151,35 @@ def test_a_bad_trace_gets_an_error_with_its_line(text: str, message: str, tmp_pa
 def test_a_trace_may_have_one_column_of_decimal_commas_or_serial_numbers(text: str, tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_bytes(text.encode())
     assert read_trace(tmp_path / "trace.csv", 3).properties["step_s"].tolist() == [0.5, 2, 1.25]
+
+
+def trace_of(tmp_path: Path, start: int, more: str = "") -> str:
+    rows = [f"{client},{start + 10 * client},{start + 100},phone" for client in range(3)]
+    (tmp_path / "a.csv").write_text("\n".join(["client,online_from_s,online_until_s,kind", *rows, more]))
+    return str(tmp_path / "a.csv")
+
+
+def test_a_run_begins_with_the_first_window_of_unix_times(tmp_path: Path) -> None:
+    devices = devices_of(trace=trace_of(tmp_path, 1_580_000_000, "3,5,6,tablet"), availability_period_s=200)
+    assert devices.online_s(215).tolist() == [85, 85, 0]
+    assert devices.remarks[0].endswith("'kind', 'line 5'")
+    assert "1580000000" in devices.remarks[1]
+    with pytest.raises(SettingError, match=r"line 2.*milliseconds"):
+        devices_of(trace=trace_of(tmp_path, 1_580_000_000_000))
+
+
+def test_a_wait_for_the_first_window_is_named_and_can_be_skipped(tmp_path: Path) -> None:
+    trace = trace_of(tmp_path, 7200)
+    assert "trace_start_s = 7200" in devices_of(trace=trace).remarks[1]
+    assert devices_of(trace=trace, trace_start_s=7205).online_s(0).tolist() == [np.inf, 0, 0]
+
+
+def test_a_stored_run_keeps_the_clock_of_its_trace(tiny: Any, run_in: Any, tmp_path: Path) -> None:
+    tables = {"data": {"clients": 3}, "federation": {"cohort": 1}}
+    trace = trace_of(tmp_path, 1_580_000_000)
+    new = run_in(tiny(**tables, virtual_time={"trace": trace}), "new")
+    assert new.records[-1].simulated_s == 2
+    assert "timestamps" in (new.folder / "events.jsonl").read_text()
+    resolved = run_in(tiny(**tables, virtual_time={"trace": trace, "trace_start_s": 0}), "old").folder / "resolved.toml"
+    resolved.write_text(re.sub(r"trace_start_s = .*\n", "", resolved.read_text()))
+    assert "trace_start_s = 0" in (resume(resolved.parent, rounds=3).folder / "resolved.toml").read_text()

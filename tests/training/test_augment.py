@@ -200,3 +200,24 @@ BRIGHTER = Brighter(0.5)
 def test_a_transform_class_acts_like_its_instance(tiny: Tiny, run_in: RunIn) -> None:
     of_class = run_in(tiny(data={"augment": [{"name": f"{__name__}:Brighter", "most": 0.5}]}), "class")
     assert of_class.sha256 == run_in(tiny(data={"augment": [f"{__name__}:BRIGHTER"]}), "instance").sha256
+
+
+def with_own_loader(model: torch.nn.Module, loader: Any, context: Any) -> None:
+    optimizer = context.optimizer(model)
+    for x, y in torch.utils.data.DataLoader(loader.dataset, 64, shuffle=True):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+
+def test_a_loader_of_the_training_function_is_augmented_except_in_stored_runs(tiny: Tiny, run_in: RunIn) -> None:
+    def trained(name: str, rounds: int = 2, **data: Any) -> Result:
+        tables = {"training": {"fit": with_own_loader}, "federation": {"rounds": rounds, "cohort": 1}}
+        return run_in(tiny(data=data, **tables), name)
+
+    plain, augmented = trained("plain").sha256, trained("augmented", augment=[CROP, NOISE]).sha256
+    assert augmented != plain
+    assert fedgen.resume(trained("half", 1, augment=[CROP, NOISE]).folder, rounds=2).sha256 == augmented
+    resolved = trained("old", 1, augment=[CROP], augment_dataset=False).folder / "resolved.toml"
+    resolved.write_text(resolved.read_text().replace("augment_dataset = false\n", ""))
+    assert fedgen.resume(resolved.parent, rounds=2).sha256 == plain
