@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.files.keys import get
 from fedgen.server.words import counted, finite, human_metric, in_round, round_name
 
 Directions = Mapping[str, bool]
@@ -41,6 +43,11 @@ def best(points: Iterable[tuple[int, float]], lower: bool) -> tuple[int, float]:
     """Round and value of the best point, the first of equals."""
     sign = 1 if lower else -1
     return min(points, key=lambda point: sign * point[1])
+
+
+def unlearns(config: Mapping[str, Any]) -> bool:
+    """Return whether a run with these settings cleans only its last model, so that it has no best round."""
+    return bool(get(config, "aggregation.unlearning_samples"))
 
 
 def choosers(metric: str) -> tuple[str, str]:

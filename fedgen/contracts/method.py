@@ -346,6 +346,18 @@ class Method(OldMethod, ABC):
         """The local steps of a client per round, as a multiple of those that [training] specifies."""
         return 1.0
 
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Count the steps of each client in a round, for the simulated clock.
+
+        Args:
+            counts: int64[clients], the samples that each client holds.
+            planned: planned(counts) returns the steps that [training] specifies for these numbers of samples.
+
+        Returns:
+            float64[clients]; by default `trainings` times the planned steps.
+        """
+        return self.trainings * planned(counts)
+
     @property
     def kept_rows(self) -> float:
         """The size of a client's state between rounds, in multiples of the model. The memory plan uses it."""
@@ -425,6 +437,7 @@ class Facts:
             given to attacks only.
         robust: Whether the rule is a robust one, which nothing that a client sends may bypass.
         gossip: Whether the run is decentralised.
+        noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
     """
 
     clients: int
@@ -447,6 +460,7 @@ class Facts:
     byzantine: Tensor | None = None
     robust: bool = False
     gossip: bool = False
+    noisy_updates: bool = False
 
     @property
     def shows_rows(self) -> bool:

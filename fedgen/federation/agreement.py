@@ -119,6 +119,7 @@ class Agreement:
         # 2. Who takes part.
         self.participants = Participants(self.experiment, counts, self.streams)
         # 3. The components.
+        privacy = experiment.privacy
         facts = Facts(
             clients=experiment.data.clients,
             input_shape=alike.input_shape,
@@ -139,6 +140,7 @@ class Agreement:
             embedded=isinstance(alike.intake, Embedded | EncodedIntake),
             robust=_is_robust(experiment),
             gossip=experiment.federation.mode == "gossip",
+            noisy_updates=privacy.release.name != "none" or (privacy.epsilon is not None and not privacy.per_sample),
         )
         self.facts = with_learner(facts, self.learner)
         supplied = {"facts": self.facts}

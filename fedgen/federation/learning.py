@@ -256,8 +256,9 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     training = experiment.training
     if has_custom_loop(experiment):
         return "sequential", ""
+    precision = training.precision if training.device == "cpu" else "float32"  # a GPU's autocast has other rules
     if experiment.privacy.per_sample:
-        return _per_sample(model, dataset), ""
+        return _per_sample(model, dataset, precision), ""
     if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
         return "sequential" if training.engine == "auto" else training.engine, ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
@@ -274,9 +275,8 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     # Longer batches than this are not tried, whether or not a module minds their length.
     samples = max(TRIED, min(training.batch_size + 1, 128))
     largest = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
-    engine, reason = choose_engine(
-        training.engine, model, dataset.x[:samples], dataset.y[:samples], torch_for, largest, training.batch_size
-    )
+    x, y = dataset.x[:samples], dataset.y[:samples]
+    engine, reason = choose_engine(training.engine, model, x, y, torch_for, largest, training.batch_size, precision)
     return engine, "" if isinstance(model.skeleton, Pretrained) else reason  # about which nobody can do anything
 
 
@@ -289,14 +289,14 @@ def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
     return model.weightless or experiment.training.device != "cpu" or not may_differ
 
 
-def _per_sample(model: Model, dataset: Dataset) -> str:
+def _per_sample(model: Model, dataset: Dataset, precision: str) -> str:
     """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
     with unfused_attention():
-        reason = vmap_fails(model, dataset.x[:TRIED], dataset.y[:TRIED])
+        reason = vmap_fails(model, dataset.x[:TRIED], dataset.y[:TRIED], precision)
     if reason:
         raise SettingError(
             f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
-            "another one, or normalise with GroupNorm and leave dropout out"
+            "another one, or normalise with GroupNorm and leave dropout and training.precision out"
         )
     return "vmap"
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
+import torch
 
 from fedgen.federation.agreement import Agreement
 from fedgen.parameters import Array
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.experiment import Experiment
+from fedgen.training.learner import planned_steps
 
 
 def local_steps(agreement: Agreement, counts: Array) -> Array:
@@ -15,15 +19,12 @@ def local_steps(agreement: Agreement, counts: Array) -> Array:
 
     A method without gradients takes one step, or one for each of its `samples`: the directional derivatives of SPSA.
     """
-    trainer, method = agreement.learner.trainer, agreement.method
     if not agreement.declared.traits.gradients:
         samples = agreement.experiment.training.method.params.get("samples")
         return np.full(len(counts), samples if isinstance(samples, int) else 1, np.float64)
-    if steps := trainer.noisy_steps or trainer.steps:
-        return np.full(len(counts), method.trainings * steps)
-    batches, rest = np.divmod(counts, trainer.batch_size)
-    per_epoch: Array = np.maximum(1, batches + (rest >= trainer.model.smallest_batch))
-    return method.trainings * (trainer.epochs or 1) * per_epoch
+    return agreement.method.local_steps(
+        torch.from_numpy(counts), partial(planned_steps, agreement.learner.trainer)
+    ).numpy()
 
 
 def resampled_by(experiment: Experiment, devices: Devices) -> str:

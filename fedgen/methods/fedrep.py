@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Annotated
 
 from pydantic import Field
+from torch import Tensor
 
 from fedgen.contracts import Block
 from fedgen.methods.personal import LocalPart
 from fedgen.registry import register
+from fedgen.training.learner import planned_steps
 from fedgen.training.optimizers import Frozen
 from fedgen.training.trainer import Trained
 
@@ -35,6 +37,11 @@ class FedRep(LocalPart):
         trainer = self.learner.trainer
         head = replace(trainer, epochs=self.head_epochs, steps=None)
         return 1 + head.noisy_steps / trainer.noisy_steps if trainer.noisy_steps else 1.0
+
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        return planned(counts) + planned_steps(
+            replace(self.learner.trainer, epochs=self.head_epochs, steps=None), counts
+        )
 
     def own_names(self) -> Collection[str]:
         return self.learner.model.last_layer & self.layout.shapes.keys()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Annotated, Any
 
 import torch
 from pydantic import Field
+from torch import Tensor
 
 from fedgen import registry
 from fedgen.contracts import Block, Broadcast, Update
@@ -44,6 +46,10 @@ class FlowerClients(LocalSgd):
     def _messages(self) -> Any:
         """The module that imports flwr, which takes a second."""
         return import_module("fedgen.flower_messages")
+
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """The app's data and loop are unknown, so all clients take equally long."""
+        return torch.ones_like(counts, dtype=torch.float64)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         model, app = self.learner.model, registry.imported("training.method.app", self.app)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -161,6 +161,15 @@ class Ggeur(GgeurParameters):
 
     def prepared(self, broadcast: Broadcast, block: Block) -> Block:
         return self.inner.prepared(broadcast, self.augmented(broadcast.tensors, block))
+
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Include the generated samples, assuming that the server accepts the statistics of all participants."""
+        if (held := self.facts.held) is not None:
+            sent = (held >= (1 if self.epsilon else self.minimum_count)).long()
+            has_centre = sent.any(0) & ((held > 0) | (self.mode == "centred"))
+            lacking = (torch.tensor(self.target) - held).clamp_min(0) * has_centre
+            counts = counts + (lacking + self.prototypes * (sent.sum(0) - sent)).sum(1)
+        return super().local_steps(counts, planned)
 
     def augmented(self, tensors: Tensors, block: Block) -> Block:
         """The block with generated samples behind the real ones."""

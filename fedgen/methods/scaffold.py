@@ -28,8 +28,8 @@ class Scaffold(LocalSgd):
     K: steps of the client in this round, S: clients admitted, p_i: the weight of client i over that of all clients
     (facts.weights).  c is state "control", c_i client state.  A client that was never admitted has c_i = 0.
 
-    Under a robust rule, clients send c_i+ itself, and c <- c + sum of p_i over S * (aggregate - c). A sum of changes
-    would accumulate the rule's error, which an attacker controls, without bound.
+    Under a robust rule or with noisy updates, clients send c_i+ itself, and c <- c + sum of p_i over S * (aggregate -
+    c). A sum of changes would accumulate the noise, or the rule's error, which an attacker controls, without bound.
 
     Source: S. P. Karimireddy et al., arXiv 1910.06378 (2020), algorithm 1 with option II.  There all clients weigh the
     same, p_i = 1 / N; here the experiment's weights and rule apply to both halves of the row.
@@ -37,6 +37,10 @@ class Scaffold(LocalSgd):
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     traits: ClassVar[Traits] = Traits(suggested={"optimizer": {"name": "sgd"}})  # also for pretrained models
+
+    @property
+    def _sends_values(self) -> bool:
+        return self.facts.robust or self.facts.noisy_updates
 
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)
@@ -63,12 +67,12 @@ class Scaffold(LocalSgd):
         else:
             change = -common - moved[:, : len(common)] / (lr * trained.steps.clamp_min(1))[:, None]
         state = {**trained.client_state, CONTROL: control + change}
-        sent = state[CONTROL] if self.facts.robust else change
+        sent = state[CONTROL] if self._sends_values else change
         return Update(torch.cat([moved, sent], 1), block.counts.double(), state, trained.metrics)
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         update, change = inbox.aggregate.tensor_split([self.layout.size], dim=-1)
-        if self.facts.robust:
+        if self._sends_values:
             change = change - state[CONTROL]
         share = inbox.share(self.facts.weights)
         stepping = apply_server_optimizer(self.learner.server_optimizer, state, update, self.layout)

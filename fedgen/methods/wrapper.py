@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -84,6 +84,9 @@ class MethodWrapper(Method):
     @property
     def trainings(self) -> float:
         return self.inner.trainings
+
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        return self.inner.local_steps(counts, planned) * (self.trainings / (self.inner.trainings or 1))
 
     @property
     def kept_rows(self) -> float:

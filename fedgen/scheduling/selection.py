@@ -28,8 +28,9 @@ class Candidates:
         memory: What `Selection.remember` returned last.
         seconds: seconds(clients) returns float64[n], how long they take to download, train and upload.
         losses: losses(clients) returns one float64 tensor per client, the current model's loss on each of its training
-            samples. Asking in `select` costs the download and the time of the evaluation. Nobody can verify the answers
-            and they have no noise, so it raises FedgenError beside a robust rule or a privacy mechanism.
+            samples. Asking in `select` costs the download and the time of the evaluation. A client that could not also
+            train before the deadline is not waited for, and its losses are -inf. Nobody can verify the answers and they
+            have no noise, so it raises FedgenError beside a robust rule or a privacy mechanism.
     """
 
     clients: Tensor

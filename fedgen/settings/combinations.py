@@ -98,6 +98,17 @@ _OTHER = "choose another method, or leave {them} out"
 _RULES, _NOISE = _keys("aggregation", "rule wrappers f"), _keys("privacy", "release epsilon")
 _MODEL = given("training.wrappers", "model.name", "model.weights")
 _MARGINALS, _QUESTION, _FEDNOVA = method("marginals"), method("question"), method("fednova")
+_SPARSE = chosen(
+    "training.compression",
+    "top_k",
+    "random_k",
+    having="a small `fraction`",
+    holds=lambda params: params["fraction"] <= 0.5,
+)
+_STALLS = (
+    "most clients send 0 in each coordinate, so the rule discards the other values and training stalls",
+    'set training.compression = "qsgd", or aggregation.rule = "auto"',
+)
 
 # fmt: off
 TABLE: tuple[Row, ...] = (
@@ -319,12 +330,21 @@ TABLE: tuple[Row, ...] = (
         (f.USES_LOSSES, f.FLOWER, "fedgen cannot compute losses on the data that a Flower app loads", _UNIFORM),
         (chosen("federation.selection", "by_size"), f.FLOWER,
          "fedgen does not know how many samples a Flower app loads before it asks the app to train", _UNIFORM),
+        (given("virtual_time.step_s") | feature("a `virtual_time.trace` with speeds", lambda s: (
+            s["virtual_time.trace"] and s.built("devices").has_speeds)), f.FLOWER,
+         "fedgen cannot count the steps that a Flower app takes on its own data",
+         "give half of each client's training time as virtual_time.latency_s instead, or use training.fit"),
     ),
     *_rows(
         "note", Stage.NEW_RUN,
-        (chosen("training.compression", "top_k", "random_k"), chosen("aggregation.rule", "median"),
-         "most clients send 0 in each coordinate, so the rule returns 0 and training stalls",
-         'set training.compression = "qsgd", or choose a rule that keeps whole updates, such as "multi_krum"'),
+        (_SPARSE, chosen("aggregation.rule", "median", "bulyan", "fldetector", "robust_lr",
+                         holds=lambda params: params.get("base") != "mean"), f.STAR, *_STALLS),
+        (_SPARSE, chosen("aggregation.rule", "trimmed_mean", "meamed", "phocas"), given("aggregation.f"), f.STAR,
+         *_STALLS),
+        (chosen("training.compression", "random_k"),
+         chosen("aggregation.rule", "krum", "alignins", "signguard", "fltrust"), f.STAR,
+         "clients send different coordinates, so the rule cannot compare their updates, and training is slow",
+         _STALLS[1]),
         (_FEDNOVA, f.CLIENT_LEVEL | f.RELEASE,
          "the number of local steps is clipped and noised with the update, so the model hardly learns",
          'set training.method = "sgd", or privacy.epsilon with unit = "sample"'),

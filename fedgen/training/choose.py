@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from fedgen.errors import SettingError
+from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import own_generator
 from fedgen.models.goals import AlternatingModel, Goal
 from fedgen.models.model import Model
@@ -66,12 +67,14 @@ def choose_engine(
     torch_for: str = "",
     largest: int = LOCKSTEP_SIZE,
     batch_size: int = 1,
+    precision: str = "float32",
 ) -> tuple[str, str]:
     """(engine, why it is not a faster one, where that is so), by trial and by the work of a step.
 
     x[s, ...], y[s]: samples, as many as the longest batch, on which the faster engines are tried; all is tried on the
     host, whatever the device of the training.  torch_for: a setting with which only torch can compute, or "".  largest:
-    parameters up to which "auto" trains clients in lockstep.  batch_size: samples of a step.
+    parameters up to which "auto" trains clients in lockstep.  batch_size: samples of a step.  precision:
+    that of training on the host.
 
     Raises SettingError where the experiment asks for an engine that cannot train the model.
     """
@@ -79,7 +82,7 @@ def choose_engine(
     trials: dict[str, Callable[[Model, Tensor, Tensor], str]] = {
         "stacked": _stacked_fails,
         "deferred": _stacked_fails,
-        "vmap": partial(_vmap_fails, draws),
+        "vmap": partial(_vmap_fails, draws, precision),
         # Its layers are among those of the stacked engine, which is tried in its place.
         "native": lambda model, x, y: native.unfit(model, x) or _stacked_fails(model, x, y),
     }
@@ -107,14 +110,14 @@ def choose_engine(
         return "deferred" if wide else "stacked", ""
     if not small:
         return ("planar" if not torch_for and normalises_planes(model, x) else "sequential"), ""
-    if reason := _vmap_fails(draws, model, x, y):
+    if reason := _vmap_fails(draws, precision, model, x, y):
         return "sequential", f"{name}: {reason}"
     return "vmap", ""
 
 
-def vmap_fails(model: Model, x: Tensor, y: Tensor) -> str:
+def vmap_fails(model: Model, x: Tensor, y: Tensor, precision: str = "float32") -> str:
     """Why torch.func cannot give the gradients of a model; "" where it can."""
-    return _alone(model) or _vmap_fails(_draws(model, x, y), model, x, y)
+    return _alone(model) or _vmap_fails(_draws(model, x, y), precision, model, x, y)
 
 
 def _alone(model: Model) -> str:
@@ -177,7 +180,7 @@ def _draws(model: Model, x: Tensor, y: Tensor) -> bool:
         return False
 
 
-def _vmap_fails(draws: bool, model: Model, x: Tensor, y: Tensor) -> str:
+def _vmap_fails(draws: bool, precision: str, model: Model, x: Tensor, y: Tensor) -> str:
     if draws:
         return "it draws random numbers, which torch.func would draw for the whole block"
     try:
@@ -186,6 +189,12 @@ def _vmap_fails(draws: bool, model: Model, x: Tensor, y: Tensor) -> str:
             reason = _fails(model, x, y, vmap.gradients_of, tries_length=True)
     except Exception as error:
         return f"vmap cannot take it: {_line(error)}"
+    if not reason and precision == "bf16":
+        try:  # only whether it runs counts, as bfloat16 is too coarse to compare gradients
+            with computing_in(precision, HOST), warnings.catch_warnings(action="ignore"):
+                _fails(model, x, y, vmap.gradients_of, tries_length=False)
+        except Exception as error:
+            return f'vmap cannot take it with training.precision = "bf16": {_line(error)}'
     slow = any("batching rule" in str(each.message) for each in warned)
     return reason or ("vmap would take it client by client, and slower" if slow else "")
 

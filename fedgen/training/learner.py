@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 
 from fedgen.models.model import Model
 from fedgen.training.server_optimizers import ServerOptimizer
@@ -19,3 +20,11 @@ class Learner:
     trainer: Trainer
     server_optimizer: ServerOptimizer
     device: torch.device
+
+
+def planned_steps(trainer: Trainer, counts: Tensor) -> Tensor:
+    """Return the steps float64[n] that `Trainer.train` takes for clients with counts[n] samples."""
+    if steps := trainer.noisy_steps or trainer.steps:
+        return torch.full_like(counts, steps, dtype=torch.float64)
+    batches = counts // trainer.batch_size + (counts % trainer.batch_size >= trainer.model.smallest_batch)
+    return (trainer.epochs or 1) * batches.clamp_min(1).double()

@@ -23,7 +23,7 @@ from fedgen.server.compare.differences import (
     of_its_mode,
 )
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels, heads_of, labelled, labels_of, names_in, short_names
-from fedgen.server.selection import Directions, Points, chosen
+from fedgen.server.selection import Directions, Points, chosen, unlearns
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EVENTS, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.stored_run import Index, StoredRun
@@ -106,6 +106,8 @@ class Run:
 
     def chosen(self, metric: str) -> float | None:
         """A test metric in the round that the validation set chooses."""
+        if unlearns(self.config):
+            return self.metrics.get(metric)
         choice = chosen(metric, self.points, self.directions)
         return None if choice is None else choice.value
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import ceil, inf
+from math import ceil, inf, prod
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError
 from fedgen.federation.scheduling import resampled_by
 from fedgen.own_code import format_exception
-from fedgen.parameters import Array, Tensors
+from fedgen.parameters import Array, Layout, Tensors
 from fedgen.scheduling.selection import Candidates
 from fedgen.server.rounds.exchange import NOBODY, Outcome
 from fedgen.server.rounds.loop import Session
@@ -32,11 +32,18 @@ FORWARD_PASS = 1 / 3
 """The duration of evaluating a batch, as a fraction of a training step."""
 
 
-def row_bytes(broadcast: Broadcast) -> int:
-    """Return the number of bytes that a client sends without compression."""
-    numbers = broadcast.expects.size if broadcast.shared is None else broadcast.shared
+def row_bytes(broadcast: Broadcast, model: Layout) -> int:
+    """Return the number of bytes that a client sends without compression. `shared` limits only the model's part."""
+    sizes = {name: prod(shape) for name, shape in broadcast.expects.shapes.items() if name not in broadcast.local}
+    of_model = sum(size for name, size in sizes.items() if name in model.shapes)
+    withheld = 0 if broadcast.shared is None else max(0, of_model - broadcast.shared)
     bits = broadcast.bits or 8 * broadcast.expects.dtype.itemsize
-    return -(-numbers * bits // 8)
+    return -(-(sum(sizes.values()) - withheld) * bits // 8)
+
+
+def lasting_bytes(broadcast: Broadcast, round: int) -> int:
+    """Return the number of bytes of the lasting tensors that every client receives before this round."""
+    return sum(broadcast.tensors[name].nbytes for name in broadcast.lasting) if round == 0 else 0
 
 
 def broadcast_bytes(broadcast: Broadcast) -> int:
@@ -78,7 +85,9 @@ class Round:
         self.receivers = sum(map(len, self.blocks))
 
     def _cohort(self) -> list[Tensor]:
-        size = 0 if self.broadcast.phase == "train" else row_bytes(self.broadcast)
+        size = (
+            0 if self.broadcast.phase == "train" else row_bytes(self.broadcast, self.session.federation.method.layout)
+        )
         return self.session.federation.cohort(self.session.run_state.round, self.broadcast.everyone, size)
 
     def exchanging(self) -> Session:
@@ -106,12 +115,15 @@ class ScheduledRound(Round):
         self.federation = federation = session.federation
         self.devices, self.round = federation.devices, session.run_state.round
         self.now = clock_of(session)
+        if lasting := lasting_bytes(broadcast, self.round):  # as a setup exchange does, this waits for every client
+            self.now += lasting * float(self.devices.down_s.max())
         self.deadline_s = federation.experiment.virtual_time.deadline_s or inf
-        self.up, self.down = self._upload_bytes(), broadcast_bytes(broadcast)
+        self.up = self._upload_bytes()
+        self.down: float = broadcast_bytes(broadcast)
         if federation.declared.traits.replicated:  # clients receive each other's messages instead of a model
-            self.down = row_bytes(broadcast) * federation.experiment.cohort_size
+            self.down = self.up * federation.experiment.cohort_size if self.round >= 0 else 0
         self.receivers = self.lost = self.late = self.attempt = 0
-        self._polled: set[int] = set()
+        self._polled: dict[int, bool] = {}
         self._poll_s = 0.0
         self._arrived = Flights(NOBODY.numpy(), np.empty(0), np.empty(0))
         self._waited = self.now
@@ -122,7 +134,7 @@ class ScheduledRound(Round):
         if UPLOAD in self.session.run_state.schedule:
             return float(self.session.run_state.schedule[UPLOAD])
         channel = self.federation.channel(self.broadcast.expects, self.broadcast.local, self.broadcast.phase)
-        return row_bytes(self.broadcast) if channel is None else channel.typical_bytes()
+        return row_bytes(self.broadcast, self.federation.method.layout) if channel is None else channel.typical_bytes()
 
     def _setup(self) -> list[Tensor]:
         """An exchange with all clients takes one step, and waits for the slowest."""
@@ -166,7 +178,7 @@ class ScheduledRound(Round):
         if self.devices.windows is not None:
             idle = idle & (self.devices.online_s(self.now) > 0)
         clients = np.flatnonzero(idle)
-        self._polled, self._poll_s = set(), 0.0
+        self._polled, self._poll_s = {}, 0.0
         return self._flights(self._select(clients, min(count, len(clients))) if len(clients) else clients)
 
     def _select(self, clients: Array, count: int) -> Array:
@@ -189,9 +201,10 @@ class ScheduledRound(Round):
 
     def _flights(self, clients: Array) -> Flights:
         seconds = self._seconds(clients)
-        self.receivers += len(self._polled.union(clients.tolist()))
-        if self._polled:  # they have the model already, but the server first waits for all answers
-            downloaded = np.isin(clients, list(self._polled)) * self.down * self.devices.down_s[clients]
+        self.receivers += len(self._polled.keys() | clients.tolist())
+        if answered := [client for client, in_time in self._polled.items() if in_time]:
+            # They have the model already, but the server first waits for all answers.
+            downloaded = np.isin(clients, answered) * self.down * self.devices.down_s[clients]
             seconds = seconds - downloaded + self._poll_s
         fates = np.zeros(len(clients), np.int64)
         if self.devices.dropout or self.devices.windows is not None:
@@ -216,13 +229,13 @@ class ScheduledRound(Round):
             if why := why_no_losses(federation.experiment, federation):
                 raise FedgenError(why)
             asked = torch.as_tensor(asked)
-            if polls:
-                self._poll(asked.numpy())
+            in_time = self._poll(asked.numpy()) if polls else np.ones(len(asked), bool)
             blocks = [
                 (self.round, block) for block in asked.split(int(federation.experiment.training.block)) if len(block)
             ]
             results = self.session.evaluated(training_losses, blocks, self.session.run_state.state)
-            return [each for result in results for each in result]
+            answers = zip((each for result in results for each in result), in_time, strict=True)
+            return [each if arrives else torch.full_like(each, -inf) for each, arrives in answers]
 
         def seconds(asked: Tensor) -> Tensor:
             return torch.from_numpy(self._seconds(np.asarray(asked)))
@@ -230,13 +243,20 @@ class ScheduledRound(Round):
         memory = {name.removeprefix(MEMORY): value for name, value in schedule.items() if name.startswith(MEMORY)}
         return Candidates(clients, federation.division.counts, self.round, federation.streams, memory, seconds, losses)
 
-    def _poll(self, clients: Array) -> None:
-        """Account for clients that download the model and evaluate it on their samples."""
+    def _poll(self, clients: Array) -> Array:
+        """Account for clients[n] that download the model and evaluate it, and return bool[n] whose answers count.
+
+        The server does not wait for a client that could not also train before the deadline.
+        """
         devices = self.devices
         batches = -(-self.federation.counts.numpy()[clients] // self.federation.experiment.training.batch_size)
         links = 2 * devices.latency_s[clients] + self.down * devices.down_s[clients]
-        self._poll_s += float((links + FORWARD_PASS * batches * devices.step_s[clients]).max(initial=0))
-        self._polled.update(clients.tolist())
+        answer_s = links + FORWARD_PASS * batches * devices.step_s[clients]
+        work_s = self._seconds(clients) - self.down * devices.down_s[clients]
+        in_time: Array = self._poll_s + answer_s + work_s <= self.deadline_s
+        self._poll_s += float(answer_s[in_time].max(initial=0))
+        self._polled |= zip(clients.tolist(), in_time.tolist(), strict=True)
+        return in_time
 
     def schedule(self, outcome: Outcome) -> Tensors:
         arrived, schedule = self._arrived, {}

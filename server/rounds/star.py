@@ -17,7 +17,7 @@ from fedgen.server.pools.pool import results_of
 from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import measured_clients
 from fedgen.server.rounds.derived import TooFewRows
-from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, row_bytes
+from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, lasting_bytes, row_bytes
 from fedgen.server.rounds.exchange import NOBODY, Outcome, exchange
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
@@ -249,11 +249,8 @@ def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Ou
 
     If clients update their own replicas, they receive the `logged` bytes instead of the broadcast.
     """
-    clients = session.federation.facts.clients
-    up = row_bytes(broadcast) * (outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost)
-    up = sum(outcome.sizes.values()) if outcome.sizes else up
-    if session.federation.declared.traits.replicated:
-        return Traffic(up, logged * clients)
-    lasting = sum(broadcast.tensors[name].nbytes for name in broadcast.lasting)
-    newcomers = clients if session.run_state.round == 0 else 0
-    return Traffic(up, broadcast_bytes(broadcast) * receivers + lasting * newcomers)
+    federation, clients = session.federation, session.federation.facts.clients
+    senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
+    up = sum(outcome.sizes.values()) if outcome.sizes else row_bytes(broadcast, federation.method.layout) * senders
+    down = logged * clients if federation.declared.traits.replicated else broadcast_bytes(broadcast) * receivers
+    return Traffic(up, down + lasting_bytes(broadcast, session.run_state.round) * clients)

@@ -105,7 +105,8 @@ class Tally:
         self.wait_for("")
 
     def begin(self, plan: Plan) -> None:
-        self.directions = plan.directions
+        # Unlearning cleans only the last model, so no other round may be named as the best.
+        self.directions = {} if plan.experiment.aggregation.unlearning_samples else plan.directions
         self.rounds = plan.rounds
         self.members = members_of(plan.experiment.federation.mode)
         self._empty()

@@ -16,7 +16,7 @@ from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
 from fedgen.files.toml_json import Json, Table
 from fedgen.lazy import lazy_property
-from fedgen.server.selection import Chosen, Directions, Points, best, chosen
+from fedgen.server.selection import Chosen, Directions, Points, best, chosen, unlearns
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import ENVIRONMENT, PRIVACY, RESOLVED, RESULT, RUNS, STUDY
 from fedgen.server.store.guarantee import with_epsilon
@@ -161,12 +161,12 @@ class StoredRun:
 
     def best(self, name: str) -> tuple[int, float] | None:
         """(round, value) of a metric's best value; None if it declares no better direction."""
-        points = self.points.get(name)
+        points = None if unlearns(self.config) else self.points.get(name)
         return best(points, self.directions[name]) if points and name in self.directions else None
 
     def chosen(self, metric: str) -> Chosen | None:
         """A test metric at the round that the validation set chooses, if there is one."""
-        return chosen(metric, self.points, self.directions)
+        return None if unlearns(self.config) else chosen(metric, self.points, self.directions)
 
 
 def points_of(rounds: Iterable[tuple[int, Mapping[str, object]]]) -> dict[str, Points]:

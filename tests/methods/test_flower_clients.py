@@ -106,6 +106,9 @@ def test_one_hash_on_every_backend_and_after_a_resume(gossip, run_in):
         ({"aggregation": {"rule": "fltrust"}}, "trains on the server's samples"),
         ({"data": {"partition": "iid"}}, "loads and divides its own training data"),
         ({"training": {"batch_size": 8}}, "has its own training loop"),
+        ({"virtual_time": {"step_s": 1.0}}, "step_s .* cannot count the steps"),
+        ({"federation": {"selection": "power_of_choice"}}, "power_of_choice.* cannot compute losses"),
+        ({"federation": {"selection": "by_size"}}, "by_size.* how many samples"),
         ({"app": "client_fn"}, "is not a flwr.clientapp.ClientApp"),
         ({"app": "longer"}, "replied with 3 arrays, and the model has 2"),
         ({"app": "idle"}, "a MetricRecord with 'num-examples'"),
@@ -114,6 +117,11 @@ def test_one_hash_on_every_backend_and_after_a_resume(gossip, run_in):
 def test_what_cannot_reach_the_app_is_refused(arguments, message, run_in):
     with pytest.raises(fedgen.FedgenError, match=message):
         run_in(experiment(**arguments))
+
+
+def test_the_clock_ignores_the_partition_that_the_app_does_not_use(run_in):
+    result = run_in(experiment(virtual_time={"deadline_s": 1.5}))
+    assert [(record.simulated_s, record.clients.late) for record in result.records] == [(1, 0), (2, 0)]
 
 
 def test_the_example_learns_under_attack(tmp_path):

@@ -147,3 +147,18 @@ def test_a_function_gets_no_losses_under_a_robust_rule(tiny: Tiny, run_in: Run) 
 def test_conflicts_are_refused(selection: str, tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=reason):
         check_federation(tiny(**tables).replace(federation={"selection": selection}))
+
+
+@pytest.mark.parametrize("slow_s", [100, 11], ids=["too slow to answer", "too slow to answer and train"])
+def test_a_slow_candidate_makes_nobody_else_late(slow_s: int, tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
+    trace = tmp_path / "devices.csv"
+    trace.write_text(f"step_s\n{slow_s}\n" + "1\n" * 11)
+    result = run_in(
+        tiny(
+            training={"steps": 7},
+            federation={"selection": "power_of_choice", "cohort": 6},
+            virtual_time={"trace": str(trace), "deadline_s": 30.0},
+        )
+    )
+    assert [record.clients.admitted for record in result.records] == [6, 6]
+    assert result.records[0].simulated_s == pytest.approx(7 / 3 + 7)

@@ -17,6 +17,7 @@ from fedgen.federation.resolve import most_rounds
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.pools.process_pool import ProcessPool
 from fedgen.server.rounds.buffer import answer_alone, rebased
+from fedgen.server.rounds.dispatch import row_bytes
 from fedgen.server.run.loops import check_federation
 from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.journal import read_lines
@@ -25,6 +26,7 @@ Tiny = Callable[..., Experiment]
 Run = Callable[..., Result]
 SPEEDS: dict[str, Any] = {"step_s": "log_normal", "uplink_mbps": {"name": "uniform", "low": 0.01, "high": 0.1}}
 GOSSIP: dict[str, Any] = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
+MODEL = Layout({"body": (3,), "head": (4,)})
 MEGABITS = 2600 * 8 / 1e6
 
 
@@ -283,3 +285,49 @@ def test_dp_sgd_is_calibrated_for_a_client_that_is_always_first(tiny: Tiny, run_
     assert (result.rounds, result.state) == (6, "completed")
     assert result.privacy is not None
     assert 0 < result.privacy["epsilon"]["sample"] <= 4.0001
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    [{}, {"mode": "code", "target": [*range(10, 110, 10)]}, {"prototypes": 3, "minimum_count": 60}],
+    ids=str,
+)
+def test_the_clock_counts_generated_samples(parameters: dict[str, Any], tiny: Tiny, run_in: Run) -> None:
+    experiment = tiny(
+        data={"partition": {"name": "dirichlet", "alpha": 0.3}},
+        training={"steps": None, "batch_size": 1, "wrappers": [{"name": "ggeur", **parameters}]},
+        federation={"rounds": 0},
+    )
+    federation, state = Federation(experiment), stored(run_in(experiment).folder).state
+    block = federation.block(torch.arange(12), state["model"], {}, 0)
+    trained_on = federation.method.prepared(federation.method.broadcast(state, 0), block).counts
+    assert (trained_on > block.counts).any()
+    assert federation.devices.training_s.tolist() == trained_on.tolist()
+
+
+@pytest.mark.parametrize("method", ["sgd", "spsa"])
+def test_the_clock_counts_lasting_tensors_once(method: str, tiny: Tiny, run_in: Run) -> None:
+    training = {"method": method, "steps": None, "wrappers": ["ggeur"]}
+    result = run_in(tiny(training=training, federation={"cohort": 12}, virtual_time={"downlink_mbps": 0.08}))
+    received = np.cumsum([record.bytes.down for record in result.records]) / 12
+    assert received[1] > 10 * 64 * 64 * 4
+    assert times(result) == pytest.approx(received / 10_000, abs=0.01)
+
+
+def test_the_clock_counts_the_epochs_of_the_head(tiny: Tiny) -> None:
+    training = {"method": {"name": "fedrep", "head_epochs": 2}, "steps": 3}
+    assert set(Federation(tiny(model={"name": "mlp"}, training=training)).devices.training_s) == {2 * 7 + 3}
+
+
+@pytest.mark.parametrize(
+    ("expects", "fields", "numbers"),
+    [
+        (Layout({"prototypes": (5,)}), {"shared": 0, "values": True}, 5),
+        (MODEL.extended(prototypes=(5,)), {"shared": 0}, 5),
+        (MODEL.extended(prototypes=(5,)), {"shared": 3}, 8),
+        (MODEL.extended(own=(4,)), {"shared": 3, "local": frozenset({"head", "own"})}, 3),
+        (MODEL, {"local": frozenset({"head"})}, 3),
+    ],
+)
+def test_an_upload_has_all_but_the_unshared_model(expects: Layout, fields: dict[str, Any], numbers: int) -> None:
+    assert row_bytes(Broadcast(torch.zeros(7), expects, **fields), MODEL) == 4 * numbers

@@ -102,6 +102,10 @@ def test_a_custom_method_declares_its_limits(tiny: Tiny, module: str) -> None:
     ("tables", "words"),
     [
         ({"training": {"compression": "top_k"}, "aggregation": {"rule": "median"}}, ("top_k", "median", "stalls")),
+        (
+            {"training": {"compression": "random_k"}, "aggregation": {"rule": "trimmed_mean", "f": 1}},
+            ("random_k", "trimmed_mean", "stalls"),
+        ),
         ({"training": {"method": "fednova"}, "privacy": {"epsilon": 8.0}}, ("fednova", "epsilon", "clipped")),
         ({"training": {"method": "fednova"}, "privacy": {"release": "local"}}, ("fednova", "local", "clipped")),
     ],

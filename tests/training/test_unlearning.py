@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,12 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.generator import Noise
 from fedgen.models.model import Model
+from fedgen.server.compare import runs as compared
+from fedgen.server.rounds import star
 from fedgen.server.run.result import RunStopped
 from fedgen.server.run.trained_model import trained_model
+from fedgen.server.screen.run_view import view_for
+from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.stress_suite import cases_of
 from fedgen.training import unlearning
 from fedgen.training.unlearning import MARGIN, Triggers, best_squares, inverted, unlearned, unlearning_loss, within_area
@@ -117,6 +122,19 @@ def test_a_run_loses_its_backdoor_and_keeps_its_accuracy(tiny: Tiny, run_in: Run
     assert result.best is None
     with pytest.raises(FedgenError, match="unlearning_samples"):
         trained_model(result.folder, None, True)
+
+
+def test_no_uncleaned_round_is_named_as_the_best(
+    tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(star, "unlearned", lambda model, row, *arguments: torch.zeros_like(row))
+    experiment = tiny(**ON, training={"steps": 10, "optimizer": {"lr": 0.3}}, tracking={"report": True})
+    result = run(experiment, tmp_path / "run", observers=[view_for(sys.stdout)])
+    first, last = (record.metrics for record in result.records)
+    assert first["validation_accuracy"] > last["validation_accuracy"]
+    assert "chosen by" not in capsys.readouterr().out + result.report.read_text()
+    assert StoredRun(result.folder).best("validation_accuracy") is None
+    assert compared._read(result.folder, None).chosen("accuracy") == last["accuracy"]
 
 
 def test_trusted_samples_neither_validate_nor_belong_to_clients_or_the_rule(tiny: Tiny) -> None:

@@ -1,0 +1,48 @@
+"""Combinations that need more than their parts: each of them once crashed or did not learn."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from fedgen import Experiment, Result, SettingError
+from fedgen.federation import Federation
+
+Tiny = Callable[..., Experiment]
+Run = Callable[..., Result]
+LAYER_NORM = {"name": "mlp", "hidden": [8], "norm": "layer"}
+GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}
+
+
+@pytest.mark.parametrize(
+    ("model", "method"), [(LAYER_NORM, "fedbn"), (GAN, {"name": "fedsyn", "classifiers": ["knn"], "judged": 20})]
+)
+def test_bf16_trains_layer_norm(model: dict[str, Any], method: object, tiny: Tiny, run_in: Run) -> None:
+    result = run_in(tiny(model=model, training={"method": method, "precision": "bf16"}, federation={"rounds": 1}))
+    assert (result.state, result.records[-1].clients.admitted) == ("completed", 4)
+
+
+def test_bf16_keeps_vmap_where_it_works(tiny: Tiny) -> None:
+    assert Federation(tiny(model={"name": "mlp"}, training={"precision": "bf16"})).engine == "vmap"
+
+
+@pytest.mark.parametrize(
+    "tables", [{"training": {"engine": "vmap"}}, {"privacy": {"epsilon": 8.0, "unit": "sample"}}], ids=str
+)
+def test_what_needs_vmap_is_refused_before_bf16_fails(tables: dict[str, Any], tiny: Tiny) -> None:
+    with pytest.raises(SettingError, match='precision = "bf16"'):
+        Federation(tiny(model=LAYER_NORM, **tables).replace(training={"precision": "bf16"}))
+
+
+@pytest.mark.parametrize(
+    "privacy", [{"epsilon": 300.0}, {"release": {"name": "local", "multiplier": 0.05}}], ids=["client-level", "local"]
+)
+def test_scaffold_does_not_accumulate_noise(privacy: dict[str, Any], tiny: Tiny, run_in: Run) -> None:
+    experiment = tiny(
+        data={"partition": {"name": "dirichlet", "alpha": 1.0, "minimum": 16}},
+        model={"name": "mlp", "hidden": [16]},
+        training={"method": "scaffold", "optimizer": {"lr": 0.3}, "steps": None, "batch_size": 32},
+        federation={"rounds": 30, "cohort": 9, "evaluate_every": 30},
+        privacy={**privacy, "noise": "repeatable"},
+    )
+    assert run_in(experiment).metrics["accuracy"] > 0.75
