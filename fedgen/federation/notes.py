@@ -20,6 +20,7 @@ from fedgen.parameters import Array
 from fedgen.settings.choice import within
 from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import Idle, without_effect
+from fedgen.topology.file import File
 from fedgen.topology.graph import Matrix, by_row
 from fedgen.training.schedules import standstill
 from fedgen.training.trial import parameters_without_gradient
@@ -37,7 +38,7 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
         of_rule = [
             Idle(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')
         ]
-    checks = [_recipe, _unlearning, _undefended, _schedule, _untested, too_low, _kept, _without_weights]
+    checks = [_recipe, _unlearning, _undefended, _schedule, _untested, too_low, _kept, _without_weights, _edge_data]
     first = [] if experiment.apart else filter(None, [_scale(federation)])  # which spoils a run
     if not experiment.apart:  # a real server has no training samples
         checks += [_lists, _single, _classes, _unjudged, _held, _large_targets, _drawn_once, _decayed]
@@ -60,6 +61,13 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
     if experiment.apart and federation.assessed_state:
         sentences.append("the trained parameters stay with the participants, so the server evaluates none of them")
     return sentences
+
+
+def _edge_data(federation: Federation) -> str:
+    topology = federation.experiment.gossip.topology
+    if topology.name != "file" or not File(**topology.params).has_edge_data():
+        return ""
+    return "gossip.topology.path: the weights and other columns of edges are unused; gossip.mixing sets the weights"
 
 
 def _recipe(federation: Federation) -> str:

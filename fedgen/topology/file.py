@@ -57,13 +57,29 @@ class File(Topology):
         Field(strict=False, description="the edge list itself; if it is given, the file is not read"),
     ] = ()
 
+    @property
+    def _file(self) -> Path:
+        places = [Path(self.path), *(Path(folder, self.path) for folder in registry.searched())]
+        return next((place for place in places if place.is_file()), places[0])
+
+    def has_edge_data(self) -> bool:
+        """Return whether the file gives edges more than their two ends, such as weights, which are not read."""
+        if self.edges or not self._file.is_file():
+            return False
+        read = nx.read_graphml if self._file.suffix.lower() == ".graphml" else nx.read_edgelist
+        try:
+            return any(data for _, _, data in read(self._file).edges(data=True))
+        except TypeError:  # further columns
+            return True
+        except Exception:  # `read_graph` explains it
+            return False
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         if self.edges:
             graph = nx.empty_graph(peers, nx.DiGraph)
             graph.add_edges_from(self.edges)
             return graph
-        places = [Path(self.path), *(Path(folder, self.path) for folder in registry.searched())]
-        graph = read_graph(next((place for place in places if place.is_file()), self.path))
+        graph = read_graph(self._file)
         if len(graph) != peers:
             raise SettingError(
                 f"gossip.topology.path {self.path!r} holds {len(graph)} peers and data.clients is {peers}; set "

@@ -155,3 +155,11 @@ def test_tables_keep_backslashes_from_reading_4_on(tiny, run_in, tmp_path):
     for reading in (3, 4):  # new rows are read like those of training, or their categories would be unknown
         result = run_in(tiny(data={"dataset": {"name": "table", **dataset, "reading": reading}}), str(reading))
         assert not result.predict(path).remarks
+
+
+@pytest.mark.parametrize("more", ["", " 0.5", " {'weight': 2}"])
+def test_unused_weights_of_edges_are_named(more, tiny, run_in, tmp_path):
+    (path := tmp_path / "graph.txt").write_text(f"0 1{more}\n1 2 # a comment\n2 0\n")
+    gossip = {"topology": {"name": "file", "path": str(path)}}
+    result = run_in(tiny(data={"clients": 3}, federation={"mode": "gossip", "rounds": 1}, gossip=gossip))
+    assert ("edges are unused" in (result.folder / "events.jsonl").read_text()) == bool(more)
