@@ -1,0 +1,247 @@
+"""Any two features run together correctly, or are refused before training with a message that names both.
+
+The features come from the registry (tests/helpers/paired.py). A seeded sample has each of them once; SLOW=1 runs all
+pairs, and PAIRS_SEED draws another sample.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from paired import FEATURES, KINDS, UNPAIRED_KINDS, experiment_of, keys_of
+
+import fedgen
+from fedgen import Experiment, Result, registry
+from fedgen.training.trainer import Trainer
+
+SEED = os.environ.get("PAIRS_SEED", "0")
+ROUNDS, LONG_ROUNDS = 4, 30
+
+Names = tuple[str, ...]
+
+
+@dataclass
+class Outcome(fedgen.Observer):
+    """What a run has shown. It copies the run folder in the middle, which is what a kill would leave."""
+
+    copy: Path | None
+    notes: list[str] = field(default_factory=list)
+    refusal: str = ""
+    plan: Any = None
+    result: Any = None
+    resumed: Any = None
+
+    def start(self, plan: Any) -> None:
+        self.plan = plan
+
+    def note(self, message: str) -> None:
+        self.notes.append(message)
+
+    def round(self, record: Any) -> None:
+        if self.copy and record.round == ROUNDS // 2:
+            shutil.copytree(self.plan.folder, self.copy)
+
+
+def run(names: Names, rounds: int = ROUNDS, resume: bool = False) -> Outcome:
+    keys = keys_of(names, rounds)
+    assert keys is not None
+    with TemporaryDirectory() as folder:
+        outcome = Outcome(Path(folder, "copy") if resume else None)
+        try:
+            experiment = experiment_of({**keys, "runtime.checkpoint_every": rounds // 2})
+            outcome.result = fedgen.run(experiment, Path(folder, "run"), observers=[outcome])
+        except fedgen.SettingError as error:
+            outcome.refusal = str(error)
+        assert not (outcome.refusal and outcome.plan), f"refused after training began: {outcome.refusal}"
+        if outcome.copy and outcome.copy.exists():
+            outcome.resumed = fedgen.resume(outcome.copy)
+    return outcome
+
+
+@cache
+def run_alone(name: str, rounds: int = ROUNDS) -> Result:
+    outcome = run((name,), rounds)
+    assert not outcome.refusal, f"{name} is refused by itself; give it PARAMETERS or NEEDS in paired.py"
+    result: Result = outcome.result
+    return result
+
+
+SYNONYMS = {"mode": "gossip|without a server", "trained": "frozen|train", "norm": "running", "name": "running|norm"}
+
+
+def is_named(name: str, message: str) -> bool:
+    """Return whether a message names a key or the component of a feature."""
+    words = [name.rpartition(".")[2], *(key.partition(".")[2] for key in FEATURES[name].keys)]
+    return any(re.search(f"{word}|{SYNONYMS.get(word, word)}", message) for word in words)
+
+
+def fingerprint(result: Result) -> tuple[object, ...]:
+    rounds = [(record.bytes, record.simulated_s, record.clients) for record in result.records]
+    return result.sha256, result.client_sha256, rounds, (result.privacy or {}).get("epsilon")
+
+
+def check_completion(names: Names, outcome: Outcome) -> None:
+    records = outcome.result.records
+    assert not any(record.clients.failed for record in records)
+    assert not all(record.skipped for record in records) or "byzantine.clients" in keys_of(names, ROUNDS), records
+    if not outcome.plan.experiment.byzantine.clients:
+        assert not any(record.clients.rejected for record in records)
+
+
+def check_resume(names: Names, outcome: Outcome) -> None:
+    if outcome.plan.experiment.federation.rounds:
+        assert fingerprint(outcome.resumed) == fingerprint(outcome.result)
+
+
+CHANGE_THE_MODEL = ("method.", "compression.", "release.", "augmentation.", "server_optimizer.", "wrapper.ggeur")
+CHANGE_THE_MODEL += ("optimizer.", "subset.", "fit", "bf16", "label_smoothing", "client_level", "unlearning")
+
+
+def check_effect(names: Names, outcome: Outcome) -> None:
+    """A feature changes the result of the other one, or a note says that it does not."""
+    for name, other in (names, names[::-1]):
+        noted = any("no effect" in note and is_named(name, note) for note in outcome.notes)
+        if name.startswith(CHANGE_THE_MODEL) and not noted:
+            assert fingerprint(outcome.result) != fingerprint(run_alone(other)), f"{name} has no effect"
+
+
+def check_bytes(names: Names, outcome: Outcome) -> None:
+    """Whoever sends is counted, and compression shortens the messages."""
+
+    def per_sender(result: Result) -> list[float]:
+        senders = [(each, each.clients.admitted + each.clients.rejected) for each in result.records if each.round >= 0]
+        return [record.bytes.up / count for record, count in senders if count]
+
+    experiment = outcome.plan.experiment
+    if experiment.federation.mode == "star":
+        assert all(per_sender(outcome.result))
+        if experiment.compresses:
+            (other,) = (name for name in names if not name.startswith("compression."))
+            assert max(per_sender(outcome.result), default=0) < min(per_sender(run_alone(other)), default=1)
+
+
+def check_epsilon(names: Names, outcome: Outcome) -> None:
+    """The target holds, and the ledger charges at least one release per round to a client that takes part in all."""
+    experiment = outcome.plan.experiment
+    if (target := experiment.privacy.epsilon) is not None:
+        assert 0 < outcome.result.privacy["epsilon"][experiment.privacy.unit] <= target * 1.001
+    if target is not None and experiment.privacy.unit == "participant":
+        assert outcome.result.privacy["releases"][-1]["times"] >= ROUNDS
+
+
+def check_time(names: Names, outcome: Outcome) -> None:
+    """With a second per step and equal links, a synchronous round takes its real steps, a download and an upload."""
+    others = {key for name in names if name != "clock" for key in FEATURES[name].keys}
+    waits = ("virtual_time.", "faults.", "federation.mode", "federation.selection", "byzantine.")
+    if "clock" not in names or any(key.startswith(waits) for key in others):
+        return
+    steps: Counter[int] = Counter()
+
+    def train(trainer: Trainer, block: Any, *arguments: Any, **named: Any) -> Any:
+        trained = original(trainer, block, *arguments, **named)
+        if block.round == ROUNDS - 1 and "finetune" not in names:
+            steps.update(dict(zip(block.clients.tolist(), trained.steps.tolist(), strict=True)))
+        return trained
+
+    original = Trainer.train
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Trainer, "train", train)
+        patch.setattr(Trainer, "add", lambda *arguments: None)
+        records = run(names).result.records
+    if steps:  # a method may take its steps without the trainer
+        before, last = records[-2:]
+        links = (last.bytes.up / 10_000 + last.bytes.down / 40_000) / last.clients.admitted
+        longest = max(count for client, count in steps.items() if client < outcome.plan.experiment.data.clients)
+        assert last.simulated_s - before.simulated_s == pytest.approx(longest + links, rel=0.02)
+
+
+def check_learning(names: Names, outcome: Outcome) -> None:
+    """The pair is not far below the worse of its features, unless the run says so."""
+    noted = any(all(is_named(name, note) for name in names) for note in outcome.notes)
+    if noted or not all(FEATURES[name].learns for name in names):
+        return
+    result = run(names, LONG_ROUNDS).result
+    if result.state == "completed" and (accuracy := result.metrics["accuracy"]) < 0.5:
+        worse = min(run_alone(name, LONG_ROUNDS).metrics["accuracy"] for name in names)
+        assert accuracy >= min(0.5 * worse, worse - 0.2), f"each alone reaches {worse:.2f}, and there is no note"
+
+
+def check_pair(names: Names) -> None:
+    outcome = run(names, resume=True)
+    if outcome.refusal:
+        assert all(is_named(name, outcome.refusal) for name in names), outcome.refusal
+        return
+    for check in (check_completion, check_resume, check_effect, check_bytes, check_epsilon, check_time, check_learning):
+        check(names, outcome)
+
+
+@cache
+def all_pairs() -> list[Names]:
+    names = sorted(FEATURES)
+    pairs = ((first, second) for place, first in enumerate(names) for second in names[place + 1 :])
+    return [pair for pair in pairs if keys_of(pair, ROUNDS) is not None]
+
+
+def sample() -> Iterator[Names]:
+    """Yield pairs that have each feature once. A new feature changes few of the other pairs."""
+    left = set(FEATURES)
+    pairs = sorted(all_pairs(), key=lambda pair: random.Random(f"{SEED} {pair}").random())
+    for needed in (2, 1):
+        for pair in pairs:
+            if len(left & {*pair}) >= needed:
+                left -= {*pair}
+                yield pair
+
+
+@pytest.mark.parametrize("names", [*sample()], ids="+".join)
+def test_a_sample_of_pairs(names: Names) -> None:
+    check_pair(names)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", FEATURES)
+def test_all_pairs(first: str) -> None:
+    faults = {}
+    for names in (pair for pair in all_pairs() if pair[0] == first):
+        try:
+            check_pair(names)
+        except (AssertionError, fedgen.FedgenError) as error:
+            faults["+".join(names)] = str(error).partition("\n")[0]
+    assert faults == {}
+
+
+PARAMETER_KEYS = {
+    "data": "dataset clients validation standardise standardise_images augment_dataset",
+    "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
+    "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
+    "federation": "rounds cohort fewest concurrency staleness_exponent max_staleness evaluate_every",
+    "gossip": "keep consensus_step seed_agreement hops signatures",
+    "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
+    "delay inbox age_decay",
+    "faults": "churn_rounds newcomers",
+    "aggregation": "weights scope norm_limit statistics_limit slice unlearning_lr",
+    "privacy": "delta clip epsilon_budget",
+    "byzantine": "start stop every",
+}
+"""The keys that are not paired, as they only describe the task or tune a feature."""
+
+
+def test_no_kind_or_key_is_forgotten() -> None:
+    """A new kind of component or a new key is either paired in paired.py, or listed as needing no pairs."""
+    assert KINDS.keys() | UNPAIRED_KINDS == registry.HOMES.keys()
+    tables = Experiment.model_fields.keys() - {"experiment", "runtime", "tracking"}
+    keys = {f"{table}.{key}" for table in tables for key in type(getattr(Experiment(), table)).model_fields}
+    unpaired = {f"{table}.{key}" for table, names in PARAMETER_KEYS.items() for key in names.split()}
+    assert keys - unpaired - {key for feature in FEATURES.values() for key in feature.keys} == set()
