@@ -60,7 +60,7 @@ $(EXTRAS)/.installed: $(STAMP)
 	$(BIN)/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
 	  > "$$($(EXTRAS)/bin/python -c 'import site; print(site.getsitepackages()[0])')/shared.pth"
 	$(EXTRAS)/bin/pip install -qq --no-compile --disable-pip-version-check -c constraints.txt \
-	  -e '.[docs,hub,notebook,track]' pandas peft triton
+	  -e '.[docs,hub,notebook,track]' pandas triton
 	@cd $(EXTRAS)/bin && for program in ../../bin/*; do [ -e $${program##*/} ] || ln -s $$program; done # ray and others
 	@touch $@
 

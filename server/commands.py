@@ -255,7 +255,8 @@ def _export(parsed: argparse.Namespace) -> int:
     from fedgen.server.samples.export import export
     from fedgen.server.samples.exported import read_card
     from fedgen.server.samples.trained import REVEALING, notice_of_rows
-    from fedgen.server.store.file_names import CODE, README
+    from fedgen.server.store.file_names import CARD, CODE, README
+    from fedgen.server.store.run_folder import read_object
 
     folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
     if (folder / CODE).exists():
@@ -263,6 +264,8 @@ def _export(parsed: argparse.Namespace) -> int:
         return 0
     if parsed.adapter or (folder / "config.json").exists():
         print(f"Wrote {folder}. {folder / README} has the lines that load it with Hugging Face's libraries.")
+        if unchecked := read_object(folder / CARD).get("unchecked"):
+            print(f"Note: {unchecked}")
         return 0
     card = read_card(folder)
     file = "samples.npz" if card.get("table") is None else "rows.csv"

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from fedgen.data.archive import ADAPTER_WEIGHTS, read_weights, weights_file
+from fedgen.data.hub import settings_in
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 
@@ -52,6 +53,7 @@ class Adapter:
         factors: {layer: (A, B)}.
         saved: The other tensors, such as a classifier head.
         trained: The names of those among them that belong to `modules_to_save`.
+        classes: Those of the outputs of its head, which only an export of fedgen records.
     """
 
     name: str
@@ -59,6 +61,7 @@ class Adapter:
     factors: dict[str, tuple[Tensor, Tensor]]
     saved: Tensors
     trained: frozenset[str]
+    classes: tuple[str, ...]
 
 
 def read_adapter(name: str | None) -> Adapter | None:
@@ -74,9 +77,12 @@ def read_adapter(name: str | None) -> Adapter | None:
     try:
         config = json.loads(path.with_name(ADAPTER_CONFIG).read_text("utf-8"))
         _check_plain_lora(config, name)
+        classes = tuple(settings_in(str(path.parent), "card.json").get("classes", ()))
         factors = {layer: (halves[layer, "A"], halves[layer, "B"]) for layer, _ in halves}
         rank = int(config["r"])
         alpha = float(config["lora_alpha"]) * (rank**0.5 if config.get("use_rslora") else 1)
+    except SettingError:
+        raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise SettingError(
             f"model.weights = {name!r} is not a complete adapter ({type(error).__name__}: {error}); it needs "
@@ -93,7 +99,7 @@ def read_adapter(name: str | None) -> Adapter | None:
     saved = {key.replace(".base_layer.", "."): tensor for key, tensor in tensors.items() if not COPY.search(key)}
     modules = config.get("modules_to_save") or ()
     trained = frozenset(key for key in saved if any(f".{module}." in f".{key}" for module in modules))
-    return Adapter(name, settings, factors, saved, trained)
+    return Adapter(name, settings, factors, saved, trained, classes)
 
 
 def _check_plain_lora(config: dict[str, Any], name: str) -> None:

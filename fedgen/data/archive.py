@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
@@ -119,6 +119,8 @@ def store_embeddings(path: Path, embeddings: StoredEmbeddings) -> StoredEmbeddin
     return embeddings
 
 
+WRAPPERS = ("model.", "module.", "_orig_mod.")
+
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 """The file of tensors in the folder of a peft adapter."""
 
@@ -144,14 +146,16 @@ def _is_adapter(key: str) -> bool:
     return "parametrizations." in key and key.endswith((".a", ".b", ".coordinates"))
 
 
-def load_weights(module: nn.Module, name: str) -> None:
+def load_weights(module: nn.Module, name: str, fit: Callable[[Tensors], Tensors] = dict) -> None:
     """Put the tensors of a file into a module, which may have more: a new head stays as it was made.
+
+    fit: Converts the tensors of the file first.
 
     Raises SettingError where the file has a tensor that the module has not, or of another shape.
     """
     model_tensors = module.state_dict(keep_vars=True)
     tensors = {key: tensor for key, tensor in read_weights(name).items() if not _is_adapter(key)}
-    tensors = _without_prefix(tensors, model_tensors)
+    tensors = fit(without_prefix(tensors, model_tensors))
     _check_fit(tensors, model_tensors, name)
     for key in tensors:
         if model_tensors[key].dtype in (torch.float16, torch.bfloat16):  # of a pretrained model, as its files have it
@@ -166,7 +170,7 @@ def load_adapters(module: nn.Module, name: str) -> None:
     """
     model_tensors = module.state_dict(keep_vars=True)
     adapters = {key: tensor for key, tensor in read_weights(name).items() if _is_adapter(key)}
-    adapters = _without_prefix(adapters, model_tensors)
+    adapters = without_prefix(adapters, model_tensors)
     _check_fit(adapters, model_tensors, name)
     if any(key.endswith((".a", ".b")) and not {f"{key[:-1]}a", f"{key[:-1]}b"} <= adapters.keys() for key in adapters):
         raise SettingError(
@@ -194,8 +198,11 @@ def _check_fit(tensors: Tensors, model_tensors: Mapping[str, Tensor], name: str)
             raise SettingError(f"model.weights = {name!r}: {key!r} is {shapes}")
 
 
-def _without_prefix(tensors: Tensors, model_tensors: Collection[str]) -> Tensors:
-    """Models of transformers had names of their own in files of formats 0 and 1: `model.` before each."""
-    bare = {name.removeprefix("model."): tensor for name, tensor in tensors.items()}
-    old = all(name.startswith("model.") for name in tensors) and any(name not in model_tensors for name in tensors)
-    return bare if old and all(name in model_tensors for name in bare) else tensors
+def without_prefix(tensors: Tensors, model_tensors: Collection[str]) -> Tensors:
+    """Remove what wrappers put before all names: DataParallel, torch.compile, Lightning, or an older fedgen."""
+    bare = tensors
+    while not all(name in model_tensors for name in bare):
+        if len({name.partition(".")[0] for name in bare}) != 1 or not all(name.startswith(WRAPPERS) for name in bare):
+            return tensors
+        bare = {name.partition(".")[2]: tensor for name, tensor in bare.items()}
+    return bare

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -31,11 +32,11 @@ OF_MODEL = "model"
 """The default tokenizer, which the experiment replaces with that of its pretrained model."""
 
 TOGETHER = 500
-"""The number of conversations that are tokenised at a time."""
+"""The number of conversations that are tokenised between two progress reports."""
 
 
 class Tokenised(NamedTuple):
-    """The examples of a file, the owner of each, and a remark if some were truncated."""
+    """The examples of a file, the owner of each, and remarks on what was truncated or changed."""
 
     examples: list[Example]
     clients: list[str]
@@ -57,6 +58,7 @@ class Chat(Source):
     test: Annotated[str, Field(description="JSONL, JSON, CSV or Parquet file in the data directory")] = "test.jsonl"
     prompt: Annotated[str | None, Field(description="prompt column; default: recognise the layout")] = None
     completion: Annotated[str | None, Field(description="answer column; default: recognise the layout")] = None
+    messages: Annotated[str | None, Field(description="column of whole conversations; default: recognise it")] = None
     client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
     tokenizer: Annotated[
         str, Field(description="pretrained model whose tokenizer and chat template are used; default: the model itself")
@@ -71,6 +73,7 @@ class Chat(Source):
         str | None,
         Field(description="regular expression for the part of an answer that exact_match compares; default: all"),
     ] = None
+    legacy: Annotated[bool, Field(description="ignore history and masks, and tokenise as older runs did")] = False
 
     def load(self, folder: Path) -> Dataset:
         paths = [locate(folder, self.train, "data.dataset.train"), locate(folder, self.test, "data.dataset.test")]
@@ -85,6 +88,7 @@ class Chat(Source):
         test_x, test_y = _tensors(test.examples, width, form.tokenizer.padding)
         clients, client = ((), None) if self.client is None else named(np.array(training.clients))
         encodings = remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES))
+        unused = self._unused([*conversations[0], *conversations[1]])
         return Dataset(
             name=Path(self.train.removesuffix(".gz")).stem,
             x=x,
@@ -95,15 +99,24 @@ class Chat(Source):
             kind="tokens",
             client=client,
             clients=clients,
-            remarks=(*encodings, *training.remarks, *test.remarks),
+            remarks=tuple(dict.fromkeys((*encodings, *unused, *training.remarks, *test.remarks))),
             intake=prompts,
         )
 
     def _read(self, path: Path, client: str | None) -> list[Conversation]:
-        conversations = [*Columns(self.prompt, self.completion, client).read(path)]
+        if self.messages and (self.prompt or self.completion):
+            raise SettingError("data.dataset has messages, and also prompt or completion; leave one layout out")
+        conversations = [*Columns(self.prompt, self.completion, client, True, self.messages, self.legacy).read(path)]
         if not conversations:
             raise SettingError(f"{path} has no records; expected one conversation per line")
         return conversations
+
+    def _unused(self, conversations: Sequence[Conversation]) -> tuple[str, ...]:
+        """Return one remark that names everything of the records that is not in the samples, if there is anything."""
+        counts = Counter(what for each in conversations for what in each.unused)
+        counts.pop(f"the column {self.client!r}", None)
+        listed = ", ".join(f"{what} ({count:,} of {len(conversations):,} records)" for what, count in counts.items())
+        return (f"the model does not see {listed}; move what it needs into the messages",) if counts else ()
 
     def _prompts(self) -> Prompts:
         if self.tokenizer == OF_MODEL:
@@ -118,22 +131,28 @@ class Chat(Source):
                 f"data.dataset.answer_pattern = {self.answer_pattern!r} is not a regular expression ({error})"
             ) from None
         parameters = pin_revision(self.parameters, self.revision)
-        return Prompts(
-            self.tokenizer, parameters, self.prompt, self.completion, self.max_new_tokens, self.answer_pattern
-        )
+        prompts = Prompts(self.tokenizer, parameters, self.prompt, self.completion, self.max_new_tokens)
+        return replace(prompts, answer_pattern=self.answer_pattern, messages=self.messages, legacy=self.legacy)
 
     def _tokenised(self, form: ChatFormat, conversations: Sequence[Conversation], path: Path) -> Tokenised:
         """Tokenise and truncate the conversations. A sample is left out if none of its answer remains."""
         examples, clients, lengths = [], [], []
-        for first in range(0, len(conversations), TOGETHER):
-            say(f"tokenising {path.name}: {first:,} of {len(conversations):,} records")
-            some = conversations[first : first + TOGETHER]
-            for conversation, own in zip(some, form.examples(some), strict=True):
-                for example in own:
-                    lengths.append(max(len(example.tokens), len(example.source)))
-                    if (kept := self._truncated(example)) is not None:
-                        examples.append(kept)
-                        clients.append(conversation.client)
+        changed: dict[str, list[str]] = {}
+        for number, conversation in enumerate(conversations):
+            if number % TOGETHER == 0:
+                say(f"tokenising {path.name}: {number:,} of {len(conversations):,} records")
+            own = form.examples(conversation)
+            for change in own[0].changes:
+                changed.setdefault(change, []).append(conversation.place)
+            for example in own:
+                lengths.append(max(len(example.tokens), len(example.source)))
+                if (kept := self._truncated(example)) is not None:
+                    examples.append(kept)
+                    clients.append(conversation.client)
+        remarks = tuple(
+            f"{change}, in {len(places):,} of {len(conversations):,} records, first in {places[0]}"
+            for change, places in changed.items()
+        )
         remedy = f"the longest has {max(lengths):,}; raise data.dataset.length"
         if not examples:
             raise SettingError(f"{path}: no sample has an answer within its first {self.length} tokens, and {remedy}")
@@ -141,10 +160,10 @@ class Chat(Source):
         remark = f"{path.name}: {truncated:,} of {len(lengths):,} samples are truncated to {self.length} tokens"
         if dropped:
             remark += f", and {dropped:,} are left out because none of their answer remains"
-        return Tokenised(examples, clients, (f"{remark}; {remedy}",) if truncated or dropped else ())
+        return Tokenised(examples, clients, (*remarks, f"{remark}; {remedy}") if truncated or dropped else remarks)
 
     def _truncated(self, example: Example) -> Example | None:
-        tokens, scored, source = example
+        tokens, scored, source, _ = example
         if len(source) > self.length:  # it keeps the token that ends it
             source = [*source[: self.length - 1], source[-1]]
         has_target = any(scored[0 if source else 1 : self.length])
@@ -156,7 +175,7 @@ def _tensors(examples: Sequence[Example], width: int, padding: int) -> tuple[Ten
     has_source = bool(examples[0].source)
     x = np.full((len(examples), 2, width) if has_source else (len(examples), width), padding, np.int64)
     y = np.full((len(examples), width), IGNORED, np.int64)
-    for row, (tokens, scored, source) in enumerate(examples):
+    for row, (tokens, scored, source, _) in enumerate(examples):
         if has_source:
             x[row, 0, : len(source)] = source
             x[row, 1, : len(tokens)] = y[row, : len(tokens)] = tokens

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from fedgen.data.conversations import Conversation, Message
@@ -36,10 +35,14 @@ FIXED_DATE = {
 
 @dataclass(frozen=True)
 class Decoding:
-    """Greedy decoding of at most `max_new_tokens` tokens, which ends before any token of `stop`."""
+    """Greedy decoding of at most `max_new_tokens` tokens, which ends before any token of `stop`.
+
+    tokenizer: That of transformers, which some generation settings need, such as `stop_strings`.
+    """
 
     max_new_tokens: int
     stop: tuple[int, ...]
+    tokenizer: Any = None
 
 
 Generate = Callable[[Sequence[Sequence[int]], Decoding], list[list[int]]]
@@ -52,18 +55,31 @@ class Example(NamedTuple):
     tokens: The whole conversation, or only the answer for an encoder-decoder model.
     scored: For each token, whether it belongs to an answer.
     source: The input of the encoder, if there is one.
+    changes: What the template or the tokenizer has done to the messages, in words.
     """
 
     tokens: list[int]
     scored: list[bool]
     source: Sequence[int] = ()
+    changes: tuple[str, ...] = ()
+
+
+class Cut(NamedTuple):
+    """A conversation up to the start or the end of an answer."""
+
+    text: str
+    tokens: list[int]
 
 
 @dataclass(frozen=True)
 class ChatFormat:
-    """The format in which a pretrained model reads conversations."""
+    """The format in which a pretrained model reads conversations.
+
+    legacy: Tokenise the text of the finished conversation, whatever it lacks, as older runs did.
+    """
 
     tokenizer: PretrainedTokenizer
+    legacy: bool = False
 
     @lazy_property
     def template(self) -> str:
@@ -78,25 +94,57 @@ class ChatFormat:
         """Return the tokens after which the model generates its answer."""
         messages, backend = conversation.prompt, self.tokenizer.backend
         if backend.chat_template or not self.tokenizer.is_encoder_decoder:
-            return self._tokens([self._rendered(conversation, messages, is_prompt=True)])[0]
+            return self._cut(conversation, messages, is_prompt=True).tokens
         if any(message["role"] == "assistant" for message in messages):
             text = self._rendered(conversation, messages, is_prompt=True)
         else:
             text = "\n\n".join(message["content"] for message in messages)
         return list(backend(text, verbose=False)["input_ids"])
 
-    def examples(self, conversations: Sequence[Conversation]) -> list[list[Example]]:
-        """Tokenise conversations. Each gives one example, or one per answer if the answers cannot share a sequence.
+    def examples(self, conversation: Conversation) -> list[Example]:
+        """Tokenise a conversation, into one example or, if its answers cannot share a sequence, one per answer.
 
         Raises SettingError with the line of a conversation that the template rejects.
         """
+        parts = [*_up_to_each_answer(conversation)]
         if self.tokenizer.is_encoder_decoder:
-            return [[*map(self._source_and_target, _up_to_each_answer(each))] for each in conversations]
-        if MARKS_ANSWERS.search(self.template):
-            return [[self._marked(each)] for each in conversations]
-        cut = [self._cuts(each) for each in conversations]
-        tokens = iter(self._tokens([text for sequences in cut for texts in sequences for text in texts]))
-        return [[_example([*islice(tokens, len(texts))]) for texts in sequences] for sequences in cut]
+            has_template = bool(self.tokenizer.backend.chat_template)
+            texts = [self._rendered(each, each.prompt, is_prompt=True) for each in parts] if has_template else []
+            lost = [_left_out(each.prompt, text) for each, text in zip(parts, texts, strict=False)]
+            examples = [*map(self._source_and_target, parts)]
+        elif MARKS_ANSWERS.search(self.template) and (marked := self._marked(conversation)):
+            lost = [_left_out(conversation.messages, self._rendered(conversation, conversation.messages))]
+            examples = [marked]
+        else:
+            turns = [*map(self._before_and_after, parts)]
+            lost = [_left_out(each.messages, after.text) for each, (_, after) in zip(parts, turns, strict=True)]
+            cuts = [cut for turn in turns for cut in turn]
+            # Some templates write an earlier answer differently from the last one.
+            is_shared = all(cuts[-1].text.startswith(cut.text) for cut in cuts)
+            examples = [_example(cuts)] if is_shared else [*map(_example, turns)]
+        changes = [f"the chat template leaves out or rewrites {role} messages" for role in sorted(set().union(*lost))]
+        changes += self._misread(conversation, examples[-1])
+        return [example._replace(changes=tuple(changes)) for example in examples]
+
+    def _misread(self, conversation: Conversation, example: Example) -> list[str]:
+        """Describe the text of messages that the tokenizer does not read as text."""
+        backend, (special, unknown) = self.tokenizer.backend, self._special
+        found = ["text that the tokenizer lacks becomes its unknown token"] * (
+            unknown is not None and unknown in (*example.tokens, *example.source)
+        )
+        if special.search("\n".join(each["content"] for each in conversation.messages)):
+            is_text = not (self.legacy or self.tokenizer.is_encoder_decoder)
+            is_text = is_text and getattr(backend, "sanitize_control_tokens", False)
+            found += ["special tokens in messages are read as control tokens, not as text"] * (not is_text)
+        return found
+
+    @lazy_property
+    def _special(self) -> tuple[re.Pattern[str], int | None]:
+        """A pattern of the special tokens, and the unknown token unless it has another role too."""
+        backend = self.tokenizer.backend
+        names = [token.content for token in backend.added_tokens_decoder.values() if token.special]
+        is_own = backend.unk_token_id not in (backend.eos_token_id, backend.bos_token_id)
+        return re.compile("|".join(map(re.escape, names)) or "(?!)"), backend.unk_token_id if is_own else None
 
     def _source_and_target(self, conversation: Conversation) -> Example:
         backend = self.tokenizer.backend
@@ -105,29 +153,45 @@ class ChatFormat:
             target.append(backend.eos_token_id)
         return Example(target, [True] * len(target), self.prompt_tokens(conversation))
 
-    def _marked(self, conversation: Conversation) -> Example:
+    def _marked(self, conversation: Conversation) -> Example | None:
+        """Apply the template's own mask. Return None if transformers gives that only for other tokens."""
+        messages = conversation.messages
         options = {"tokenize": True, "return_dict": True, "return_assistant_tokens_mask": True}
-        encoded = self._applied(conversation, conversation.messages, **options, tokenizer_kwargs={"verbose": False})
-        return Example(list(encoded["input_ids"]), [*map(bool, encoded["assistant_masks"])])
+        encoded = self._applied(conversation, messages, **options, tokenizer_kwargs={"verbose": False})
+        tokens, scored = list(encoded["input_ids"]), [*map(bool, encoded["assistant_masks"])]
+        for number in conversation.masked:
+            if 0 < number < len(messages) and messages[number]["role"] == "assistant":
+                cuts = (self._cut(conversation, messages[:count]).tokens for count in (number, number + 1))
+                start, end = (_common_length(cut, tokens) for cut in cuts)
+                scored[start:end] = [False] * (end - start)
+        return Example(tokens, scored) if self.legacy or tokens == self._cut(conversation, messages).tokens else None
 
-    def _cuts(self, conversation: Conversation) -> list[list[str]]:
-        """Return the text of each sequence up to the start and up to the end of each of its answers.
-
-        Some templates write an earlier answer differently from the last one. Each answer then gets its own sequence.
-        """
-        turns = [self._before_and_after(each) for each in _up_to_each_answer(conversation)]
-        texts = [text for turn in turns for text in turn]
-        return [texts] if all(map(texts[-1].startswith, texts)) else turns
-
-    def _before_and_after(self, conversation: Conversation) -> list[str]:
-        before = self._rendered(conversation, conversation.prompt, is_prompt=True)
-        after = self._rendered(conversation, conversation.messages)
-        if after.startswith(before):
-            return [before, after]
-        start = after.rstrip().removesuffix(self._ending).rfind(str(conversation.answer).strip())
+    def _before_and_after(self, conversation: Conversation) -> tuple[Cut, Cut]:
+        """Return a conversation up to the start and up to the end of its last answer."""
+        before = self._cut(conversation, conversation.prompt, is_prompt=True)
+        after = self._cut(conversation, conversation.messages)
+        if after.text.startswith(before.text):
+            return before, after
+        answer = str(conversation.answer).strip()
+        start = after.text.rstrip().removesuffix(self._ending).rfind(answer)
         if start < 0:
             raise SettingError(f"{conversation.place}: the model's chat template leaves out or rewrites the answer")
-        return [after[:start], after]
+        head = Cut(after.text[:start], self._tokens(after.text[:start]))
+        if after.tokens != self._tokens(after.text):  # control tokens were read as text: compare with another answer
+            other = {"role": "assistant", "content": "y" if answer.startswith("x") else "x"}
+            head = Cut(head.text, self._cut(conversation, (*conversation.prompt, other)).tokens)
+        if self.legacy or _left_out(conversation.prompt, head.text) <= _left_out(conversation.prompt, before.text):
+            return head, after
+        # The template writes a message only before an unanswered prompt, which is what the model gets in generation.
+        tokens = after.tokens[_common_length(head.tokens, after.tokens) :]
+        return before, Cut(before.text + after.text[start:], [*before.tokens, *tokens])
+
+    def _cut(self, conversation: Conversation, messages: Sequence[Message], is_prompt: bool = False) -> Cut:
+        text = self._rendered(conversation, messages, is_prompt)
+        if self.legacy:
+            return Cut(text, self._tokens(text))
+        options = {"add_generation_prompt": is_prompt, "return_dict": False, "tokenizer_kwargs": {"verbose": False}}
+        return Cut(text, list(self._applied(conversation, messages, tokenize=True, **options)))
 
     def _rendered(self, conversation: Conversation, messages: Sequence[Message], is_prompt: bool = False) -> str:
         return str(self._applied(conversation, messages, tokenize=False, add_generation_prompt=is_prompt))
@@ -138,10 +202,10 @@ class ChatFormat:
         except Exception as error:  # a template may raise anything
             raise SettingError(f"{conversation.place}: the model's chat template rejects it ({error})") from error
 
-    def _tokens(self, texts: Sequence[str]) -> list[list[int]]:
+    def _tokens(self, text: str) -> list[int]:
         """The template has already written the special tokens."""
         options = {"add_special_tokens": False, "return_attention_mask": False, "verbose": False}
-        return list(self.tokenizer.backend([*texts], **options)["input_ids"])
+        return list(self.tokenizer.backend(text, **options)["input_ids"])
 
     @lazy_property
     def _ending(self) -> str:
@@ -156,6 +220,25 @@ class ChatFormat:
                 return ending
         return ""
 
+    def split_last_answer(self, tokens: list[int], start: int) -> tuple[list[int], list[int]]:
+        """Return the prompt as generation has it, and the answer, of a sample whose last scored tokens begin there.
+
+        The loss may cover a part of the generation prompt, and a finished conversation may lack its end.
+        """
+        header = self._generation_prompt
+        places = range(max(0, start - len(header)), start + 1)
+        length, place = max((_common_length(header, tokens[place:]), place) for place in places)
+        if not length:
+            return tokens[:start], tokens[start:]
+        return [*tokens[:place], *header], tokens[max(start, place + length) :]
+
+    @lazy_property
+    def _generation_prompt(self) -> list[int]:
+        """The tokens that `add_generation_prompt` appends."""
+        probe = Conversation("a test", ({"role": "user", "content": "a"},))
+        without, whole = (self._cut(probe, probe.messages, is_prompt).tokens for is_prompt in (False, True))
+        return whole[_common_length(without, whole) :]
+
     @lazy_property
     def stop(self) -> tuple[int, ...]:
         """The tokens that end an answer: those that end a text, and the one that ends a turn."""
@@ -163,7 +246,7 @@ class ChatFormat:
         added = {*backend.all_special_ids, *backend.get_added_vocab().values()}
         declared = settings_in(self.tokenizer.home, "generation_config.json").get("eos_token_id")
         ends = {backend.eos_token_id, *(declared if isinstance(declared, list) else [declared])} & added
-        (ending,) = self._tokens([self._ending])
+        ending = self._tokens(self._ending)
         if ending and (len(ending) == 1 or ending[0] in added):
             ends.add(ending[0])
         return tuple(sorted(ends))
@@ -189,18 +272,24 @@ def _fixed_date(call: re.Match[str]) -> str:
 
 def _up_to_each_answer(conversation: Conversation) -> Iterator[Conversation]:
     for number, message in enumerate(conversation.messages):
-        if number and message["role"] == "assistant":
-            yield Conversation(conversation.place, conversation.messages[: number + 1])
+        if number and message["role"] == "assistant" and number not in conversation.masked:
+            yield replace(conversation, messages=conversation.messages[: number + 1])
 
 
-def _example(cuts: Sequence[list[int]]) -> Example:
+def _left_out(messages: Sequence[Message], text: str) -> set[str]:
+    """Return the roles of the messages whose content is not in a text, apart from white space."""
+    text = "".join(text.split())
+    return {each["role"] for each in messages if "".join(each["content"].split()) not in text}
+
+
+def _example(cuts: Sequence[Cut]) -> Example:
     """Mark the answers, given the tokens up to the start and up to the end of each.
 
     A token that merges the end of a prompt with the start of its answer belongs to the answer.
     """
-    whole = cuts[-1]
+    whole = cuts[-1].tokens
     scored = [False] * len(whole)
-    ends = [_common_length(tokens, whole) for tokens in cuts]
+    ends = [_common_length(cut.tokens, whole) for cut in cuts]
     for start, end in zip(ends[::2], ends[1::2], strict=True):
         scored[start:end] = [True] * (end - start)
     return Example(whole, scored)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from importlib import import_module, metadata
 from io import StringIO
 from pathlib import Path
@@ -25,10 +25,7 @@ from fedgen.files.progress import say
 from fedgen.files.toml_json import Json
 
 FILES = ("*.json", "*.txt", "*.model", "*.safetensors", "*.jinja", "README.md")
-"""What is loaded of a model: never pickles or code."""
-
-BESIDE = ("onnx/*", "openvino/*", "coreml/*", "original/*", "*.fp16.safetensors", "*.bf16.safetensors")
-"""The same weights in other forms."""
+"""The files of a local model that its hash covers."""
 
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -211,23 +208,18 @@ def _sha256(path: Path, written: int) -> str:
 
 
 def _of_hub(name: str, revision: str | None, weights: bool) -> Snapshot:
-    hub = package("huggingface_hub")
-    wanted = {"repo_id": name, "revision": revision, "allow_patterns": [*FILES], "ignore_patterns": [*BESIDE]}
     if revision and COMMIT.fullmatch(revision):  # which never changes: nobody is asked again
         with suppress(OSError, ValueError):
-            folder = Path(hub.snapshot_download(**wanted, local_files_only=True))
-            if (folder / "config.json").exists() and _weights_in(folder):
+            folder, _ = _download(name, revision, weights=True, is_local=True)
+            if _is_complete(folder):
                 return Snapshot(name, folder.name, folder)
-    with suppress(Exception):  # the download below fails as well, and says why
-        if not weights and _missing_bytes(wanted) >= 4 * LARGE:
-            light = {**wanted, "ignore_patterns": [*BESIDE, "*.safetensors"]}
-            folder = Path(hub.snapshot_download(**light, tqdm_class=_progress(name)))
-            return Snapshot(name, folder.name, folder)
     try:
-        folder = Path(hub.snapshot_download(**wanted, tqdm_class=_progress(name)))
+        folder, weights = _download(name, revision, weights)
     except Exception as error:  # of many kinds: of the hub, of its transport, of the disk
-        raise SettingError(f"{name!r} {_why(error, name, revision)}") from error
-    if not _weights_in(folder):
+        if (cached := _cached(name, revision)) is None:
+            raise SettingError(f"{name!r} {_why(error, name, revision)}") from error
+        folder = cached
+    if weights and not _is_complete(folder):
         raise SettingError(
             f"{name!r} has no weights as .safetensors, and no others are loaded, as they can hold code; choose another "
             "model, or save it so by `save_pretrained` and name the folder"
@@ -235,10 +227,57 @@ def _of_hub(name: str, revision: str | None, weights: bool) -> Snapshot:
     return Snapshot(name, folder.name, folder)
 
 
-def _missing_bytes(wanted: dict[str, Any]) -> int:
-    """Of the weights that a download would fetch."""
-    files = package("huggingface_hub").snapshot_download(**wanted, dry_run=True, tqdm_class=_progress(""))
-    return sum(file.file_size for file in files if file.will_download and file.filename.endswith(".safetensors"))
+def _download(name: str, revision: str | None, weights: bool, is_local: bool = False) -> tuple[Path, bool]:
+    """Fetch a model's card and settings, and then only the files that these or transformers ask for; never code.
+
+    weights: Whether large ones are fetched too. is_local: Only look the files up in the cache.
+
+    Returns the folder, and whether weights were fetched.
+    """
+    hub = package("huggingface_hub")
+    fetch = partial(hub.snapshot_download, repo_id=name, local_files_only=is_local, tqdm_class=_progress(name))
+    folder = Path(fetch(revision=revision, allow_patterns=["*.json", "README.md"], ignore_patterns=["*/*"]))
+    fetch = partial(fetch, revision=folder.name)
+    if not is_local:
+        with suppress(Exception), quiet():  # a model of images has no tokenizer
+            package("transformers").AutoTokenizer.from_pretrained(name, revision=folder.name, trust_remote_code=False)
+    modules: Any = settings_in(str(folder), "modules.json")  # further layers of a sentence encoder
+    others = [f"{module['path']}/{pattern}" for module in modules if module["path"] for pattern in FILES]
+    files = [*others, *_weight_files(folder)]
+    if not weights and sum(each.file_size for each in fetch(allow_patterns=files, dry_run=True)) >= 4 * LARGE:
+        return folder, False
+    fetch(allow_patterns=["config.json", *others, _weight_files(folder)[0]])
+    fetch(allow_patterns=["config.json", *_weight_files(folder)])  # shards, unless there was a single file
+    return folder, True
+
+
+def _weight_files(folder: Path) -> list[str]:
+    """Return the names of the files from which transformers loads the weights, as the model's settings give them."""
+    constants = package("huggingface_hub.constants")
+    named = str(settings_in(str(folder), "config.json").get("transformers_weights", ""))
+    single = named if named.endswith(".safetensors") else constants.SAFETENSORS_SINGLE_FILE
+    index = settings_in(str(folder), named if named.endswith(".json") else constants.SAFETENSORS_INDEX_FILE)
+    if not (folder / "config.json").exists():
+        return ["adapter_model.safetensors", single]
+    shards = sorted({name for name in index.get("weight_map", {}).values() if name.endswith(".safetensors")})
+    is_sharded = shards and all((folder / name).exists() for name in shards)
+    return shards if is_sharded else [single] if (folder / single).exists() else [single, *shards]
+
+
+def _is_complete(folder: Path) -> bool:
+    """Return whether a snapshot has all of its weights."""
+    if not (folder / "config.json").exists():  # an adapter, or a sentence encoder with subfolders
+        return bool(_weights_in(folder))
+    return all((folder / name).exists() for name in _weight_files(folder))
+
+
+def _cached(name: str, revision: str | None) -> Path | None:
+    """Return the folder of a model that transformers has downloaded, which lacks the files that it does not read."""
+    with suppress(OSError, ValueError):
+        config = package("huggingface_hub").try_to_load_from_cache(name, "config.json", revision=revision)
+        if isinstance(config, str) and _is_complete(Path(config).parent):
+            return Path(config).parent
+    return None
 
 
 def _why(error: BaseException, name: str, revision: str | None) -> str:

@@ -31,6 +31,7 @@ class Prompts(Intake):
     """The fields are the parameters of the data set "chat".
 
     is_chat: Whether prompts go through the chat template. Otherwise the model continues them as they are.
+    legacy: True in the records of older runs, which lack the field.
     """
 
     name: ClassVar[str] = "prompts"
@@ -44,6 +45,8 @@ class Prompts(Intake):
     max_new_tokens: int = 256
     answer_pattern: str | None = None
     is_chat: bool = True
+    messages: str | None = None
+    legacy: bool = True
 
     def chat_format(self) -> ChatFormat:
         """Load the tokenizer. Raises SettingError if it is not one of transformers."""
@@ -52,7 +55,7 @@ class Prompts(Intake):
             raise SettingError(
                 f"data.dataset.tokenizer = {self.tokenizer!r} cannot format conversations; name a Hugging Face model"
             )
-        return ChatFormat(tokenizer)
+        return ChatFormat(tokenizer, self.legacy)
 
     def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:
         _refuse_arrays()
@@ -62,13 +65,13 @@ class Prompts(Intake):
 
     @property
     def columns(self) -> Columns:
-        return Columns(self.prompt, self.completion, needs_answer=False)
+        return Columns(self.prompt, self.completion, needs_answer=False, messages=self.messages, legacy=self.legacy)
 
     def records(self, data: Any) -> list[Record]:
         """Return the records of a file, or of a text, a list of texts, conversations or records, or a data frame."""
         if isinstance(data, Path):
             if existing(data, self.what, (*IMAGE_SUFFIXES, *ARRAYS)).suffix.lower() not in PLAIN:
-                return [*read_records(data, self.columns.is_header)]
+                return [*read_records(data, self.columns.is_header, self.legacy)]
             lines = enumerate(re.split("\r*\n|\r", read_text(data).content), 1)
             return [(f"{data}, line {number}", {"prompt": line}) for number, line in lines if line.strip()]
         if isinstance(data, Frame):
@@ -94,13 +97,14 @@ class Prompts(Intake):
         An answer with unknown tokens is never matched, because the model cannot write it.
         """
         form = self.chat_format()
-        prompts, answers = zip(*_last_answers(x.cpu(), y.cpu(), form.tokenizer.padding), strict=True)
+        prompts, answers = zip(*_last_answers(x.cpu(), y.cpu(), form), strict=True)
         limit = self.max_new_tokens
         if self.answer_pattern is None:  # a text that is much longer than its reference cannot equal it
             limit = min(limit, 2 * max(map(len, answers)) + 8)
-        generated = [self._compared(form.text(each)) for each in generate(prompts, Decoding(limit, form.stop))]
+        decoding = Decoding(limit, form.stop, form.tokenizer.backend)
+        generated = [self._compared(form.text(each)) for each in generate(prompts, decoding)]
         references = [self._compared(form.text(each, keep_unknown=True)) for each in answers]
-        is_equal = [found is not None and found == wanted for found, wanted in zip(generated, references, strict=True)]
+        is_equal = [bool(found) and found == wanted for found, wanted in zip(generated, references, strict=True)]
         return torch.tensor(is_equal, dtype=torch.float64, device=y.device)
 
     def _compared(self, text: str) -> str | None:
@@ -124,12 +128,12 @@ def _is_record(data: Mapping[str, Any]) -> bool:
     return any(isinstance(value, str) or _is_conversation(value) for value in data.values())
 
 
-def _last_answers(x: Tensor, y: Tensor, padding: int) -> Iterator[tuple[list[int], list[int]]]:
+def _last_answers(x: Tensor, y: Tensor, form: ChatFormat) -> Iterator[tuple[list[int], list[int]]]:
     """Yield the tokens of the prompt and of the last answer of each sample."""
     for inputs, targets in zip(x, y, strict=True):
         scored = (targets != IGNORED).nonzero().flatten().tolist()
         if inputs.dim() == 2:
-            yield inputs[0][~filling(inputs[:1], padding)[0]].tolist(), targets[scored].tolist()
+            yield inputs[0][~filling(inputs[:1], form.tokenizer.padding)[0]].tolist(), targets[scored].tolist()
             continue
         start = next(place for place in reversed(scored) if not place or targets[place - 1] == IGNORED)
-        yield inputs[: start + 1].tolist(), targets[start : scored[-1] + 1].tolist()
+        yield form.split_last_answer([*inputs[: scored[-1] + 1].tolist(), int(targets[scored[-1]])], start + 1)

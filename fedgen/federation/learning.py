@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from fedgen.evaluation.losses import WeighedCrossEntropy, balanced, cross_entrop
 from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_takes
 from fedgen.federation.custom_training import fit_of, has_custom_loop
+from fedgen.federation.model_checks import check_tokens
 from fedgen.federation.probing import Findings, probe_model, weights_of
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
@@ -37,6 +39,7 @@ from fedgen.models.recompute import blocks_of
 from fedgen.models.saved import SavedModel, SingleModel
 from fedgen.models.subsets import Subset, freeze_statistics, keep_evaluation_mode, reinitialised_parameters
 from fedgen.models.task_modules import LanguageModel, Pretrained
+from fedgen.models.weight_files import fit_weights
 from fedgen.own_code import format_exception
 from fedgen.parameters import Tensors
 from fedgen.settings.experiment import Experiment
@@ -71,6 +74,7 @@ def tried_model(experiment: Experiment, dataset: Dataset, streams: Streams, find
         model = model.but(weightless=weights_of(model) >= (LARGE if is_planning() else HUGE))
     if findings is None:
         _check_module(experiment, model)
+        check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _drops(section))
         if experiment.training.fit:  # it may mix inputs, differentiate them, or read frozen layers through hooks
             frozen = frozen.without_cache()
@@ -202,7 +206,7 @@ def _begun(make: Callable[[], nn.Module], section: ModelSection, last_layer: Las
             if not isinstance(subset, Lora):
                 merge_adapter(module, adapter)
         elif section.weights is not None:
-            load_weights(module, section.weights)
+            load_weights(module, section.weights, partial(fit_weights, module, last_layer))
         subset.choose(module)
         if section.frozen_statistics:
             keep_evaluation_mode(module, dropout=bool(section.frozen_dropout))

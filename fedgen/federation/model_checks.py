@@ -13,6 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
+from fedgen.models.task_modules import LanguageModel, Outputs
 from fedgen.own_code import format_exception
 from fedgen.settings.sections import ModelSection
 
@@ -41,6 +42,19 @@ def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
     finally:
         model.module.train()
     return check_outputs(section, outputs, x)
+
+
+def check_tokens(section: ModelSection, module: object, dataset: Dataset) -> None:
+    """A pretrained model must have an embedding for every token of the data. Its tokenizer may have further ones."""
+    if not isinstance(module, LanguageModel | Outputs):
+        return
+    targets = (dataset.y, dataset.test_y) if dataset.kind == "tokens" else ()
+    largest = max(int(part.max()) for part in (dataset.x, dataset.test_x, *targets) if part.numel())
+    if largest >= (known := module.model.get_input_embeddings().num_embeddings):
+        raise SettingError(
+            f"model.name {section.name!r} has {known:,} embeddings, and the data have the token {largest:,}; save the "
+            "model after model.resize_token_embeddings(len(tokenizer)), or take the tokenizer that it learned with"
+        )
 
 
 def check_outputs(section: ModelSection, outputs: object, x: Tensor) -> Tensor:

@@ -14,6 +14,7 @@ from fedgen.data.hub import display_name, has_weights
 from fedgen.data.lazy_samples import is_random
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
+from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array
@@ -51,6 +52,7 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
         *(federation.dataset.remarks if of_data else ()),
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *federation.method.notes(),
+        *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
     ]
     if experiment.apart:

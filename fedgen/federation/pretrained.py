@@ -42,11 +42,13 @@ def pin_revisions(experiment: Experiment, revisions: Mapping[str, str] = NEWEST)
     reads: Table = {}
     if registry.is_pretrained(model.name):
         snapshot = Snapshot.of(model.name, model.params["revision"] or revisions.get(model.name), weights=False)
-        _check_is_no_adapter(snapshot)
+        _check_has_no_adapter(model.name, str(snapshot.folder))
         own = {"tokenizer": model.name, "revision": snapshot.revision}
         reads = own if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot) else {}
-    elif model.name == "transformers" and dataset.name == "chat" and dataset.params["tokenizer"] == "model":
-        reads = {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
+    elif model.name == "transformers":
+        _check_has_no_adapter(model.params["folder"], model.params["folder"])
+        if dataset.name == "chat" and dataset.params["tokenizer"] == "model":
+            reads = {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
     for key in READERS:
         name = str(dataset.params.get(key, ""))
         if registry.is_pretrained(name) and not reads:
@@ -62,13 +64,19 @@ def pin_revisions(experiment: Experiment, revisions: Mapping[str, str] = NEWEST)
     return experiment.replace(**changes) if changes else experiment
 
 
-def _check_is_no_adapter(model: Snapshot) -> None:
-    folder = str(model.folder)
-    if (adapter := settings_in(folder, ADAPTER_CONFIG)) and not settings_in(folder, "config.json"):
+def _check_has_no_adapter(name: str, folder: str) -> None:
+    """Raise SettingError for a folder with an adapter, which transformers would attach whenever peft is installed."""
+    if not (adapter := settings_in(folder, ADAPTER_CONFIG)):
+        return
+    if settings_in(folder, "config.json"):
         raise SettingError(
-            f"model.name {model.name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
-            f'model.weights = {folder!r} and model.trained = "lora"'
+            f"the model {name!r} has an adapter beside its weights; move the files adapter_* into a folder of their "
+            "own, and name that in model.weights to start from the adapter"
         )
+    raise SettingError(
+        f"model.name {name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
+        f'model.weights = {folder!r} and model.trained = "lora"'
+    )
 
 
 def with_lora_settings(experiment: Experiment) -> Experiment:

@@ -22,8 +22,10 @@ TITLE_ROWS = 20
 """The number of rows in which the header of a table is looked for."""
 
 
-def read_records(path: Path, is_header: Callable[[Collection[str]], bool]) -> Iterator[Placed]:
+def read_records(path: Path, is_header: Callable[[Collection[str]], bool], legacy: bool = False) -> Iterator[Placed]:
     """Yield the records of a file. `is_header` recognises the column names of a table below its title rows.
+
+    legacy: Drop the backslashes of a CSV file with escaped quotation marks, as older runs did.
 
     Raises SettingError with the first line that cannot be read.
     """
@@ -38,7 +40,7 @@ def read_records(path: Path, is_header: Callable[[Collection[str]], bool]) -> It
         return iter(())
     if is_json_lines(path) or path.name.lower().removesuffix(".gz").endswith(".json") or content.lstrip()[0] == "{":
         return _of_json(path, with_line_feeds(content))
-    return _of_table(path, rows_of(content, path, verbatim=True, drops_backslashes=True)[0], is_header)
+    return _of_table(path, rows_of(content, path, verbatim=True, drops_backslashes=legacy)[0], is_header)
 
 
 def _of_json(path: Path, content: str) -> Iterator[Placed]:

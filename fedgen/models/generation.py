@@ -66,10 +66,11 @@ def generate(
     order = sorted(range(len(prompts)), key=lambda row: len(prompts[row]))
     answers: list[list[int]] = [[] for _ in prompts]
     by_length = isinstance(module, LanguageModel) and not module.batches_any_lengths
+    at_once = 1 if isinstance(module, LanguageModel) and not module.generates_in_batches else PROMPTS_AT_ONCE
     for (limit, _), group in groupby(order, key=lambda row: (limits[row], by_length and len(prompts[row]))):
         rows = [*group] if limit > 0 else []
-        for first in range(0, len(rows), PROMPTS_AT_ONCE):
-            some = rows[first : first + PROMPTS_AT_ONCE]
+        for first in range(0, len(rows), at_once):
+            some = rows[first : first + at_once]
             tensors = [torch.tensor(prompts[row]) for row in some]
             ids = nn.utils.rnn.pad_sequence(tensors, batch_first=True, padding_value=NO_TOKEN).to(device)
             own = replace(decoding, max_new_tokens=limit)

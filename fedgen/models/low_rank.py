@@ -114,6 +114,9 @@ class Lora(Subset):
         Field(description="instead of patterns, as in peft: names of layers, a regular expression or all-linear"),
     ] = None
     freeze_a: Annotated[bool, Field(description="FFA-LoRA: train only B, so that averaging is exact")] = False
+    grouped: Annotated[
+        bool, Field(description="by default also adapt the grouped convolutions of a Hugging Face model, unlike peft")
+    ] = False
     legacy: Legacy = False
 
     find_last_layer: FindLastLayer = made_last
@@ -131,6 +134,7 @@ class Lora(Subset):
             paths = tuple(f"{path}." for path, _ in module.named_modules() if is_named(path, CLASSIFIERS))
             head |= {name for name in parameters if name.startswith(paths)}
             usual = {name for name in usual if is_ordinary(layers[name])}
+            usual = {name for name in usual if self.grouped or getattr(layers[name], "groups", 1) == 1}
         chosen = self._chosen(module, matrices, usual) - head
         if not chosen:
             raise SettingError(
@@ -152,16 +156,16 @@ class Lora(Subset):
         names = {id(each): name for name, each in module.named_parameters() if name in matrices}
         layers = dict((module.model if isinstance(module, Pretrained) else module).named_modules())
         weights = {path: names[key] for path in layers if (key := id(layers[path]._parameters.get("weight"))) in names}
-        if targets == ALL_LINEAR:
+        if isinstance(targets, str) and targets.lower() == ALL_LINEAR:
             linear = (path for path in weights if is_ordinary(layers[path]) and layers[path].weight.dim() == 2)
             return {weights[path] for path in linear} & usual
         wanted = [targets] if isinstance(targets, str) else targets
-        for target in wanted:
-            if not any(self._matches(path, target) for path in weights):
-                known = {path.rpartition(".")[2] for path in weights}
-                advice = f'write a name as a list, ["{target}"]' if target in known else suggest(target, sorted(known))
-                raise SettingError(f"model.trained.target_modules: no layer with a weight matches {target!r}; {advice}")
-        return {name for path, name in weights.items() if any(self._matches(path, target) for target in wanted)}
+        chosen = {name for path, name in weights.items() if any(self._matches(path, target) for target in wanted)}
+        if wanted and not chosen:  # as in peft, one match is enough
+            known, target = {path.rpartition(".")[2] for path in weights}, wanted[0]
+            advice = f'write a name as a list, ["{target}"]' if target in known else suggest(target, sorted(known))
+            raise SettingError(f"model.trained.target_modules: no layer with a weight matches {target!r}; {advice}")
+        return chosen
 
     def _matches(self, path: str, target: str) -> bool:
         if not isinstance(self.target_modules, str):

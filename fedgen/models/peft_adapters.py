@@ -13,6 +13,7 @@ from fedgen.data.adapter_files import PREFIX, Adapter
 from fedgen.errors import SettingError
 from fedgen.files.toml_json import Json
 from fedgen.models.low_rank import CLASSIFIERS, LowRank, is_named, is_ordinary, is_transposed
+from fedgen.models.pretrained import class_order, have_names, head_of
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.parameters import Tensors
 
@@ -37,7 +38,7 @@ def load_saved_modules(module: nn.Module, adapter: Adapter) -> None:
     assert isinstance(module, Pretrained)
     parameters = dict(base.named_parameters(remove_duplicate=False))
     tensors: dict[str, Tensor] = {**parameters, **dict(base.named_buffers())}
-    for name, value in adapter.saved.items():
+    for name, value in _with_head_for(base, adapter).items():
         if name not in tensors or tensors[name].shape != value.shape:
             found = f"the model's is {list(tensors[name].shape)}" if name in tensors else "the model has none"
             _refuse(adapter, f"has a tensor {name!r} of {list(value.shape)}, and {found}; check model.name")
@@ -47,6 +48,24 @@ def load_saved_modules(module: nn.Module, adapter: Adapter) -> None:
             _refuse(adapter, f"unties {name!r}; merge it with peft, and name the saved model in model.name")
         tensors[name].data = value.clone()
         module.new |= {f"model.{name}"} if name in parameters else set()
+
+
+def head_order(base: Any, adapter: Adapter) -> list[int] | None:
+    """Return the output of an adapter's head for each class of a model, or None if the head is for other classes."""
+    classes = [name for _, name in sorted(base.config.id2label.items())]
+    order = class_order(dict(enumerate(adapter.classes)), classes)
+    is_numbered = len(classes) == len(adapter.classes) and not (have_names(classes) and have_names(adapter.classes))
+    return [*range(len(classes))] if tuple(classes) == adapter.classes or (is_numbered and not order) else order
+
+
+def _with_head_for(base: Any, adapter: Adapter) -> Tensors:
+    """Return the saved tensors with the head's rows in the order of the model's classes, or without the head."""
+    if not adapter.classes or base.can_generate():
+        return adapter.saved
+    order, (path, _) = head_order(base, adapter), head_of(base, base.config.num_labels)
+    head = {f"{path}.weight", f"{path}.bias"}
+    kept = {name: value for name, value in adapter.saved.items() if order or name not in head}
+    return {name: value[order] if name in head else value for name, value in kept.items()}
 
 
 def _weight_of(layer: Any) -> Tensor | None:
@@ -133,7 +152,8 @@ def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tu
     for name in saved:
         tensors |= {f"{name}.{key}": value for key, value in layers[name].state_dict().items()}
     short = sorted({name.rpartition(".")[2] for name in adapted})
-    is_enough = {name for name in layers if is_named(name, short)} == adapted.keys()
+    # peft extends short names to the routed experts, so a model with experts gets full names.
+    is_enough = {name for name in layers if is_named(name, [*short, "experts"])} == adapted.keys()
     config: dict[str, Json] = {
         "peft_type": "LORA",
         "task_type": _task_of(module),

@@ -104,7 +104,7 @@ def with_head(loader: str, folder: str, targets: Targets, outputs: int, keep: bo
     the classes of the model or of the data are only numbered, or if `keep` is set.
     """
     known = from_folder("AutoConfig", folder).id2label
-    order = _places(known, targets.names)
+    order = class_order(known, targets.names)
     if order is None and targets.names:
         labels = dict(enumerate(targets.names))
         settings = {**settings, "id2label": labels, "label2id": {label: place for place, label in labels.items()}}
@@ -113,31 +113,37 @@ def with_head(loader: str, folder: str, targets: Targets, outputs: int, keep: bo
     model, loading_info = from_folder(loader, folder, **settings)
     others = (each if isinstance(each, str) else each[0] for each in loading_info["mismatched_keys"])
     new = {*loading_info["missing_keys"], *others}
-    if not keep and order is None and _have_names([*known.values()]) and _have_names(targets.names):
+    if not keep and order is None and have_names([*known.values()]) and have_names(targets.names):
         new |= _renew_head(model, outputs, new)
     return model, sorted(new), order
 
 
-def _have_names(classes: Sequence[str]) -> bool:
+def have_names(classes: Sequence[str]) -> bool:
     """Return whether classes are more than numbered, as "0" and transformers' default "LABEL_0" are."""
     return not all(name.removeprefix("LABEL_").isdecimal() for name in classes)
 
 
-def _renew_head(model: Any, outputs: int, new: set[str]) -> set[str]:
-    """Initialise the last linear layer with so many outputs, unless it is new; return the names of its parameters."""
+def head_of(model: nn.Module, outputs: int) -> tuple[str, nn.Linear | None]:
+    """Return the name of the last linear layer with so many outputs, and the layer."""
     layers = [(path, part) for path, part in model.named_modules() if isinstance(part, nn.Linear)]
-    path, head = next((each for each in reversed(layers) if each[1].out_features == outputs), ("", None))
+    return next((each for each in reversed(layers) if each[1].out_features == outputs), ("", None))
+
+
+def _renew_head(model: Any, outputs: int, new: set[str]) -> set[str]:
+    """Initialise the head, unless it is new; return the names of its parameters."""
+    path, head = head_of(model, outputs)
     if head is None or f"{path}.weight" in new:
         return set()
     head.weight = nn.Parameter(getattr(model.config, "initializer_range", 0.02) * torch.randn(head.weight.shape))
-    head.bias = None if head.bias is None else nn.Parameter(torch.zeros(outputs))
+    if "bias" in dict(head.named_parameters()):
+        head.bias = nn.Parameter(torch.zeros(outputs))
     return {f"{path}.{name}" for name, _ in head.named_parameters()}
 
 
-def _places(known: Mapping[int, str], names: Sequence[str]) -> list[int] | None:
+def class_order(known: Mapping[int, str], names: Sequence[str]) -> list[int] | None:
     """Which output is for each class; None where the names are others.
 
-    >>> _places({0: "NEGATIVE", 1: "POSITIVE"}, ["positive", "negative"])
+    >>> class_order({0: "NEGATIVE", 1: "POSITIVE"}, ["positive", "negative"])
     [1, 0]
     """
     places = {label.casefold(): int(place) for place, label in known.items()}
@@ -152,12 +158,12 @@ def language_model(
 
     named: The setting that led to the folder. shape: That of a sample. keep: See `with_head`.
 
-    Raises SettingError where the tokenizer of the folder has more tokens than the model, or rows are too long for it.
+    Raises SettingError where rows are too long for it.
     """
     length = shape[-1]
     if targets.kind == "tokens":
         writer = text_generator(folder, len(shape) == 2, **settings)
-        _check_tokens(writer.model, outputs, length, named)
+        _check_length(writer.model, length, named)
         writer.new = frozenset() if keep else writer.new
         return writer
     loader = "AutoModelForSequenceClassification"
@@ -166,7 +172,7 @@ def language_model(
         tokenizer = from_folder("AutoTokenizer", folder)
     except SettingError:  # the data need none
         return Outputs(classifier, folder, filler(classifier.config), new, order)
-    _check_tokens(classifier, len(tokenizer), length, named, tokenizer.model_max_length)
+    _check_length(classifier, length, named, tokenizer.model_max_length)
     return Outputs(classifier, folder, filler(tokenizer), new, order, "token_type_ids" in tokenizer.model_input_names)
 
 
@@ -185,17 +191,11 @@ def text_generator(folder: str, with_encoder: bool, **settings: object) -> Langu
     return LanguageModel(model, folder, new, padding, is_decoder_alone=has_encoder and not with_encoder)
 
 
-def _check_tokens(model: Any, tokens: int, length: int, named: str, most: float = inf) -> None:
-    """Raises SettingError where a tokenizer has tokens that the model does not know, or rows have too many places.
+def _check_length(model: Any, length: int, named: str, most: float = inf) -> None:
+    """Raise SettingError if rows have more tokens than the model has positions.
 
     most: places that the tokenizer gives to a text; a table of the model may have some that are never used.
     """
-    known = model.get_input_embeddings().num_embeddings
-    if tokens > known:
-        raise SettingError(
-            f"{named}: the tokenizer has {tokens:,} tokens, and the model {known:,}; save the model after "
-            "model.resize_token_embeddings(len(tokenizer)), or take the tokenizer that it learned with"
-        )
     places = getattr(model.config, "max_position_embeddings", None)
     if places is not None and places > 0 and length > (longest := min(places, most)):
         raise SettingError(f"{named} reads {longest:,} tokens; set data.dataset.length = {longest}, or less")
@@ -209,8 +209,7 @@ class Transformers(SavedNetwork):
     A head for the same classes is kept, any other is newly initialised. The data come from the tokenizer of the same
     folder.
 
-    Raises SettingError where the package transformers is not installed, the folder holds no model, or its tokenizer has
-    more tokens than the model.
+    Raises SettingError where the package transformers is not installed, or the folder holds no model.
     """
 
     targets: Targets

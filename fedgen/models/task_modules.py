@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from inspect import signature
@@ -16,6 +17,20 @@ from fedgen.data.texts import filling
 
 NO_TOKEN = -1
 """Pads the prompts of a generation on the right."""
+
+GREEDY = {
+    **{"do_sample": False, "num_beams": 1, "num_return_sequences": 1, "return_dict_in_generate": False},
+    **dict.fromkeys(("penalty_alpha", "dola_layers", "num_beam_groups", "force_words_ids", "constraints")),
+    **dict.fromkeys(("forced_eos_token_id", "max_time", "cache_implementation", "prompt_lookup_num_tokens")),
+    "use_cache": True,
+}
+"""Overrides of a model's generation config: one repeatable greedy answer per prompt. Its other settings apply."""
+
+IGNORE_PADDING = re.compile(
+    r"_.*|transformers_version|output_.*|.*_token_id|max_(length|new_tokens)|temperature|(top|min)_[kp]"
+    r"|(repetition|length)_penalty|early_stopping"
+)
+"""The other settings under which prompts can share a batch. Any that is not listed may count or read padding."""
 
 
 class Pretrained(nn.Module):
@@ -104,6 +119,17 @@ class LanguageModel(Pretrained):
             model.base_model.warn_if_padding_and_no_attention_mask = _accept_padding
 
     @property
+    def vocabulary_size(self) -> int:
+        """The number of tokens that have an embedding."""
+        return int(self.model.get_input_embeddings().num_embeddings)
+
+    @property
+    def generates_in_batches(self) -> bool:
+        """Whether the model's generation config gives a prompt the same answer in a batch as alone."""
+        settings = self.model.generation_config.to_diff_dict()
+        return all(key in GREEDY or IGNORE_PADDING.fullmatch(key) for key in settings)
+
+    @property
     def batches_any_lengths(self) -> bool:
         """Whether padding cannot change a generation. A causal model without `position_ids` may read its padding."""
         return self.is_encoder_decoder or "position_ids" in signature(self.model.forward).parameters
@@ -149,17 +175,17 @@ class LanguageModel(Pretrained):
     def _generated(self, prompts: Tensor, decoding: Decoding) -> list[list[int]]:
         if not self.is_encoder_decoder:  # it continues from the last position, so the padding moves to the left
             prompts = prompts.gather(1, (prompts != NO_TOKEN).byte().argsort(dim=1, stable=True))
+        # Padding repeats a token of the prompt, so that a repetition penalty does not see it.
+        padding = prompts.new_tensor(self.padding) if self.is_encoder_decoder else prompts[:, -1:]
         with quiet():
             generated = self.model.generate(
-                input_ids=prompts.masked_fill(prompts == NO_TOKEN, self.padding),
+                input_ids=prompts.where(prompts != NO_TOKEN, padding),
                 attention_mask=(prompts != NO_TOKEN).long(),
-                do_sample=False,
-                num_beams=1,
                 max_new_tokens=decoding.max_new_tokens,
                 eos_token_id=[*decoding.stop] or None,
                 pad_token_id=decoding.stop[0] if decoding.stop else self.padding,
-                forced_eos_token_id=None,
-                use_cache=True,
+                tokenizer=decoding.tokenizer,
+                **GREEDY,
             )
         return list(generated[:, 1 if self.is_encoder_decoder else prompts.shape[1] :].tolist())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -10,22 +11,25 @@ import torch
 from safetensors.torch import save
 
 from fedgen import registry
-from fedgen.data.adapter_files import ADAPTER_CONFIG, read_adapter
+from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
-from fedgen.data.hub import COMMIT, display_name
-from fedgen.data.preparation import Preparation
+from fedgen.data.hub import COMMIT, display_name, package
 from fedgen.errors import SettingError
+from fedgen.federation.finetuning_notes import why_no_adapter
 from fedgen.files.atomic import write_files
 from fedgen.files.toml_json import Json
 from fedgen.models.peft_adapters import adapter_of
-from fedgen.models.task_modules import Pretrained
+from fedgen.models.pretrained import from_folder
+from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.server.exports.folder import check_new_folder, origin_of, write_card
 from fedgen.server.exports.pretrained import files_of, loader_of
 from fedgen.server.exports.readme import LIMIT, page_of
+from fedgen.server.exports.verify import verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import Stored, preparation_of
 from fedgen.server.store.file_names import CARD, README
-from fedgen.settings.experiment import Experiment
+
+UNCHECKED = 'The export is unchecked, because peft is not installed; pip install "fedgen[hub]".'
 
 
 def export_adapter(run: Path, folder: Path, best: bool = False, client: str | int | None = None) -> Path:
@@ -37,7 +41,8 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     recorded = Recorded.read(run)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
-    _check_has_adapter(run, experiment)
+    if why := why_no_adapter(experiment.model):
+        raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
     preparation = preparation_of(recorded, experiment)
     stored = Stored.of(run, experiment.replace(model={"frozen_dtype": "float32"}), preparation.alike)
@@ -52,28 +57,22 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     files[ADAPTER_CONFIG] = (json.dumps(config, indent=2) + "\n").encode()
     files[ADAPTER_WEIGHTS] = save(tensors, {"format": "pt"})
     parameters = sum(tensor.numel() for tensor in tensors.values())
-    usage = _usage(module, preparation, config)
-    described: dict[str, Json] = {"adapter": config["base_model_name_or_path"]}
+    settings = _base_settings(module)
+    usage = _usage(module, config, settings)
+    described: dict[str, Any] = {"network": {"adapter": config["base_model_name_or_path"]}, "parameters": parameters}
+    if "id2label" in settings:
+        described["classes"] = [name for _, name in sorted(settings["id2label"].items())]
+    if not (has_peft := find_spec("peft") is not None):
+        described["unchecked"] = UNCHECKED
+        usage.append(f"{UNCHECKED}\n")
     write_files(folder, files)
-    return write_card(
-        folder,
-        files,
-        {"network": described, "parameters": parameters, **origin_of(run, best, client)},
-        lambda card: page_of(card, usage, parameters, LIMIT),
-    )
-
-
-def _check_has_adapter(run: Path, experiment: Experiment) -> None:
-    section = experiment.model
-    if section.trained.name != "lora":
-        why = f'has trained no adapter, as model.trained is {section.trained.name!r} and not "lora"'
-    elif not (registry.is_pretrained(section.name) or section.name == "transformers") or section.params.get("prompt"):
-        why = "has no model that peft can load, which takes a Hugging Face model without model.prompt"
-    elif section.init == "xavier" or (section.weights is not None and read_adapter(section.weights) is None):
-        why = "did not start from the weights of model.name, to which peft would apply the adapter"
-    else:
-        return
-    raise SettingError(f"{run} {why}; export the whole model, without --adapter")
+    described |= origin_of(run, best, client)
+    write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
+    if has_peft:
+        with verifying(folder):
+            base = from_folder(loader_of(module), module.home, **settings)
+            verify_pretrained(folder, module, preparation, package("peft").PeftModel.from_pretrained(base, str(folder)))
+    return folder
 
 
 def _base_of(module: Pretrained) -> dict[str, Json]:
@@ -86,19 +85,29 @@ def _base_of(module: Pretrained) -> dict[str, Json]:
     }
 
 
-def _usage(module: Pretrained, preparation: Preparation, config: dict[str, Any]) -> list[str]:
+def _base_settings(module: Pretrained) -> dict[str, Any]:
+    """Return the arguments with which transformers loads the base model for the adapter."""
+    config = module.model.config
+    settings: dict[str, Any] = {"dtype": "float32"}
+    if not isinstance(module, LanguageModel):
+        settings |= {"id2label": dict(config.id2label), "ignore_mismatched_sizes": True}
+    if isinstance(module, Outputs) and config.get_text_config() is config:
+        settings["pad_token_id"] = module.padding
+    elif isinstance(module, Outputs):
+        settings["text_config"] = {"pad_token_id": module.padding}
+    return settings
+
+
+def _usage(module: Pretrained, config: dict[str, Any], settings: dict[str, Any]) -> list[str]:
     """Return the README's paragraphs on loading the adapter."""
-    arguments = [json.dumps(config["base_model_name_or_path"]), 'dtype="float32"']
-    if config["revision"]:
-        arguments.append(f'revision="{config["revision"]}"')
-    if preparation.targets.kind != "tokens":
-        arguments.append(f"id2label={dict(module.model.config.id2label)!r}, ignore_mismatched_sizes=True")
-    if config["task_type"] == "SEQ_CLS":
-        arguments.append(f"pad_token_id={module.model.config.get_text_config().pad_token_id}")
-    loader = loader_of(module)
+    settings = {**settings, "revision": config["revision"]} if config["revision"] else settings
+    arguments = [repr(config["base_model_name_or_path"]), *(f"{key}={value!r}" for key, value in settings.items())]
+    loader, generates = loader_of(module), isinstance(module, LanguageModel)
     lines = (
-        f"from peft import PeftModel\nfrom transformers import {loader}\n\n"
-        f'base = {loader}.from_pretrained({", ".join(arguments)})\nmodel = PeftModel.from_pretrained(base, ".")\n'
+        f"from peft import PeftModel\nfrom transformers import {loader}{', GenerationConfig' * generates}\n\n"
+        f"base = {loader}.from_pretrained({', '.join(arguments)})\n"
+        + 'base.generation_config = GenerationConfig.from_pretrained(".")\n' * generates
+        + 'model = PeftModel.from_pretrained(base, ".")\n'
     )
     return [
         "A LoRA adapter. It needs its base model, `transformers` and `peft`. In this folder:\n",

@@ -39,6 +39,7 @@ from fedgen.server.exports.excerpt import excerpt
 from fedgen.server.exports.pretrained import files_of, remark_on
 from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.readme import LIMIT, lines_of, model_of_mlflow, page_of, readme_of, remark_of
+from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded, own_models_have_noise
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import TrainedModel, trained_model
@@ -92,8 +93,16 @@ def export_model(run: Path, folder: Path, best: bool = False, client: str | int 
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
     if isinstance(trained.preparation.intake, Prompts) and isinstance(trained.module, LanguageModel):
-        return _write_chat_model(folder, trained.module, trained.preparation, origin)
-    return write_model(folder, trained, _network(run, trained), origin, StoredRun(run).contents(COLUMNS))
+        return _write_pretrained(folder, trained.module, trained.preparation, origin)
+    files, described = standard_network(trained)
+    if not described and isinstance(trained.module, Pretrained) and trained.preparation.scaling is None:
+        return _write_pretrained(folder, trained.module, trained.preparation, origin)
+    if not described:
+        sources, described = source_of(run, Recorded.read(run).experiment({}), trained.preparation)
+        files |= sources
+    if not described:
+        raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
+    return write_model(folder, trained, (files, described), origin, StoredRun(run).contents(COLUMNS))
 
 
 def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json]:
@@ -110,19 +119,20 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
     }
 
 
-def _write_chat_model(
-    folder: Path, module: LanguageModel, preparation: Preparation, origin: Mapping[str, Json]
-) -> Path:
-    """Write a folder of transformers. A traced program could not generate text."""
+def _write_pretrained(folder: Path, module: Pretrained, preparation: Preparation, origin: Mapping[str, Json]) -> Path:
+    """Write a folder of transformers. It is for models that generate text, or that torch cannot trace."""
     tensors = {name: value.detach().clone().contiguous() for name, value in module.state_dict().items()}
     files = {WEIGHTS: save(tensors, {"format": "pt"}), **files_of(module, preparation)}
     files[PREPARATION] = (json.dumps(preparation.record(), indent=2) + "\n").encode()
     parameters = sum(each.numel() for each in module.parameters())
-    usage = ["A fine-tuned language model. It needs neither fedgen nor the training data.\n"]
+    usage = ["A fine-tuned model. It needs neither fedgen nor the training data.\n"]
     usage.append(remark_on(module, preparation))
     write_files(folder, files)
     described = {"network": {"transformers": type(module.model).__name__}, "parameters": parameters, **origin}
-    return write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
+    write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
+    with verifying(folder):
+        verify_pretrained(folder, module, preparation)
+    return folder
 
 
 def write_card(
@@ -180,6 +190,10 @@ def write_model(
     files[README] = readme_of(card, lines_of(trained.preparation, schema), remark).encode()
     write_files(folder, files)
     write_json(folder / CARD, card)
+    with verifying(folder):
+        verify_network(folder, trained)
+        if isinstance(trained.module, Pretrained):
+            verify_pretrained(folder, trained.module, trained.preparation)
     return folder
 
 
@@ -203,22 +217,8 @@ def training_of(experiment: Experiment, rounds: int, **details: Json) -> dict[st
     }
 
 
-def _network(run: Path, trained: TrainedModel) -> tuple[dict[str, bytes], dict[str, Json]]:
-    """(files, what the card says of them): layers of torch, a program, or the source of a module.
-
-    Raises SettingError where the module is none of them.
-    """
-    files, described = standard_network(trained)
-    if not described:
-        sources, described = source_of(run, Recorded.read(run).experiment({}), trained.preparation)
-        files |= sources
-    if not described:
-        raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
-    return files, described
-
-
 def standard_network(trained: TrainedModel) -> tuple[dict[str, bytes], dict[str, Json]]:
-    """The same without the source of a module; nothing is said of one that would need it."""
+    """Return the files of a module, and what the card says of them: layers of torch, a program, or nothing."""
     alike = trained.preparation.alike.x
     layers = layers_of(trained.module, alike)
     program = program_of(trained.module, alike)
@@ -419,6 +419,8 @@ def open_model(folder: Path, client: str | int | None = None, best: bool = False
             preparation = replace(preparation, intake=intake)
         writer = text_generator(str(folder), with_encoder=len(preparation.shape) == 2)
         return TrainedModel(writer.eval(), preparation, data_folder(None))
+    if "transformers" in card["network"]:
+        raise SettingError(f"{folder} holds a model for transformers, as its README.md says; predict with its run")
     try:
         model = Model(folder)
     except RuntimeError as error:  # a program of another torch

@@ -54,7 +54,7 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
         config.problem_type = PROBLEM_TYPES[preparation.targets.kind]
     with TemporaryDirectory() as scratch:
         if isinstance(preparation.intake, Prompts):
-            _save_chat_format(module, preparation.intake, scratch)
+            _save_chat_format(preparation.intake, scratch)
         elif not isinstance(module, ImageOutputs):
             _save_tokenizer(module, preparation, scratch)
         elif hasattr(config, "pretrained_cfg"):
@@ -62,6 +62,8 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
         else:
             Path(scratch, PREPROCESSOR).write_text(json.dumps(_image_processor(module.form), indent=2))
         config.save_pretrained(scratch)
+        if isinstance(module, LanguageModel):  # save_pretrained refuses settings that from_pretrained accepts
+            generation_config_of(module, preparation).to_json_file(Path(scratch, "generation_config.json"))
         return {path.name: path.read_bytes() for path in sorted(Path(scratch).iterdir())}
 
 
@@ -87,16 +89,21 @@ def _timm_transform(form: ImageFormat) -> dict[str, Any]:
     return {"input_size": size, "test_input_size": size, "interpolation": "bicubic", **crop}
 
 
-def _save_chat_format(module: Pretrained, prompts: Prompts, folder: str) -> None:
-    """Save the tokenizer with the chat template of the run, and the tokens that end an answer."""
+def _save_chat_format(prompts: Prompts, folder: str) -> None:
+    """Save the tokenizer with the chat template of the run."""
     form = prompts.chat_format()
     tokenizer = form.tokenizer.backend
     if not form.tokenizer.is_encoder_decoder:
         tokenizer.chat_template = form.template
     tokenizer.save_pretrained(folder)
+
+
+def generation_config_of(module: LanguageModel, preparation: Preparation) -> Any:
+    """Return the model's generation config, with the tokens that end an answer in the run."""
     generation = deepcopy(module.model.generation_config)
-    generation.eos_token_id = [*form.stop] or None
-    generation.to_json_file(Path(folder, "generation_config.json"))
+    if isinstance(preparation.intake, Prompts):
+        generation.eos_token_id = [*preparation.intake.chat_format().stop] or None
+    return generation
 
 
 def loader_of(module: Pretrained) -> str:
@@ -120,9 +127,9 @@ def _save_tokenizer(module: Pretrained, preparation: Preparation, folder: str) -
         tokenizer.model_max_length = intake.length
         tokenizer.pad_token = tokenizer.convert_ids_to_tokens(filler(tokenizer))
         tokenizer.padding_side = tokenizer.truncation_side = "right"
-        is_ended = tokenizer.eos_token is None or tokenizer("a")["input_ids"][-1] in tokenizer.all_special_ids
-        if not is_ended and not isinstance(intake, TokenPairs):
-            tokenizer.add_bos_token = tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id
+        is_added = tokenizer("a", return_special_tokens_mask=True)["special_tokens_mask"] or [0]
+        if tokenizer.eos_token is not None and not is_added[-1] and not isinstance(intake, TokenPairs):
+            tokenizer.add_bos_token = bool(is_added[0])
             tokenizer.add_eos_token = True
     tokenizer.save_pretrained(folder)
 

@@ -62,8 +62,12 @@ class TextGenerator:
         if any(each and each.answer for each in conversations):
             columns["completion"] = [(each.answer or "") if each else "" for each in conversations]
         skipped = conversations.count(None)
-        remarks = (f"skipped {skipped:,} of {len(encoded):,} prompts as invalid or too long",) if skipped else ()
-        decoding = Decoding(max_new_tokens or self.prompts.max_new_tokens, form.stop)
+        remarks: tuple[str, ...] = (
+            (f"skipped {skipped:,} of {len(encoded):,} prompts as invalid or too long",) if skipped else ()
+        )
+        unused = dict.fromkeys(what for each in conversations if each for what in each.unused)
+        remarks += (f"the model does not see {', '.join(unused)}",) if unused else ()
+        decoding = Decoding(max_new_tokens or self.prompts.max_new_tokens, form.stop, form.tokenizer.backend)
         for first in range(0, len(encoded), TOGETHER):
             rows = [tokens for _, tokens in encoded[first : first + TOGETHER]]
             with torch.no_grad(), own_generator():
@@ -88,6 +92,9 @@ class TextGenerator:
             tokens = self.prompts.tokens(form, conversation)
             if not tokens:
                 raise SettingError(f"{record[0]}: the prompt has no tokens; fill it")
+            if isinstance(self.module, LanguageModel) and max(tokens) >= self.module.vocabulary_size:
+                token = form.tokenizer.backend.convert_ids_to_tokens(max(tokens))
+                raise SettingError(f"{record[0]}: the model has no embedding for the token {token!r}; delete it")
             if room_after(self.module, self.width, len(tokens)) < 1:
                 raise SettingError(f"{record[0]}: a prompt of {len(tokens):,} tokens is too long; shorten it")
         except SettingError as error:

@@ -220,7 +220,9 @@ class Recorded:
             )
         now = {model.name: model.weights for model in named_in(federation.experiment)}
         for model in get(self.environment, "pretrained.models", []):
-            if now.get(model["name"]) != model["sha256"]:
+            weights = now.get(model["name"], {})
+            shared = weights.keys() & model["sha256"].keys()  # a cache may hold other copies, which are not loaded
+            if any(weights[file] != model["sha256"][file] for file in shared) or (model["sha256"] and not shared):
                 raise SettingError(
                     f"the weights of {model['name']!r} are not those with which this run began (their hash differs); "
                     "restore them, or start a new run"

@@ -86,15 +86,20 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 MERGES = ("delta_sum", "variance_correction")
 """Rule wrappers that are no defence."""
 
+
+def _has_pretrained_model(resolved: Contents) -> bool:
+    return get(resolved, "model.name") == "transformers" or is_pretrained(get(resolved, "model.name", ""))
+
+
 EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
     "model.train_new": (False, lambda resolved: get(resolved, "model.name") == "transformers"),
-    "model.keep_head": (
-        True,
-        lambda resolved: (
-            get(resolved, "model.name") == "transformers" or is_pretrained(get(resolved, "model.name", ""))
-        ),
-    ),
+    "model.keep_head": (True, _has_pretrained_model),
     "model.trained.legacy": (True, lambda resolved: get(resolved, "model.trained.name") in ("lora", "biases")),
+    "model.trained.grouped": (
+        True,
+        lambda resolved: get(resolved, "model.trained.name") == "lora" and _has_pretrained_model(resolved),
+    ),
+    "data.dataset.legacy": (True, lambda resolved: get(resolved, "data.dataset.name") == "chat"),
     "model.frozen_statistics": (
         False,
         lambda resolved: ":" in get(resolved, "model.name", "") or get(resolved, "model.trained.name", "all") != "all",

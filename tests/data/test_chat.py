@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -89,6 +90,111 @@ def marked(dataset: Dataset) -> list[str]:
 )
 def test_only_the_answers_are_scored(template: str | None, expected: list[str], tmp_path: Path) -> None:
     assert marked(loaded(tmp_path, template, [{"messages": TURNS}])) == expected
+
+
+TAGGED = (
+    "{% for m in messages %}{% if m.role == 'assistant' %}{% generation %}assistant {{ m.content }} <turn> "
+    "{% endgeneration %}{% else %}{{ m.role }} {{ m.content }} <turn> {% endif %}{% endfor %}"
+    "{% if add_generation_prompt %}assistant {% endif %}"
+)
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, TAGGED], ids=["template", "generation tags"])
+def test_answers_that_are_only_context_are_not_scored(template: str, tmp_path: Path) -> None:
+    masks = [{"weight": 0}, {"loss_mask": 0}, {"train": False}]
+    records: list[dict[str, Any]] = [{"messages": [TURNS[0], {**TURNS[1], **mask}, *TURNS[2:]]} for mask in masks]
+    records.append({"prompt": TURNS[:3], "completion": TURNS[3:]})
+    dataset = loaded(tmp_path, template, records)
+    assert not dataset.remarks
+    assert all("assistant w1 <turn>" in row and row.endswith("W3 <TURN>") for row in marked(dataset))
+    assert all("W1" in row for row in marked(loaded(tmp_path, template, records, legacy=True)))
+
+
+def test_a_message_that_the_template_loses_is_restored_or_named(tmp_path: Path) -> None:
+    records = [{"system": "w9", "prompt": "w0", "completion": "w1", "id": 1}]
+    without = TEMPLATE.replace("in messages", "in messages if m.role != 'system'")
+    unused, lost = loaded(tmp_path, without, records).remarks
+    assert "the column 'id' (2 of 2 records)" in unused
+    assert "leaves out or rewrites system messages" in lost
+    assert lost.endswith("own.jsonl, line 1")
+    only_in_prompts = "{% if add_generation_prompt and messages[1:] %}{{ messages[0].content }} {% endif %}" + without
+    dataset = loaded(tmp_path, only_in_prompts, records)
+    assert (marked(dataset), dataset.remarks) == (["w9 user w0 <turn> assistant W1 <TURN>"], (unused,))
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, TAGGED, TEMPLATE.replace("%}assistant ", "%}assistant w9 ")])
+def test_control_tokens_in_messages_are_read_as_the_tokenizer_says(template: str, tmp_path: Path) -> None:
+    messages = [{"role": "user", "content": "w0 <x> w2"}, {"role": "assistant", "content": "w1"}]
+    assert "read as control tokens" in loaded(tmp_path, template, [{"prompt": "<end>", "completion": "w1"}]).remarks[0]
+    write_jsonl(tmp_path / "own.jsonl", [{"messages": messages}])
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "tokens", sanitize_control_tokens=True)
+    tokenizer.add_tokens(["<x>"], special_tokens=True)
+    tokenizer.save_pretrained(tmp_path / "tokens")
+    own = {"tokenizer": "transformers", "parameters": {"folder": str(tmp_path / "tokens")}}
+    dataset = Chat(train="own.jsonl", test="own.jsonl", **own).load(tmp_path)
+    assert dataset.x[0].tolist() == tokenizer.apply_chat_template(messages).input_ids[:-1]
+    assert marked(dataset)[0].endswith("<turn> assistant W1 <TURN>")
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, TAGGED, TEMPLATE.replace("%}assistant ", "%}assistant w9 ")])
+def test_exact_match_generates_from_the_generation_prompt(template: str, tmp_path: Path) -> None:
+    dataset = loaded(tmp_path, template, [{"messages": TURNS}])
+    expected = word_tokenizer(template).apply_chat_template(TURNS[:3], add_generation_prompt=True).input_ids
+
+    def answer(prompts: Any, decoding: Decoding) -> list[list[int]]:
+        assert [*prompts] == [expected]
+        return [[VOCABULARY.index("w3")]]
+
+    intake: Any = dataset.intake
+    assert intake.exact_match(answer, dataset.x[-1:], dataset.y[-1:]).tolist() == [1]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"min_length": 9},
+        {"repetition_penalty": 5.0},
+        {"no_repeat_ngram_size": 1},
+        {"stop_strings": ["n", "p"]},
+        {"do_sample": True, "num_return_sequences": 2, "return_dict_in_generate": True},
+        {"penalty_alpha": 0.6, "top_k": 4},
+    ],
+    ids=str,
+)
+def test_a_generation_config_applies_as_to_each_prompt_alone(settings: dict[str, Any], folder: Path) -> None:
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder / "llama")
+    tokenizer = transformers.GPT2Tokenizer({chr(97 + token): token for token in range(len(VOCABULARY))}, [])
+    model.generation_config = transformers.GenerationConfig(**settings)
+    module, stop = LanguageModel(model, "").eval(), (*range(3, 9),)
+    prompts = [[9 + size] * size for size in range(1, 10)]
+    greedy = {"do_sample": False, "num_return_sequences": 1, "return_dict_in_generate": False, "penalty_alpha": None}
+    found = generate(module, module, 16, prompts, Decoding(8, stop, tokenizer))
+    for prompt, answer in zip(prompts, found, strict=True):
+        ids = model.generate(torch.tensor([prompt]), max_new_tokens=8, eos_token_id=stop, tokenizer=tokenizer, **greedy)
+        assert answer == [token for token in ids[0, len(prompt) :].tolist() if token not in stop]
+
+
+def test_a_token_without_an_embedding_is_refused_only_where_it_occurs(folder: Path, tmp_path: Path) -> None:
+    shutil.copytree(folder / "llama", tmp_path / "llama")
+    tokenizer = word_tokenizer(TEMPLATE)
+    tokenizer.add_tokens(["<image>"], special_tokens=True)
+    tokenizer.save_pretrained(tmp_path / "llama")
+    write_jsonl(tmp_path / "train.jsonl", [{"prompt": "w0", "completion": "w1"}])
+    result = fedgen.run(finetuning(tmp_path, "llama"), tmp_path / "run")
+    with pytest.raises(SettingError, match="no embedding for the token '<image>'"):
+        result.predict(["w0 <image>"])
+    write_jsonl(tmp_path / "train.jsonl", [{"prompt": "w0", "completion": "<image>"}])
+    with pytest.raises(SettingError, match="has 21 embeddings, and the data have the token 21"):
+        Federation(finetuning(tmp_path, "llama"))
+
+
+def test_a_stored_run_resumes_with_the_messages_that_it_read(folder: Path, tmp_path: Path) -> None:
+    file = write_jsonl(tmp_path / "a.jsonl", [{"history": [["w0", "w1"]], "instruction": "w2", "output": "w3"}])
+    old = finetuning(folder, "llama", {**CHAT, "train": file, "test": file, "legacy": True})
+    fedgen.run(old.replace(federation={"rounds": 1}), tmp_path / "run")
+    resolved = tmp_path / "run" / "resolved.toml"
+    resolved.write_text(re.sub(r"(, )?legacy = true", "", resolved.read_text()))
+    assert fedgen.resume(tmp_path / "run", rounds=2).sha256 == fedgen.run(old, tmp_path / "whole").sha256
 
 
 def test_an_answer_is_not_mistaken_for_a_part_of_the_token_that_ends_it(tmp_path: Path) -> None:

@@ -79,7 +79,15 @@ def test_csv_keeps_quotes_backslashes_and_indentation(answer: str, tmp_path: Pat
 def test_csv_may_escape_quotes_with_backslashes(tmp_path: Path) -> None:
     for cell, answer in ((r'"say \"hi\""', 'say "hi"'), (r'"5\", or so"', '5", or so'), (r"5\"", '5"')):
         (tmp_path / "a.csv").write_text(f"prompt,completion\na,{cell}\n")
-        assert [each.answer for each in Columns().read(tmp_path / "a.csv")] == [answer]
+        assert [each.answer for each in Columns(legacy=True).read(tmp_path / "a.csv")] == [answer]
+        now = answer if cell.startswith('"') else cell  # outside quotation marks, a backslash is text
+        assert [each.answer for each in Columns().read(tmp_path / "a.csv")] == [now]
+
+
+def test_csv_keeps_backslashes_that_escape_nothing_unless_the_run_is_older(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("prompt,completion\n" + r'a,"say \"hi\" in C:\temp"')
+    found = [each.answer for legacy in (False, True) for each in Columns(legacy=legacy).read(tmp_path / "a.csv")]
+    assert found == ['say "hi" in C:\\temp', 'say "hi" in C:temp']
 
 
 def test_a_table_may_have_a_title_or_no_header(tmp_path: Path) -> None:
@@ -116,6 +124,7 @@ USER = '{"role": "user", "content": "a"}'
         (f'{{"messages": [{USER}, {{"role": "asistant", "content": "b"}}]}}', "has the role 'asistant'"),
         (f'{{"messages": [{USER}, {{"role": "assistant"}}]}}', "message 2 of 'messages' has no content"),
         (f'{{"messages": [{USER}, {{"role": "assistant", "content": "b", "weight": 0}}]}}', "has the weight 0"),
+        (f'{{"messages": [{USER}, {{"role": "assistant", "content": "b", "weight": 0.5}}]}}', "has the weight 0.5"),
     ],
 )
 def test_a_bad_line_is_named(line: str, message: str, tmp_path: Path) -> None:
@@ -133,6 +142,27 @@ def test_json_may_have_any_line_ends(file: str, end: str, tmp_path: Path) -> Non
     (tmp_path / file).write_bytes(text.encode())
     found = [(each.place.split(", ")[1], each.answer) for each in Columns().read(tmp_path / file)]
     assert found == [("line 1", "b\u2028c"), ("line 3", "d\r")]
+
+
+@pytest.mark.parametrize("file", ["a.jsonl", "a.csv", "a.parquet"])
+def test_history_and_input_are_read_unless_the_run_is_older(file: str, tmp_path: Path) -> None:
+    path = write(tmp_path / file, [{"history": [["q", "a"]], "instruction": "r", "input": "x", "answer": "b"}])
+    (now,), (before,) = (Columns("instruction", "answer", legacy=legacy).read(path) for legacy in (False, True))
+    assert ([each["content"] for each in now.messages], now.unused) == (["q", "a", "r\n\nx", "b"], ())
+    assert [each["content"] for each in before.messages] == ["r", "b"]
+
+
+def test_everything_that_is_not_used_is_named() -> None:
+    system, user, answer = ({"role": role, "content": "a"} for role in ("system", "user", "assistant"))
+    talk = [system, {**user, "weight": 0, "name": None}, {**answer, "weight": 1, "reasoning_content": "b"}, user]
+    record = {"talk": talk, "system": "another", "tools": [{"name": "f"}], "empty": "", "history": "free text"}
+    assert Columns(messages="talk").conversation("here", record).unused == (
+        "the field 'reasoning_content' of assistant messages",
+        *(f"the column {name!r}" for name in ("system", "tools", "history")),
+        "messages after the last answer",
+    )
+    with pytest.raises(SettingError, match="no column 'tlak'; did you mean 'talk'"):
+        Columns(messages="tlak").conversation("here", record)
 
 
 def test_decomposed_accents_are_composed() -> None:

@@ -6,7 +6,6 @@ import csv
 import gzip
 import math
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,11 +13,10 @@ import torch
 
 from fedgen import Experiment, run
 from fedgen.data.byte_pairs import BytePairs, written
-from fedgen.data.targets import IGNORED, Targets
+from fedgen.data.targets import IGNORED
 from fedgen.data.tokenised import Corpus, Tokenised
 from fedgen.errors import SettingError
 from fedgen.models.gpt import Gpt, continue_tokens
-from fedgen.models.pretrained import Transformers
 from fedgen.tables.table import read_columns
 
 LINES = ["the cat sat,a,x", 'the dog said "no",b,y', "a cat né,a,x", "the end,b,x"]
@@ -133,11 +131,3 @@ def test_a_corpus_of_one_column_is_never_cut(head: str | None, tmp_path: Path) -
         texts = [f"{text}, they say" for text in texts]
     (tmp_path / "texts.csv").write_text("\n".join([*([head] if head else []), *texts]) + "\n")
     assert read_columns(tmp_path / "texts.csv", ["text" if head else "0"]) == [texts]
-
-
-def test_a_tokenizer_with_more_tokens_than_its_model_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    model = SimpleNamespace(get_input_embeddings=lambda: torch.nn.Embedding(3, 2))
-    monkeypatch.setattr("fedgen.models.pretrained.text_generator", lambda *given: SimpleNamespace(model=model))
-    targets = Targets.of("tokens", ("<end>", "a", "b", "new"), torch.zeros(2, 6, dtype=torch.int64))
-    with pytest.raises(SettingError, match="the tokenizer has 4 tokens, and the model 3"):
-        Transformers(targets=targets).module((6,), 4)

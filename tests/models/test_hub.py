@@ -203,6 +203,36 @@ def test_errors_tell_causes_apart(cause: Exception, words: str, monkeypatch: pyt
     assert words in refused("a/b")
 
 
+def test_only_the_weights_that_transformers_loads_are_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shards = ["model-1.safetensors", "model-2.safetensors"]
+    files = dict.fromkeys([*shards, "consolidated.safetensors", "step-5/model.safetensors", "onnx/a.json"], "")
+    files["model.safetensors.index.json"] = json.dumps({"weight_map": dict(zip("ab", shards, strict=True))})
+    files |= {"config.json": "{}", "modules.json": '[{"path": ""}, {"path": "dense"}]', "dense/model.safetensors": ""}
+    snapshot = tmp_path / "models--a--b/snapshots" / ("ab" * 20)
+
+    def download(allow_patterns: list[str], ignore_patterns: Any = None, **others: object) -> str:
+        for name in filter_repo_objects(files, allow_patterns=allow_patterns, ignore_patterns=ignore_patterns):
+            (snapshot / name).parent.mkdir(parents=True, exist_ok=True)
+            (snapshot / name).write_text(files[name])
+        return str(snapshot)
+
+    def offline(*given: object, **others: object) -> str:
+        raise OfflineModeIsEnabled("README.md is missing")
+
+    filter_repo_objects = pytest.importorskip("huggingface_hub.utils").filter_repo_objects
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", offline)
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    assert [*Snapshot.of("a/b").weights] == ["dense/model.safetensors", *shards]
+    monkeypatch.setattr("huggingface_hub.snapshot_download", offline)
+    assert Snapshot.of("a/b", snapshot.name).folder == snapshot
+    (snapshot / shards[1]).unlink()
+    assert "HF_HUB_OFFLINE forbids" in refused("a/b", snapshot.name)
+    files["model.safetensors"] = ""
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    assert shards[1] not in Snapshot.of("a/b").weights
+
+
 def test_a_name_that_is_neither_folder_nor_of_the_hub() -> None:
     assert "is neither a folder nor a hub name" in refused("./no/such/folder")
 

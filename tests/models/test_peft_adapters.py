@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from language_models import CHAT, CORPUS, TEXTS, finetuning, save_language_models
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes import notes
 from fedgen.server.cli import main
 from fedgen.server.run.trained_model import trained_model
 
@@ -70,6 +73,8 @@ def assert_close(found: torch.Tensor, expected: torch.Tensor) -> None:
         ("llama", {"target_modules": ["q_proj", "v_proj"]}, None),
         ("llama", {"target_modules": r".*\.0\..*(gate|up)_proj"}, None),
         ("llama", {"target_modules": ["lm_head", "embed_tokens"]}, None),
+        ("llama", {"target_modules": ["q_proj", "query_key_value"]}, None),
+        ("llama", {"target_modules": "ALL-LINEAR"}, None),
         ("llama", {}, "all-linear"),
         ("gpt", {"patterns": ["*c_attn*"]}, ["c_attn"]),
         ("gpt", {"target_modules": "all-linear"}, None),
@@ -109,12 +114,13 @@ def test_heads_that_are_new_or_for_other_classes_are_trained(folder: Path) -> No
 
 @pytest.mark.parametrize("trained", ["lora", "biases"])
 def test_a_stored_run_resumes_with_what_it_trained(trained: str, folder: Path, tmp_path: Path) -> None:
-    old = finetuning(folder, "gpt", CORPUS, trained={"name": trained, "legacy": True}, keep_head=True)
+    grouped = {"grouped": True} if trained == "lora" else {}
+    old = finetuning(folder, "gpt", CORPUS, trained={"name": trained, "legacy": True, **grouped}, keep_head=True)
     whole = fedgen.run(old, tmp_path / "whole")
     assert "model.transformer.wte.weight" in Federation(old).learner.model.layout.shapes
     fedgen.run(old.replace(federation={"rounds": 1}), tmp_path / "run")
     resolved = tmp_path / "run" / "resolved.toml"
-    resolved.write_text(re.sub(r"(, )?(legacy|keep_head|freeze_a) = \w+", "", resolved.read_text()))
+    resolved.write_text(re.sub(r"(, )?(legacy|grouped|keep_head|freeze_a) = \w+", "", resolved.read_text()))
     assert fedgen.resume(tmp_path / "run", rounds=2).sha256 == whole.sha256
 
 
@@ -233,7 +239,7 @@ def test_adapters_that_do_not_fit_are_refused(folder: Path, tmp_path: Path) -> N
     variants = {"use_dora": True, "init_lora_weights": "astra", "use_bdlora": {"nblocks": 2}, "kasa_config": {"a": 1}}
     for key, value in variants.items():
         config.write_text(json.dumps({**plain, key: value}))
-        with pytest.raises(SettingError, match=f"{key} = {value!r}, and only plain LoRA"):
+        with pytest.raises(SettingError, match=f"^model.weights = '[^']*' has {key} = {value!r}, and only plain LoRA"):
             Federation(lora(folder, "llama", adapter))
 
 
@@ -242,5 +248,55 @@ def test_runs_without_a_faithful_adapter_are_not_exported_as_one(folder: Path, t
     fedgen.run(lora(folder, "gpt", tmp_path / "has trained no adapter/model.safetensors"), tmp_path / "did not start")
     fedgen.run(lora(folder, "gpt", legacy=True, patterns=["*c_attn*"]), tmp_path / "cannot hold the trained weights")
     for run in [*tmp_path.iterdir()]:
+        assert ("refuse --adapter" in (run / "events.jsonl").read_text()) == (run.name != "has trained no adapter")
         with pytest.raises(SettingError, match=f" {run.name} ?.*without --adapter"):
             fedgen.export(run, tmp_path / "out", adapter=True)
+
+
+def test_an_adapter_beside_a_model_is_refused(folder: Path, tmp_path: Path) -> None:
+    shutil.copytree(folder / "llama", tmp_path / "both")
+    with_peft(folder, "llama", ["q_proj"]).save_pretrained(tmp_path / "both")
+    for model in ({"name": str(tmp_path / "both")}, {"name": "transformers", "folder": str(tmp_path / "both")}):
+        with pytest.raises(SettingError, match="has an adapter beside its weights"):
+            Federation(finetuning(folder, "llama").replace(model=model))
+
+
+def test_the_head_of_an_adapter_follows_the_names_of_its_classes(folder: Path, tmp_path: Path) -> None:
+    adapter = fedgen.export(fedgen.run(lora(folder, "masked"), tmp_path / "run").folder, tmp_path / "a", adapter=True)
+    saved = load_file(adapter / "adapter_model.safetensors")["base_model.model.classifier.weight"]
+
+    def start(first: str, second: str) -> tuple[torch.Tensor, str]:
+        (tmp_path / "own.csv").write_text(f"text,category\nw1,{first}\nw2,{second}\n")
+        data = {**TEXTS, **dict.fromkeys(("train", "test"), str(tmp_path / "own.csv"))}
+        federation = Federation(finetuning(folder, "masked", data, trained="lora", weights=str(adapter)))
+        return federation.learner.model.module.get_parameter("model.classifier.weight"), " ".join(notes(federation))
+
+    assert torch.equal(start("x", "Y")[0], saved.flip(0))
+    head, said = start("cat", "dog")
+    assert not torch.equal(head, saved)
+    assert "is for other classes (x, y)" in said
+    (adapter / "card.json").unlink()
+    assert "does not name its classes" in start("x", "Y")[1]
+
+
+def test_a_missing_target_is_named(folder: Path) -> None:
+    said = notes(Federation(lora(folder, "llama", target_modules=["q_proj", "v_prj"])))
+    assert any("has no layer 'v_prj'" in note for note in said)
+
+
+def test_without_peft_an_adapter_is_exported_unchecked(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(sys.modules, "peft", None)
+    run = fedgen.run(lora(folder, "llama"), tmp_path / "run").folder
+    assert main(["export", str(run), "--adapter", "--out", str(tmp_path / "adapter")]) == 0
+    assert "unchecked" in capsys.readouterr().out
+    assert "unchecked" in (tmp_path / "adapter/README.md").read_text()
+
+
+def test_transformers_converts_the_names_of_a_checkpoint(folder: Path, tmp_path: Path) -> None:
+    """That of a base model lacks the prefix, and an old one calls the weights of norms gamma."""
+    tensors = {name: value + 1 for name, value in base_model(folder, "sentiment").bert.state_dict().items()}
+    save_file({name.replace("Norm.weight", "Norm.gamma"): value for name, value in tensors.items()}, tmp_path / "w")
+    module = Federation(finetuning(folder, "sentiment", TEXTS, weights=str(tmp_path / "w"))).learner.model.module
+    torch.testing.assert_close(dict(module.model.bert.state_dict()), tensors)

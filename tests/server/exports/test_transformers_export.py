@@ -7,6 +7,8 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 import torch
+from language_models import CORPUS, finetuning, save_language_models, word_tokenizer
+from language_models import TEXTS as CLASSES
 from PIL import Image
 from safetensors.torch import save_file
 from saved_models import save_models
@@ -105,3 +107,31 @@ def test_timm_and_transformers_open_an_exported_timm_model(folder, timm_folder, 
     with torch.no_grad():
         outputs = model(torch.stack([transform(Image.open(file)) for file in files]))
     np.testing.assert_allclose(outputs.softmax(1), expected.probabilities, atol=0.02)
+
+
+def test_the_end_mark_and_the_generation_config_are_exported(tmp_path):
+    """The tokenizer lacks the letter a, and makes its special token of it."""
+    folder = save_language_models(tmp_path)
+    tokenizer = word_tokenizer()
+    tokenizer.unk_token = "<unk>"
+    tokenizer.save_pretrained(folder / "llama")
+    transformers.GenerationConfig(eos_token_id=[1, 2], do_sample=True, temperature=0.6).save_pretrained(folder / "gpt")
+    for name, data in (("llama", CLASSES), ("gpt", CORPUS)):
+        fedgen.export(
+            fedgen.run(finetuning(folder, name, data), tmp_path / f"{name}-run").folder, tmp_path / f"{name}-out"
+        )
+    assert transformers.AutoTokenizer.from_pretrained(tmp_path / "llama-out")("w0").input_ids == [9, 1]
+    generation = transformers.GenerationConfig.from_pretrained(tmp_path / "gpt-out")
+    assert (generation.eos_token_id, generation.temperature) == ([1, 2], 0.6)
+
+
+def test_an_untraceable_model_is_exported_for_transformers_and_verified(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *given: None)
+    run = fedgen.run(finetuning(save_language_models(tmp_path), "llama", CLASSES), tmp_path / "run").folder
+    with pytest.raises(fedgen.SettingError, match="holds a model for transformers"):
+        fedgen.predict(fedgen.export(run, tmp_path / "out"), ["w1"])
+    monkeypatch.setattr(
+        "fedgen.server.exports.pretrained._save_tokenizer", lambda *given: word_tokenizer().save_pretrained(given[2])
+    )
+    with pytest.raises(fedgen.SettingError, match="the outputs of transformers differ from the run's"):
+        fedgen.export(run, tmp_path / "wrong")
