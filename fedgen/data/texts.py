@@ -24,7 +24,7 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.folders import locate
 from fedgen.files.text import read_text
 from fedgen.files.toml_json import Json
-from fedgen.tables.table import place_of, placed_columns, read_columns, remarks_on
+from fedgen.tables.table import note_unused_cells, place_of, placed_columns, read_columns, remarks_on
 from fedgen.tables.values import Frame
 
 
@@ -142,6 +142,11 @@ class Sentences(Source):
     client: Annotated[str | None, Field(description="column that names the client of each training text")] = None
     reading: ThirdReading = 3
 
+    @property
+    def columns(self) -> list[str]:
+        """The columns that make a sample and its target."""
+        return [self.text, self.label]
+
     def dataset(self, folder: Path, name: str, encode: Callable[[list[str], list[str]], Sequence[Tensor]]) -> Dataset:
         """The data set whose samples are what `encode` makes of the training and of the test sentences.
 
@@ -172,7 +177,7 @@ class Sentences(Source):
             classes=classes,
             client=client,
             clients=clients,
-            remarks=remarks_on(*paths),
+            remarks=remarks_on_texts(paths, self.columns, self.client, self.reading),
         )
 
     def _read(self, path: Path) -> list[list[str]]:
@@ -182,6 +187,16 @@ class Sentences(Source):
             row = [*map(str.strip, labels)].index("")
             raise SettingError(f"{path}: text {row + 1} ({texts[row]!r:.40}) has no label; add it, or delete the text")
         return [texts, labels]
+
+
+def remarks_on_texts(
+    paths: Sequence[Path], columns: Sequence[str], client: str | None, reading: int
+) -> tuple[str, ...]:
+    """Return the notes on the encoding and on the unused parts of the training and the test file."""
+    unused = note_unused_cells(paths[0], [*columns, *filter(None, [client])], reading)
+    if paths[1] != paths[0]:
+        unused += note_unused_cells(paths[1], columns, reading)
+    return *remarks_on(*paths), *unused
 
 
 def owners(path: Path, column: str | None, reading: int = 2) -> tuple[tuple[str, ...], Tensor | None]:

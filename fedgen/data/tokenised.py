@@ -17,10 +17,20 @@ from fedgen.data.embeddings import build_component, pin_revision
 from fedgen.data.hub import Revision
 from fedgen.data.targets import ThirdReading
 from fedgen.data.text_pairs import TokenPairs, encode_pairs
-from fedgen.data.texts import LearnedTokenizer, Sentences, Tokenizer, Tokens, cut_remark, filled, owners, sequences
+from fedgen.data.texts import (
+    LearnedTokenizer,
+    Sentences,
+    Tokenizer,
+    Tokens,
+    cut_remark,
+    filled,
+    owners,
+    remarks_on_texts,
+    sequences,
+)
 from fedgen.files.folders import locate
 from fedgen.registry import register
-from fedgen.tables.table import read_columns, remarks_on
+from fedgen.tables.table import read_columns
 
 Parameters = Annotated[dict[str, object], Field(description="parameters of the tokenizer")]
 
@@ -48,6 +58,10 @@ class Tokenised(Sentences):
     revision: Revision = None
     length: Annotated[int, Field(ge=2, description="maximum number of tokens; longer texts are truncated")] = 64
     text_pair: Annotated[str | None, Field(description="column of the second text, for sentence pairs")] = None
+
+    @property
+    def columns(self) -> list[str]:
+        return [*super().columns, *filter(None, [self.text_pair])]
 
     def load(self, folder: Path) -> Dataset:
         parameters = pin_revision(self.parameters, self.revision)
@@ -131,7 +145,7 @@ class Corpus(Source):
             kind="tokens",
             client=whose,
             clients=clients,
-            remarks=remarks_on(path, test_path),
+            remarks=remarks_on_texts([path, test_path], [self.text], self.client, self.reading),
         )
 
     def _cut(

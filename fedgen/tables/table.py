@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import overload
 from unicodedata import normalize
 
+from fedgen.amounts import note_unused
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.delimited import framed, has_spare_lines, is_blank, rows_of
 from fedgen.files.json_lines import is_json_lines, json_records
@@ -428,6 +429,17 @@ def _named_rows(
     rows = rows[first:]
     titles = next((place for place, (_, cells) in enumerate(rows[:TITLES]) if _has(cells, columns)), 0)
     return [*map(str.strip, rows[titles][1])], rows[titles + 1 :], rows[:titles]
+
+
+def note_unused_cells(path: Path, columns: Sequence[str], reading: int) -> tuple[str, ...]:
+    """Return notes on the columns, title lines and sheets that `read_columns` leaves out, if there are any."""
+    names, _, titles = _named_rows(path, columns, reading)
+    if is_json_lines(path):
+        names = [name for _, record in json_records(path) for name in record]
+    used = {"", *(matching_name(column, [*dict.fromkeys(names)]) for column in columns)}
+    unused = [*(name for name in names if name not in used), *(f"line {line}" for line, _ in titles)]
+    sheets = sheet_rows(path, False).remark if is_workbook(path) else ""
+    return *note_unused(path.name, "columns and titles" if titles else "columns", unused), *filter(None, [sheets])
 
 
 def _json_rows(path: Path, columns: Sequence[str]) -> list[Row]:

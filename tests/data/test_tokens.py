@@ -88,7 +88,7 @@ def test_a_causal_transformer_sees_no_later_token() -> None:
 
 def test_texts_that_are_cut_are_counted(folder: Path) -> None:
     tokens = {"tokenizer": "byte_pairs", "parameters": {"files": ["texts.csv:text"], "pairs": 0}}
-    files = {"train": "texts.csv", "test": "texts.csv", "label": "label"}
+    files = {"train": "texts.csv", "test": "texts.csv", "label": "label", "client": "who"}
     remarks = Tokenised(**files, **tokens, length=12).load(folder).remarks  # type: ignore[arg-type]
     assert len(remarks) == 2
     assert remarks[0].startswith("texts.csv: 1 of 4 texts (25%) is longer than 12 tokens and cut, the longest has 18;")

@@ -120,6 +120,20 @@ def test_unused_columns_of_records_are_named(tmp_path):
     assert load(tmp_path, f"{__name__}:records").remarks == ("data.dataset 'records': unused columns: 'path'",)
 
 
+@pytest.mark.parametrize(
+    ("file", "content", "unused"),
+    [
+        ("a.csv", "Survey\nText,title,category\nab,c,x\nde,f,y\n", "'title', 'line 1'"),
+        ("a.jsonl", '{"text": "ab", "category": "x"}\n{"text": "de", "category": "y", "title": "f"}\n', "'title'"),
+    ],
+)
+def test_unused_columns_of_texts_are_named(file, content, unused, tmp_path):
+    (tmp_path / file).write_text(content)
+    tokenizer = {"tokenizer": "byte_pairs", "parameters": {"files": [f"{file}:text"], "pairs": 0}}
+    (note,) = load(tmp_path, "tokenised", train=file, test=file, **tokenizer).remarks
+    assert note.endswith(f": {unused}")
+
+
 @given(
     st.lists(st.text('a\\", N', min_size=1).map(lambda text: f"b{text}"), min_size=1, max_size=4),
     st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
