@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from paired import FEATURES, KINDS, UNPAIRED_KINDS, experiment_of, keys_of
+from paired import FEATURES, KINDS, UNPAIRED_KEYS, UNPAIRED_KINDS, experiment_of, keys_of
 
 import fedgen
 from fedgen import Experiment, Result, registry
@@ -77,7 +77,15 @@ def run_alone(name: str, rounds: int = ROUNDS) -> Result:
     return result
 
 
-SYNONYMS = {"mode": "gossip|without a server", "trained": "frozen|train", "norm": "running", "name": "running|norm"}
+SYNONYMS = {
+    "mode": "gossip|without a server",
+    "trained": "frozen|train",
+    "norm": "running",
+    "name": "running|norm",
+    "dataset": "samples of|classes",
+    "networks": "model.output",
+}
+"""Key -> how else a message may refer to it."""
 
 
 def is_named(name: str, message: str) -> bool:
@@ -222,26 +230,10 @@ def test_all_pairs(first: str) -> None:
     assert faults == {}
 
 
-PARAMETER_KEYS = {
-    "data": "dataset clients validation standardise standardise_images augment_dataset",
-    "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
-    "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
-    "federation": "rounds cohort fewest concurrency staleness_exponent max_staleness evaluate_every",
-    "gossip": "keep consensus_step seed_agreement hops signatures",
-    "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
-    "delay inbox age_decay",
-    "faults": "churn_rounds newcomers",
-    "aggregation": "weights scope norm_limit statistics_limit slice unlearning_lr",
-    "privacy": "delta clip epsilon_budget",
-    "byzantine": "start stop every",
-}
-"""The keys that are not paired, as they only describe the task or tune a feature."""
-
-
 def test_no_kind_or_key_is_forgotten() -> None:
     """A new kind of component or a new key is either paired in paired.py, or listed as needing no pairs."""
     assert KINDS.keys() | UNPAIRED_KINDS == registry.HOMES.keys()
     tables = Experiment.model_fields.keys() - {"experiment", "runtime", "tracking"}
     keys = {f"{table}.{key}" for table in tables for key in type(getattr(Experiment(), table)).model_fields}
-    unpaired = {f"{table}.{key}" for table, names in PARAMETER_KEYS.items() for key in names.split()}
+    unpaired = {f"{table}.{key}" for table, names in UNPAIRED_KEYS.items() for key in names.split()}
     assert keys - unpaired - {key for feature in FEATURES.values() for key in feature.keys} == set()

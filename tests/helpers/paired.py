@@ -94,6 +94,21 @@ UNPAIRED_KINDS = {
 UNPAIRED = {"partition.file", "partition.natural", "partition.domains", "partition.quantiles", "topology.file"}
 """Components that need files or other data."""
 
+UNPAIRED_KEYS = {
+    "data": "dataset clients validation standardise standardise_images augment_dataset",
+    "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
+    "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
+    "federation": "rounds cohort fewest concurrency staleness_exponent max_staleness evaluate_every",
+    "gossip": "keep consensus_step seed_agreement hops signatures",
+    "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
+    "delay inbox age_decay",
+    "faults": "churn_rounds newcomers",
+    "aggregation": "weights scope norm_limit statistics_limit slice unlearning_lr",
+    "privacy": "delta clip epsilon_budget",
+    "byzantine": "start stop every",
+}
+"""The keys that are not paired, as they only describe the task or tune a feature."""
+
 PARAMETERS: dict[str, Keys] = {
     "partition.dirichlet": {"alpha": 0.3, "minimum": 8},
     "subset.lora": {"rank": 4},
