@@ -113,15 +113,15 @@ def read_trace(
     table.check(given & ~(start < end), UNTIL, f"a time after {FROM}")
     used = given & (owners < clients)
     first = float(start[used].min()) if used.any() else 0.0
-    if start_s == "auto":
+    origin = (first if first > YEAR_S else 0.0) if isinstance(start_s, str) else start_s
+    if start_s == "auto" and origin:
         table.check(start > 1e4 * YEAR_S, FROM, "seconds; divide Unix times in milliseconds by 1000")
-        start_s = first if first > YEAR_S else 0.0
-        remarks += (f"{KEY} has timestamps, so the run begins with its first window, at {first:.0f}",) * (start_s > 0)
-    if first > start_s and len({*owners[used]}) == clients:
-        wait = f"no client is online in the first {first - start_s:,.0f} s, which count as simulated time"
+        remarks += (f"{KEY} has timestamps, so the run begins with its first window, at {first:.0f}",)
+    if first > origin and len({*owners[used]}) == clients:
+        wait = f"no client is online in the first {first - origin:,.0f} s, which count as simulated time"
         remarks += (f"{KEY}: {wait}; virtual_time.trace_start_s = {first:.0f} skips them",)
-    start, end = start - start_s, end - start_s
-    table.check(used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {start_s:.0f}")
+    start, end = start - origin, end - origin
+    table.check(used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {origin:.0f}")
     table.check(end > (period_s or np.inf), UNTIL, f"at most virtual_time.availability_period_s = {period_s}")
     return Trace(properties, np.stack([owners, start.clip(min=0), end], axis=1)[used], remarks)
 
