@@ -94,10 +94,10 @@ def read_trace(
     owners = table.owners(names)
     if len(missing := np.setdiff1d(np.arange(clients), owners)):
         by_name = missing[0] < len(names) and not set(names).isdisjoint(table.cells.get(CLIENT, ()))
-        first = repr(names[missing[0]]) if by_name else f"{missing[0]} (counted from 0)"
+        client = repr(names[missing[0]]) if by_name else f"{missing[0]} (counted from 0)"
         raise SettingError(
             f"{KEY}: {path} has no row for {len(missing)} of data.clients = {clients} clients, first for client "
-            f"{first}; add rows after line {lines[-1]}, or lower data.clients"
+            f"{client}; add rows after line {lines[-1]}, or lower data.clients"
             + "".join(f"; {remark.partition(';')[0]}" for remark in frame.remarks)
         )
     properties = {
