@@ -15,6 +15,9 @@ Scale = Literal["standard_deviation", "eigenvalue"]
 NEGLIGIBLE = 1e-10
 """Share of the largest eigenvalue, or of the trace, below which there is nothing but rounding."""
 
+LARGEST_EXACT = 2048
+"""The largest matrix that `principal_axes` decomposes exactly."""
+
 
 @dataclass(frozen=True)
 class Shape:
@@ -117,12 +120,37 @@ def _root(scatter: Scatter, count: float, scale: Scale, rank: int | None, defini
         rows = _any_root(scatter.scaled(1 / max(count, 1.0)), count, definite)
         if rows is not None:
             return rows, 0.0
-    shape = truncated(shape_of(scatter, count), scatter.size, rank)
+    shape = principal_axes(scatter, count, rank)
     if scale == "standard_deviation":
         return shape.values.sqrt()[:, None] * shape.axes, shape.remainder**0.5
     # Along an axis both add up to the eigenvalue: its square is the variance there.
     wanted = (shape.values + shape.remainder).square() - shape.remainder**2
     return wanted.sqrt()[:, None] * shape.axes, shape.remainder
+
+
+def principal_axes(scatter: Scatter, count: float, rank: int | None) -> Shape:
+    """Return the first `rank` axes of scatter / count, as `truncated` does.
+
+    A large covariance, such as that of images, is first projected onto 2 * rank directions that subspace iteration
+    finds from a fixed random start.
+    """
+    side = len(scatter.rows) if scatter.matrix is None else scatter.size
+    if rank is None or side <= max(LARGEST_EXACT, 4 * rank) or count < 2:
+        return truncated(shape_of(scatter, count), scatter.size, rank)
+    covariance = scatter.scaled(1 / count)
+
+    def multiply(basis: Tensor) -> Tensor:
+        product: Tensor = covariance.rows.mT @ (covariance.rows @ basis)
+        return product if covariance.matrix is None else product + covariance.matrix @ basis
+
+    basis = torch.randn(scatter.size, 2 * rank, generator=torch.Generator().manual_seed(0)).to(scatter.rows)
+    for _ in range(4):
+        basis = torch.linalg.qr(multiply(basis)).Q
+    values, vectors = torch.linalg.eigh(basis.mT @ multiply(basis))
+    values, axes = values.flip(0)[:rank], (basis @ vectors).mT.flip(0)[:rank]
+    rest = covariance.trace - covariance.isotropic * scatter.size - float(values.sum())
+    spread = max(rest, 0.0) / (scatter.size - rank)
+    return Shape((values - spread).clamp_min(0), axes, covariance.isotropic + spread)
 
 
 def truncated(shape: Shape, features: int, rank: int | None) -> Shape:

@@ -9,7 +9,7 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
-from fedgen.geometry.shapes import shape_of, truncated
+from fedgen.geometry.shapes import principal_axes
 from fedgen.geometry.statistics import Scatter, Statistics
 from fedgen.parameters import Layout
 
@@ -143,7 +143,8 @@ class LowRank:
 
     [two digits of n_c | exponents | mean_c 2^-e | sqrt(values_m) axes_m 2^-e, m = 1 .. rank | sqrt(remainder) 2^-e]
 
-    A class of at most rank + 1 samples is sent whole: with float64 this is the exact form for n < d.
+    A class of at most rank + 1 samples is sent whole: with float64 this is the exact form for n < d. To prevent that,
+    `samples_per_axis` limits a class of n samples to n // samples_per_axis axes.
     """
 
     additive: ClassVar[bool] = False
@@ -151,6 +152,7 @@ class LowRank:
     features: int
     rank: int = 32
     dtype: torch.dtype = torch.float16
+    samples_per_axis: int | None = None
 
     @property
     def layout(self) -> Layout:
@@ -166,7 +168,8 @@ class LowRank:
         axes = statistics.means.new_zeros(self.classes, self.rank, self.features)
         remainders = statistics.means.new_zeros(self.classes)
         for label, count in enumerate(statistics.counts.tolist()):
-            shape = truncated(shape_of(statistics.scatter(label), count), self.features, self.rank)
+            rank = min(self.rank, int(count) // self.samples_per_axis) if self.samples_per_axis else self.rank
+            shape = principal_axes(statistics.scatter(label), count, rank)
             axes[label, : len(shape.values)] = shape.values.sqrt()[:, None] * shape.axes
             remainders[label] = max(shape.remainder, 0.0) ** 0.5
         mantissas, scale = split(axes.flatten(1))

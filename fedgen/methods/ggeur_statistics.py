@@ -36,7 +36,8 @@ class StatisticsExchange:
 
     encoding: how statistics become a row.  minimum_count: fewest samples of a class that is sent.  bound: of a robust
     pool, None for the plain one.  apart: rows are needed one by one.  noise: what makes the sum private.
-    repeatable: the noise comes from the streams, for simulations.  by_class: see `robust_pooled`.
+    repeatable: the noise comes from the streams, for simulations.  by_class: see `robust_pooled`.  phase: the name of
+    the exchange.  setting: what asks for it, for messages.
     """
 
     encoding: Upload
@@ -47,6 +48,8 @@ class StatisticsExchange:
     noise: NoisySums | None
     repeatable: bool = False
     by_class: bool = False
+    phase: str = PHASE
+    setting: str = "training.wrappers 'ggeur'"
 
     @property
     def summed(self) -> bool:
@@ -55,9 +58,8 @@ class StatisticsExchange:
 
     def broadcast(self, model: Tensor) -> Broadcast:
         reduce: Literal["sum", "gather"] = "sum" if self.summed else "gather"
-        return Broadcast(
-            model, self.encoding.layout, phase=PHASE, reduce=reduce, everyone=True, screened=self.bound is not None
-        )
+        screened = self.bound is not None
+        return Broadcast(model, self.encoding.layout, phase=self.phase, reduce=reduce, everyone=True, screened=screened)
 
     def rows(self, samples: Callable[[Tensor], tuple[Tensor, Tensor]], block: Block) -> Tensor:
         """[n, size] of each of the block's participants; samples: gives those x[s, d], y[s] at some places of one."""
@@ -100,7 +102,7 @@ class StatisticsExchange:
             else:
                 trusted = robust_pooled([*parts], self.bound, self.bound, self.by_class)
         except ValueError as error:
-            raise FedgenError(f"training.wrappers 'ggeur': {error}") from error
+            raise FedgenError(f"{self.setting}: {error}") from error
         means = torch.stack(list(trusted.means.values())).float()
         return Pool(trusted.statistics, inbox.clients[list(trusted.means)], means)
 
