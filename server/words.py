@@ -13,7 +13,7 @@ from statistics import median
 from fedgen.amounts import counted as counted
 from fedgen.amounts import human_bytes as human_bytes
 from fedgen.amounts import human_count as human_count
-from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.evaluation.metric_names import MetricName, baselines_of, in_words
 from fedgen.settings.in_words import part_in_words
 from fedgen.tracking.record import NOT_FINITE
 
@@ -53,8 +53,10 @@ def leading_metric(names: Iterable[str]) -> str | None:
 
     def order(name: str) -> tuple[int, int, str]:
         metric = MetricName.of(name)
-        if metric.of_participants or metric.measure == "loss":
-            rank = 5 if metric.of_participants else 4
+        if metric.of_participants or metric.measure.startswith("baseline_"):
+            rank = 5
+        elif metric.measure == "loss":
+            rank = 4
         else:
             known = [
                 metric.measure == "accuracy",
@@ -175,11 +177,11 @@ NOT_LEARNED = "the model is no better than always predicting"
 """How the message of a run that has learned nothing begins its remark."""
 
 
-def beside_baseline(name: str, baseline: float | None) -> str:
-    """Format the majority-class baseline of an accuracy. Return "" for other metrics, or if it is unknown."""
-    if name != "accuracy" or baseline is None:
-        return ""
-    return f"majority-class baseline {human_metric(name, baseline)}"
+def beside_baseline(name: str, baseline: float | None, metrics: Mapping[str, object]) -> str:
+    """Format the majority-class baseline of an accuracy, or the baselines of a TSTR metric. Return "" without any."""
+    known = {words: finite(metrics.get(metric)) for words, metric in baselines_of(name).items()}
+    known = {"majority-class baseline": baseline} if name == "accuracy" else known
+    return ", ".join(f"{words} {human_metric(name, value)}" for words, value in known.items() if value is not None)
 
 
 def sparkline(values: list[float], width: int) -> str:

@@ -85,6 +85,7 @@ PINNED = Row(
         "the model could change after it was accepted; give its commit, or the hash of its folder",
     )
 )
+NO_ENCODER = Row(only(None, why="a site does not evaluate samples"), kind="encoder")
 NO_NOISE = never("it sends what this noise does not cover; choose another one")
 
 
@@ -216,12 +217,13 @@ TABLE: Mapping[str, Row] = {
     # Methods.
     **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
     **_part("method", "flower", "app run_config config", Row(never(f"{SIMULATED}; choose another one"))),
-    **_part("method", "fedsyn", "classifiers judged sync noise ema"),
+    **_part("method", "fedsyn", "classifiers judged sync noise ema", encoder=NO_ENCODER),
     **_part(
         "method",
         "servergen",
         "classifiers judged generator_steps generator_batch generator_lr ema keep",
         Row(secure=SINGLE),
+        encoder=NO_ENCODER,
     ),
     **_part(
         "method",
@@ -296,7 +298,13 @@ TABLE: Mapping[str, Row] = {
         dcgan32="generator_channels discriminator_channels hidden spectral",
         mlp="hidden spectral",
     ),
-    **_parts("objective", "projection unconditional", acgan="weight", adc="weight"),
+    **_part(
+        "gan_networks",
+        "gaussian_residual",
+        "channels deep anchor",
+        Row(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
+    ),
+    **_parts("objective", "projection unconditional", acgan="weight", adc="weight adjusted penalty guidance"),
     **_parts("augmentation", "", affine="rotation scale shear shift", cutout="share probability", translate="share"),
     **_parts("augmentation", "", crop="padding", flip="probability"),
     **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed"),

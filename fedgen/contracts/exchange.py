@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -206,6 +206,8 @@ class Occasion:
         samples: The total number of training samples.
         block: A function from client numbers [n] to a block with their samples and next models.
         names: The names of the clients, if they have any.
+        metrics: The metrics of the round.
+        common: The names of the state's tensors that all peers share, and that have no dimension of peers.
     """
 
     round: int
@@ -216,3 +218,5 @@ class Occasion:
     samples: int
     block: Callable[[Tensor], Block]
     names: tuple[str, ...] = ()
+    metrics: Mapping[str, float | None] = field(default_factory=dict)
+    common: frozenset[str] = frozenset()

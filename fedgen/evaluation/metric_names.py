@@ -31,6 +31,21 @@ def meant_by(text: str, known: Collection[str]) -> str:
     return text if text in known else next((name for name in known if in_words(name).lower() == text.lower()), text)
 
 
+BASELINES = {"gaussian": "Gaussian baseline", "real": "real data"}
+"""What a classifier is trained on for comparison with generated samples -> its name in reports."""
+
+
+def baselines_of(name: str) -> dict[str, str]:
+    """Return {name in reports: metric} of the accuracies with which a TSTR metric is compared; none for others.
+
+    >>> baselines_of("tstr_cnn_accuracy")["real data"]
+    'baseline_real_cnn_accuracy'
+    """
+    if not name.startswith("tstr_") or "_worst_class" in name or not name.endswith("_accuracy"):
+        return {}
+    return {words: f"baseline_{source}_{name.removeprefix('tstr_')}" for source, words in BASELINES.items()}
+
+
 Split = Literal["test", "validation", "train"]
 
 Statistic = Literal[

@@ -17,6 +17,7 @@ from fedgen.files.folders import data_folder
 from fedgen.files.toml_json import Json, Table
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.pretrained import from_folder
+from fedgen.settings.choice import Choice, name_of
 from fedgen.settings.experiment import Experiment
 
 READERS = ("encoder", "tokenizer")
@@ -61,7 +62,18 @@ def pin_revisions(experiment: Experiment, revisions: Mapping[str, str] = NEWEST)
         changes["model"] = {"revision": snapshot.revision}
     if any(dataset.params.get(key) != value for key, value in reads.items()):
         changes["data"] = {"dataset": {**dataset.model_dump(), **reads}}
+    method = experiment.training.method
+    if (encoder := _sample_encoder(experiment)) and not encoder.params.get("revision"):
+        revision = Snapshot.of(encoder.name, revisions.get(encoder.name)).revision
+        pinned = {**encoder.model_dump(), "revision": revision}
+        changes["training"] = {"method": {**method.model_dump(), "encoder": pinned}}
     return experiment.replace(**changes) if changes else experiment
+
+
+def _sample_encoder(experiment: Experiment) -> Choice | None:
+    """Return the pretrained encoder with which the method evaluates generated samples, if it has one."""
+    encoder = experiment.training.method.params.get("encoder")
+    return Choice.model_validate(encoder) if registry.is_pretrained(str(name_of(encoder))) else None
 
 
 def _check_has_no_adapter(name: str, folder: str) -> None:
@@ -144,6 +156,8 @@ def named_in(experiment: Experiment) -> Iterator[Snapshot]:
     dataset = experiment.data.dataset.params
     named = {experiment.model.name: experiment.model.params.get("revision")}
     named |= {str(dataset[key]): dataset["revision"] for key in READERS if key in dataset and "revision" in dataset}
+    if encoder := _sample_encoder(experiment):
+        named[encoder.name] = encoder.params["revision"]
     for name, revision in named.items():
         if registry.is_pretrained(name):
             yield Snapshot.of(name, revision)

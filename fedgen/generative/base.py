@@ -31,8 +31,6 @@ class GanNetworks(ABC):
 
     generator: (z[b, latent], y[b] int64) -> x[b, ...] before the output function of the model
     discriminator: x[b, ...] -> (realness[b], features[b, f]), with an attribute `features`
-
-    Samples of a batch must not act on one another: no batch normalisation.
     """
 
     @abstractmethod

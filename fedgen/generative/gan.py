@@ -14,6 +14,7 @@ from torch.nn.functional import conv2d, linear, normalize
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
 from fedgen.generative.base import Augmentation, HasFeatures, Judged, Objective, Shape, one_hot
+from fedgen.generative.gaussian import GaussianGenerator
 from fedgen.scaling import Scaling
 
 Output = Literal["unit", "symmetric", "linear"]
@@ -38,9 +39,14 @@ class Form:
 
     def generate(self, generator: nn.Module, z: Tensor, y: Tensor) -> Tensor:
         """x[b, ...] from z[b, latent], normal numbers, and labels y[b]."""
-        x: Tensor = generator(z, y)
+        return self.to_range(generator, generator(z, y))
+
+    def to_range(self, generator: nn.Module, x: Tensor) -> Tensor:
+        """Apply the output function to a generator's outputs x[b, ...]."""
         if self.output == "linear":
             return x
+        if isinstance(generator, GaussianGenerator):
+            return x.clamp(*RANGES[self.output])
         return x.sigmoid() if self.output == "unit" else x.tanh()
 
     def varied(self, x: Tensor, random: torch.Generator) -> Tensor:
@@ -55,7 +61,8 @@ class Design:
     """What a Gan is beside its two modules.
 
     augmentations: what real and generated samples pass through before the discriminator.  form: of the samples.
-    diversity: weight of `closeness` in the generator's loss.
+    diversity: weight of `closeness` in the generator's loss.  separate: the discriminator mixes the samples of a batch,
+    as BatchNorm does, and so gets real and generated samples in separate batches.
     """
 
     objective: Objective
@@ -63,6 +70,7 @@ class Design:
     classes: int
     form: Form
     diversity: float = 0.0
+    separate: bool = False
 
 
 class Gan(nn.Module):
@@ -71,13 +79,15 @@ class Gan(nn.Module):
     turns: turn -> prefixes of the names of the parameters that it trains.  normals, uniforms: how many numbers of
     each distribution a sample draws in a turn.  latents: how many normal numbers a generated sample is drawn from.
 
-    Losses are one number a sample, and samples of a batch do not act on one another. Nothing is drawn inside.
+    Losses are one number per sample.  mixes_samples: it depends on the rest of the batch.
     """
 
     turns: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "discriminator": ("discriminator.", "head."),
         "generator": ("generator.",),
     }
+
+    mixes_samples = False
 
     def __init__(self, generator: nn.Module, discriminator: nn.Module, design: Design) -> None:
         super().__init__()
@@ -109,16 +119,24 @@ class Gan(nn.Module):
         objective = self.design.objective
         latent = self.design.form.latent
         z, other = normals[:, :latent], normals[:, latent:]
-        fake = self.generate(z, y)
+        if turn == "generator" and isinstance(self.generator, GaussianGenerator):
+            raw = self.generator.refine(start := self.generator.start(z, y), y)
+            fake = self.design.form.to_range(self.generator, raw)
+            penalty: Tensor | float = self.generator.penalty(start, raw, fake.detach())
+        else:
+            fake, penalty = self.generate(z, y), 0.0
         if turn == "generator":
-            losses = objective.generator_losses(self.head, self.judge(self.augment(fake, of_fake)), y)
+            losses = objective.generator_losses(self.head, self.judge(self.augment(fake, of_fake)), y) + penalty
             if not self.design.diversity:
                 return losses
             return losses + self.design.diversity * closeness(z - other, fake - self.generate(other, y))
         assert turn == "discriminator", turn
-        both = torch.cat([self.augment(x, of_real), self.augment(fake.detach(), of_fake)])
-        judged = self.judge(both)
-        real, fakes = (Judged(*parts) for parts in zip(*(each.chunk(2) for each in judged), strict=True))
+        batches = [self.augment(x, of_real), self.augment(fake.detach(), of_fake)]
+        if self.design.separate:
+            real, fakes = map(self.judge, batches)
+        else:
+            halves = (each.chunk(2) for each in self.judge(torch.cat(batches)))
+            real, fakes = (Judged(*parts) for parts in zip(*halves, strict=True))
         return objective.discriminator_losses(self.head, real, fakes, y)
 
     def divided(self, drawn: Tensor) -> tuple[Tensor, Tensor, Tensor]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import torch
@@ -12,7 +12,9 @@ from torch import Tensor, nn
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
 from fedgen.generative.gan import Design, Form, Gan, Output
-from fedgen.machine.generator import own_generator
+from fedgen.generative.objectives.adc import Adc
+from fedgen.generative.sampling import hold
+from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.own_code import format_exception
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Kind, built
@@ -67,7 +69,24 @@ class GanModel:
         generator = networks.generator(self.latent, outputs, input_shape)
         gan = Gan(generator, networks.discriminator(input_shape), design)
         _check(gan, Choice.model_validate(self.networks).name)
+        gan.design = replace(design, separate=_mixes_samples(gan.discriminator, input_shape))
+        gan.mixes_samples = gan.design.separate or (isinstance(objective, Adc) and objective.adjusted)
         return gan
+
+
+def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
+    """Return whether a sample's score depends on the rest of its batch. The module and its buffers stay unchanged."""
+    if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in discriminator.modules()):
+        return True
+    x = torch.rand(3, *shape, generator=torch.Generator().manual_seed(0))
+    buffers = {name: value.clone() for name, value in discriminator.named_buffers()}
+    features = []
+    for other in (1, 2):
+        with torch.no_grad(), own_generator():
+            seed_generator(0)
+            features.append(discriminator(x[[0, other]])[1][0])
+        hold(discriminator, buffers)
+    return not torch.allclose(features[0], features[1], rtol=1e-4, atol=1e-6, equal_nan=True)
 
 
 def _check(gan: Gan, name: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Self, SupportsIndex, TypeVar
 
 import numpy as np
@@ -18,6 +18,7 @@ from fedgen.generative.learned import Learned, Ready
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import measured_by, travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.scaling import Scaling
 from fedgen.tables.categories import reading
@@ -26,6 +27,9 @@ Holder = TypeVar("Holder", bound=Learned)
 
 CHUNK = 500
 """Samples generated at once."""
+
+CALIBRATION = 16, 64
+"""The number and size of the batches on which running statistics are measured before sampling."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +91,8 @@ class Generators(Learned):
     rows[k, p]: the parameters of each, of `layout`, by their names in the Gan.  `law`[classes]: how often the data of
     all clients have each label, in any unit.  jury: what chooses among the samples, if anything does.  known[k,
     classes]: how many samples of each label a generator has learned from, so that it is asked for that share of them;
-    None where each is asked as often as the others.  scaling: of the data that they have learned from.
+    None where each is asked as often as the others.  scaling: of the data that they have learned from.  constants:
+    buffers that all share, such as class statistics, by their names in the Gan.
     """
 
     rows: Tensor
@@ -96,6 +101,7 @@ class Generators(Learned):
     jury: Jury | None = None
     known: Tensor | None = None
     scaling: Scaling | None = None
+    constants: Tensors = field(default_factory=dict)
 
     @property
     def count(self) -> int:
@@ -121,10 +127,37 @@ class Generators(Learned):
     def sampler(self, model: Model) -> Sampler:
         """These generators, and their jury, in modules of their own."""
         gan = gan_of(model)
+        hold(gan, self.constants)
         names = {name: name.removeprefix("generator.") for name in self.layout.shapes}
         each = [{names[name]: value for name, value in self.layout.view(row).items()} for row in self.rows]
-        selection = self.jury and Selection(replace(self.jury, rows=self.jury.rows.to(model.device)), gan)
+        jury = self.jury
+        if model.layout.statistics or model.kept:
+            each, jury = self._calibrate(gan, each, model.device)
+        selection = None if jury is None else Selection(replace(jury, rows=jury.rows.to(model.device)), gan)
         return Sampler(gan.generator, each, gan.design.form, model.device, selection, self.known, self.scaling)
+
+    def _calibrate(self, gan: Gan, each: list[Tensors], device: torch.device) -> tuple[list[Tensors], Jury | None]:
+        """Add running statistics, measured on generated batches, to each generator's tensors and to the jury."""
+        batches, size = CALIBRATION
+        z = torch.randn(batches, size, gan.design.form.latent, generator=torch.Generator().manual_seed(0)).to(device)
+        calibrated, inputs = [], []
+        for tensors, law in zip(each, [self.law] * len(each) if self.known is None else self.known, strict=True):
+            inputs = [*zip(z, drawn_labels(law.cpu(), batches * size, 0).to(device).split(size), strict=True)]
+            hold(gan.generator, tensors)
+            calibrated.append(tensors | measure_buffers(gan.generator, inputs))
+        if self.jury is None:
+            return calibrated, None
+        with torch.no_grad(), own_generator(), evaluating(gan):
+            seed_generator(0)
+            samples = [(gan.generate(*batch),) for batch in inputs]
+        discriminator = gan.get_submodule("discriminator")
+        shapes = {f"discriminator.{name}": tuple(value.shape) for name, value in measured_by(discriminator).items()}
+        layout, rows = self.jury.layout.extended(**shapes), []
+        for row in self.jury.rows:
+            hold(gan, self.jury.layout.view(row))
+            measure_buffers(discriminator, samples)
+            rows.append(layout.flatten(travelling(gan)))
+        return calibrated, replace(self.jury, rows=torch.stack(rows), layout=layout)
 
     def beside(self, others: Sequence[Self]) -> Self:
         """Of several there is no jury."""
@@ -255,6 +288,24 @@ def hold(module: nn.Module, tensors: Tensors) -> None:
     with torch.no_grad():
         for name, value in tensors.items():
             module_tensors[name].copy_(value)
+
+
+def measure_buffers(module: nn.Module, batches: Sequence[tuple[Tensor, ...]]) -> Tensors:
+    """Update a module's buffers by training-mode passes over these inputs, and return copies of them.
+
+    BatchNorm's statistics from training belong to other weights than the moving average from which samples are drawn.
+    They are replaced by the mean over the batches, with dropout off as in sampling.
+    """
+    with torch.no_grad(), own_generator(), evaluating(module):
+        seed_generator(0)
+        for layer in module.modules():
+            layer.training = next(layer.buffers(recurse=False), None) is not None
+            if isinstance(layer, nn.modules.batchnorm._BatchNorm):
+                layer.reset_running_stats()
+                layer.momentum = None
+        for inputs in batches:
+            module(*inputs)
+    return {name: value.clone() for name, value in module.named_buffers()}
 
 
 def gan_of(model: Model) -> Gan:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgen.errors import SettingError, suggest
+from fedgen.judging.baselines import sample_gaussians
 from fedgen.judging.classifiers import Classifier, Fitted, LogisticRegression, NearestNeighbours, Network, Scores
 from fedgen.judging.distances import (
     Balls,
@@ -23,10 +24,12 @@ from fedgen.judging.distances import (
     total_variation,
     within,
 )
+from fedgen.judging.embedding import ImageEmbedding
 from fedgen.judging.tables import check_columns, learned, likeness
 from fedgen.machine.cores import on_all_cores
 from fedgen.parameters import Array
 from fedgen.scaling import Scaling
+from fedgen.settings.choice import Choice
 
 Pair = tuple[Any, Any]
 """x[s, ...] and their labels y[s], integers from 0; numpy or torch."""
@@ -42,6 +45,7 @@ def judge(
     classifiers: Sequence[str] = ("knn", "logistic"),
     standardise: bool = False,
     label: str | None = None,
+    encoder: str | Mapping[str, object] | None = None,
 ) -> dict[str, float]:
     """Evaluate synthetic samples or a synthetic table against real data, with the metrics that a run reports.
 
@@ -57,6 +61,8 @@ def judge(
             Use it if the features have different units.
         label: For tables, the column that gradient boosting learns to predict from the synthetic rows ("tstr_auc")
             and from the real rows ("trtr_auc").
+        encoder: For images, a pretrained encoder in whose features the Fréchet distance, precision and recall are
+            measured, such as "facebook/dinov2-small". Default: a small classifier trained on the real samples.
 
     Returns:
         The metrics by name, such as "tstr_knn_accuracy" and "frechet" for samples, or "quality" for tables.
@@ -67,23 +73,24 @@ def judge(
     if not isinstance(synthetic, tuple):
         return _evaluate_tables(synthetic, real, test, label)
     if isinstance(real, tuple) and isinstance(test, tuple):
-        return _evaluate_samples(synthetic, real, test, classifiers, standardise)
+        return _evaluate_samples(synthetic, real, test, classifiers, standardise, encoder)
     raise SettingError("synthetic is a pair (x, y), so that real and test must be such pairs, too")
 
 
 def _evaluate_samples(
-    synthetic: Pair, real: Pair, test: Pair, classifiers: Sequence[str], standardise: bool
+    synthetic: Pair, real: Pair, test: Pair, classifiers: Sequence[str], standardise: bool, encoder: object
 ) -> dict[str, float]:
     pairs = {"synthetic": synthetic, "real": real, "test": test}
     samples = {name: _tensors(name, pair) for name, pair in pairs.items()}
     shapes = {name: tuple(x.shape[1:]) for name, (x, _) in samples.items()}
     if len(set(shapes.values())) > 1:
         raise SettingError(f"samples must all have one shape; got {shapes}")
-    if standardise:
-        scaling = Scaling.of(samples["real"][0])
+    scaling = Scaling.of(samples["real"][0]) if standardise else None
+    if scaling is not None:
         samples = {name: (scaling.scaled(x), y) for name, (x, y) in samples.items()}
     classes = 1 + max(int(y.max()) for _, y in samples.values())
-    chosen = SampleEvaluator(classifiers=tuple(classifiers))
+    choice = None if encoder is None else Choice.model_validate(encoder)
+    chosen = SampleEvaluator(classifiers=tuple(classifiers), encoder=choice, scaling=scaling)
     (real_x, real_y), (test_x, test_y), (fake_x, fake_y) = (samples[name] for name in ("real", "test", "synthetic"))
     return chosen.judge(real_x.float(), real_y, test_x.float(), test_y, fake_x.float(), fake_y, classes).metrics
 
@@ -178,8 +185,19 @@ def telling(metrics: Mapping[str, T], classes: int) -> dict[str, T]:
     return {name: value for name, value in metrics.items() if classes > 1 or not name.startswith(of_labels)}
 
 
-_KNOWN: dict[bytes, Reference] = {}
-"""References to real training samples, by their hashes."""
+_KNOWN: dict[bytes, Any] = {}
+"""The last few results that depend only on real samples, by their hashes: rounds and runs share their data."""
+
+
+def _cached(settings: object, tensors: Sequence[Tensor], compute: Callable[[], T]) -> T:
+    key = sha256(repr(([tuple(each.shape) for each in tensors], settings)).encode())
+    for each in tensors:
+        key.update(each.contiguous().numpy().data)
+    known: T = _KNOWN.pop(key.digest(), None) or compute()
+    _KNOWN[key.digest()] = known
+    while len(_KNOWN) > 4:
+        del _KNOWN[next(iter(_KNOWN))]
+    return known
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -189,7 +207,8 @@ class SampleEvaluator:
     classifiers: names of those that are trained on synthetic samples and tested on real ones (TSTR).  samples: how many
     to draw, None for as many as there are real training samples.  k: neighbours of precision, recall, density and
     coverage.  compared: most samples whose features are compared.  network: learns the features from real samples.
-    seed: of everything that a network draws; torch's own generator stays as it is.
+    seed: of everything that a network draws; torch's own generator stays as it is.  encoder: gives the features instead
+    of the network.  scaling: of the samples, which is undone for the encoder.
 
     Raises SettingError for a classifier that is not known.
     """
@@ -200,6 +219,8 @@ class SampleEvaluator:
     compared: int = 10_000
     network: Network = FEATURES
     seed: int = 0
+    encoder: Choice | None = None
+    scaling: Scaling | None = None
 
     def __post_init__(self) -> None:
         for name in self.classifiers:
@@ -230,17 +251,36 @@ class SampleEvaluator:
         return self.against(self.reference(real_x, real_y, classes), test_x, test_y, fake_x, fake_y)
 
     def reference(self, real_x: Tensor, real_y: Tensor, classes: int) -> Reference:
-        """What `against` needs of the real training samples; the last few are kept, as runs share their data."""
+        """What `against` needs of the real training samples."""
         x, y = _plain(real_x, real_y)
         settings = (classes, self.network, self.k, self.compared, self.seed)
-        key = sha256(repr((tuple(x.shape), settings)).encode())
-        for array in (x, y):
-            key.update(array.contiguous().numpy().data)
-        known = _KNOWN.pop(key.digest(), None) or Reference.of(x, y, *settings)
-        _KNOWN[key.digest()] = known
-        while len(_KNOWN) > 2:
-            del _KNOWN[next(iter(_KNOWN))]
-        return known
+        return _cached((settings, self.encoder), (x, y), lambda: Reference.of(x, y, *settings, self.embedding(x)))
+
+    def embedding(self, real_x: Tensor) -> Callable[[Tensor], Tensor] | None:
+        """Return the function from samples to the encoder's features, or None. Raises SettingError."""
+        return None if self.encoder is None else ImageEmbedding.of(self.encoder, real_x, self.scaling)
+
+    def baselines(
+        self, real_x: Tensor, real_y: Tensor, test_x: Tensor, test_y: Tensor, classes: int
+    ) -> dict[str, float]:
+        """Return the accuracies of classifiers trained on one Gaussian per class, and on the real samples.
+
+        They are named "baseline_gaussian_NAME_accuracy" and "baseline_real_NAME_accuracy". There are none for a single
+        class, or if the real samples are the test samples.
+        """
+        real, test = _plain(real_x, real_y), _plain(test_x, test_y)
+        if classes == 1 or torch.equal(real[0], test[0]):
+            return {}
+
+        def compute() -> dict[str, float]:
+            sources = {"gaussian": sample_gaussians(*real, self.wanted(len(real_y)), self.seed), "real": real}
+            return {
+                f"baseline_{source}_{name}_accuracy": scores.accuracy
+                for source, samples in sources.items()
+                for name, scores in self.scores(*samples, *test, classes).items()
+            }
+
+        return _cached((classes, self.classifiers, self.samples, self.seed), (*real, *test), compute)
 
     def against(
         self, reference: Reference, test_x: Tensor, test_y: Tensor, fake_x: Tensor, fake_y: Tensor
@@ -295,7 +335,8 @@ class Reference:
 
     `law` float64[classes]: share of each class.  size: root mean square of the real features, by which all are divided:
     a network learns them in any unit.  compared: most samples of a set whose features are compared, the same draw for
-    the same number of samples; balls hold the real ones.
+    the same number of samples; balls hold the real ones.  embed: x[s, ...] -> features float64[s, f], those of the
+    classifier or of an encoder.
     """
 
     classes: int
@@ -306,6 +347,7 @@ class Reference:
     gaussian: Gaussian
     balls: Balls
     likeness: float
+    embed: Callable[[Tensor], Tensor]
 
     @classmethod
     def of(
@@ -317,10 +359,12 @@ class Reference:
         k: int = 5,
         compared: int = 10_000,
         seed: int = 0,
+        embed: Callable[[Tensor], Tensor] | None = None,
     ) -> Reference:
         """Of real_x float32[s, ...] and real_y int64[s], s >= 1."""
         classifier = network.fitted(real_x, real_y, classes, seed)
-        features = classifier.features(drawn(real_x, compared))
+        embed = embed or classifier.features
+        features = embed(drawn(real_x, compared))
         size = float(features.square().mean().sqrt()) or 1.0
         features = features / size
         return cls(
@@ -332,17 +376,18 @@ class Reference:
             gaussian=Gaussian.of(features),
             balls=Balls.around(features, k),
             likeness=within(features),
+            embed=embed,
         )
 
     def metrics(self, fake_x: Tensor, fake_y: Tensor) -> dict[str, float]:
         """Of synthetic fake_x[t, ...] that were asked for with the labels fake_y[t]; all NaN without samples.
 
-        "frechet", "kid", "precision", "recall", "density", "coverage": of the classifier's features, those that are
+        "frechet", "kid", "precision", "recall", "density", "coverage": of the features, those that are
         finite.  "label_agreement": how often the classifier says the label that was asked for.  "label_distance": total
         variation between the labels that it says and those of the real samples.
         """
         labels = self.classifier.outputs(fake_x).argmax(1)
-        features = self.classifier.features(drawn(fake_x, self.compared)) / self.size
+        features = self.embed(drawn(fake_x, self.compared)) / self.size
         features = features[features.isfinite().all(1)]
         return {
             "frechet": frechet_distance(self.gaussian, Gaussian.of(features)),

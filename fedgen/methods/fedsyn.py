@@ -14,10 +14,12 @@ from fedgen.contracts import Block, Broadcast, Inbox, Occasion, Update
 from fedgen.contracts.method import CLIENT, Traits
 from fedgen.exhibits import Exhibit, Text
 from fedgen.generative.sampling import Generators
-from fedgen.methods.generative import DISCRIMINATOR, EMA, GENERATOR, HELD, NETWORK, OWN, SECTION, Decay, Generative
+from fedgen.methods.generative import DISCRIMINATOR, EMA, GENERATOR, HELD, NETWORK, OWN, Decay, Generative
+from fedgen.methods.generative_exhibits import SECTION
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.server_optimizers import apply_server_optimizer, initial_server_state
+from fedgen.training.trainer import Trainer
 
 
 @register("method", "fedsyn")
@@ -73,7 +75,7 @@ class FedSyn(Generative):
     def layout(self) -> Layout:
         return self.with_label_distribution(self.part(self.travels))
 
-    def initial_state(self, replica: int) -> Tensors:
+    def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.facts.streams, replica)
         law = row.new_full((self.classes,), 1 / self.classes)
         state = initial_server_state(self.learner.server_optimizer, torch.cat([row[self.travels], law]), self.layout)
@@ -81,25 +83,26 @@ class FedSyn(Generative):
             return state
         return {**state, EMA: row[self.goal(GENERATOR).columns].clone()}
 
-    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+    def training_broadcast(self, state: Tensors) -> Broadcast:
         return Broadcast(state["model"], self.layout)
 
-    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+    def train_clients(self, trainer: Trainer, block: Block) -> Update:
         begun, law = block.start.split([self.layout.size - self.classes, self.classes], 1)
         parts = [(self.travels, begun)]
         if self.sync != "both":
             parts.append((self.stays, self.held(block, self.stays)))
-        trained = self.learner.trainer.train(replace(block, start=self.rows_of(parts, len(begun))))
+        trained = trainer.train(replace(block, start=self.rows_of(parts, len(begun))))
         changed = trained.rows[:, self.travels] - begun
         if self.noise:
-            changed += self._noise(block, changed.shape[1])
+            parameters = changed[:, self.layout.parameters]
+            parameters += self._noise(block, parameters.shape[1])
         state = trained.client_state
         if self.sync != "both":
             state = {**state, **NETWORK.keeping(trained.rows[:, self.stays])}
         rows = torch.cat([changed, self.label_distribution_of(block) - law], 1)
         return Update(rows, block.counts.double(), state, trained.metrics)
 
-    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+    def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         new = apply_server_optimizer(self.learner.server_optimizer, state, inbox.aggregate, self.layout)
         if self.sync == DISCRIMINATOR:
             return new
@@ -119,7 +122,7 @@ class FedSyn(Generative):
     def trained(self, state: Tensors, client_state: Tensors) -> Generators:
         rows, known = self._scattered(client_state) if self.scattered else (state[EMA][None], None)
         layout = self.part(self.goal(GENERATOR).columns)
-        return Generators(rows, layout, self.known.sum(0), known=known, scaling=self.facts.scaling)
+        return Generators(rows, layout, self.known.sum(0), None, known, self.facts.scaling, self.constants(state))
 
     def _scattered(self, client_state: Tensors) -> tuple[Tensor, Tensor | None]:
         """([k, p], [k, classes]): the generators of the clients that have begun, and what they have learned from;

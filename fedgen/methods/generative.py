@@ -4,32 +4,37 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.amounts import human_bytes
-from fedgen.contracts import Block, Broadcast, Facts, Method, Occasion
+from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Update
 from fedgen.contracts.method import CLIENT, Assessment, Exam, Traits
-from fedgen.data.dataset import Dataset
 from fedgen.data.targets import TargetKind
-from fedgen.evaluation.metric_names import in_words
-from fedgen.exhibits import Exhibit, Images, Table, Text
-from fedgen.generative.gan import is_image, pixels_of, range_of
-from fedgen.generative.sampling import Generators, gan_of, together
+from fedgen.exhibits import Exhibit, Text
+from fedgen.generative.gan import is_image
+from fedgen.generative.gaussian import gaussian_buffer_names
+from fedgen.generative.sampling import Generators, together
 from fedgen.judging.judge import SampleEvaluator, telling
 from fedgen.lazy import lazy_property
+from fedgen.methods.gaussian_setup import PHASE, GaussianSetup
+from fedgen.methods.generative_exhibits import (
+    SECTION,
+    baseline_table,
+    class_table,
+    copying_items,
+    describe_exchange,
+    sample_grid,
+)
 from fedgen.methods.personal import KeptRows
 from fedgen.models.goals import Goal
-from fedgen.models.model import Model
 from fedgen.parameters import Layout, Tensors
-from fedgen.settings.idle import Idle, unused
+from fedgen.settings.choice import Choice, Kind
 from fedgen.training.learner import Learner
-
-SECTION = "Generated samples"
+from fedgen.training.trainer import Trainer
 
 DISCRIMINATOR, GENERATOR = "discriminator", "generator"
 """Names of a Gan's turns."""
@@ -59,6 +64,9 @@ Decay = Annotated[
 class Generative(Method):
     """A method that trains a generator; samples are drawn from the generator's running mean.
 
+    A generator that starts from class Gaussians first gets their statistics in a setup exchange. They are constants of
+    the state, named as the Gan's buffers. Subclasses implement the training rounds.
+
     Raises SettingError where the model is no Gan.
     """
 
@@ -78,8 +86,14 @@ class Generative(Method):
             description="number of synthetic samples that are evaluated; default: as many as real training samples",
         ),
     ] = None
+    encoder: Annotated[
+        Annotated[Choice, Kind("encoder")] | None,
+        Field(
+            description="pretrained image encoder for the Fréchet distance, precision and recall, such as "
+            "facebook/dinov2-small; default: a small classifier trained on the real data"
+        ),
+    ] = None
     takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
-    idle: ClassVar[tuple[Idle, ...]] = (unused("a generator is evaluated by its samples", "data.client_test"),)
     traits: ClassVar[Traits] = Traits(
         in_turns=True,
         running_mean=EMA,
@@ -99,19 +113,80 @@ class Generative(Method):
             return torch.ones(self.facts.clients, self.classes, dtype=torch.int64)
         return self.facts.held
 
+    @lazy_property
+    def common(self) -> frozenset[str]:
+        return frozenset(gaussian_buffer_names(self.learner.model.skeleton))
+
+    @property
+    def setup_rounds(self) -> int:
+        return int(bool(self.common))
+
+    @property
+    def setup(self) -> GaussianSetup:
+        return GaussianSetup(self.learner.model.skeleton, self.facts)
+
+    def constants(self, tensors: Tensors) -> Tensors:
+        """Select the class statistics from a state or from a broadcast's tensors."""
+        return {name: tensors[name] for name in sorted(self.common)}
+
+    def check_new_run(self) -> None:
+        x = torch.rand(2, *self.facts.input_shape, generator=torch.Generator().manual_seed(0))
+        if (embed := self.judge.embedding(x)) is not None:
+            embed(x)  # a missing or unsuitable encoder fails now, rather than after training
+
+    def notes(self) -> Sequence[str]:
+        return self.setup.notes() if self.setup_rounds else ()
+
+    def initial_state(self, replica: int) -> Tensors:
+        constants = {name: self.learner.model.constant(name) for name in sorted(self.common)}
+        return self.initial_training_state(replica) | constants
+
+    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+        if round < 0 and self.setup_rounds:
+            return self.setup.exchange.broadcast(state["model"])
+        return replace(self.training_broadcast(state), tensors=self.constants(state), lasting=self.common)
+
+    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+        if broadcast.phase == PHASE:
+            return self.setup.upload(block)
+        return self.train_clients(trainer_with(self.learner, self.constants(broadcast.tensors)), block)
+
+    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        if round < 0 and self.setup_rounds:
+            return state | {name: value.to(state[name].device) for name, value in self.setup.pool(inbox).items()}
+        return self.apply_updates(state, inbox, round)
+
+    @abstractmethod
+    def initial_training_state(self, replica: int) -> Tensors:
+        """`initial_state` without the class statistics."""
+
+    @abstractmethod
+    def training_broadcast(self, state: Tensors) -> Broadcast:
+        """`broadcast` of a training round, without the class statistics."""
+
+    @abstractmethod
+    def train_clients(self, trainer: Trainer, block: Block) -> Update:
+        """`client_update` of a training round, with a trainer whose model has the class statistics."""
+
+    @abstractmethod
+    def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        """`server_update` of a training round."""
+
     def goal(self, turn: str) -> Goal:
         return next(goal for goal in self.learner.model.goals if goal.name == turn)
 
     def part(self, columns: slice) -> Layout:
         """Of some columns of the model's row."""
-        parts = self.learner.model.layout.columns.items()
-        return Layout({name: shape for name, (part, shape) in parts if columns.start <= part.start < columns.stop})
+        whole = self.learner.model.layout
+        inside = range(whole.size)[columns]
+        shapes = {name: shape for name, (part, shape) in whole.columns.items() if part.start in inside}
+        running = {variance: mean for variance, mean in whole.running.items() if variance in shapes}
+        return Layout(shapes, statistics=whole.statistics, running=running)
 
     def with_label_distribution(self, layout: Layout) -> Layout:
         """The layout with a client's label distribution behind it, which is a statistic that clients measure."""
-        return Layout(
-            {**layout.shapes, LABEL_DISTRIBUTION: (self.classes,)}, statistics=frozenset({LABEL_DISTRIBUTION})
-        )
+        shapes = {**layout.shapes, LABEL_DISTRIBUTION: (self.classes,)}
+        return replace(layout, shapes=shapes, statistics=layout.statistics | {LABEL_DISTRIBUTION})
 
     def label_distribution_of(self, block: Block) -> Tensor:
         """[n, classes]: the share of each label among the samples of a client, the same of all as in `known`."""
@@ -131,8 +206,11 @@ class Generative(Method):
         return NETWORK.of(block, self.first[columns].to(block.start).expand(len(block.clients), -1))
 
     def rows_of(self, parts: Sequence[tuple[slice, Tensor]], rows: int) -> Tensor:
-        """[rows, d] of the model from its parts, each [p] or [rows, p]."""
-        whole = parts[0][1].new_empty(rows, self.learner.model.layout.size)
+        """[rows, d] of the model from its parts, each [p] or [rows, p]. Missing running statistics are initial ones."""
+        layout = self.learner.model.layout
+        whole = parts[0][1].new_empty(rows, layout.size)
+        if layout.statistics:
+            whole[:, layout.measured] = self.first[layout.measured]
         for columns, part in parts:
             whole[:, columns] = part
         return whole
@@ -148,9 +226,11 @@ class Generative(Method):
         """Nothing: a generator is evaluated by its samples, see `assessment`."""
         return {}
 
-    @property
+    @lazy_property
     def judge(self) -> SampleEvaluator:
-        return SampleEvaluator(classifiers=self.classifiers, samples=self.judged)
+        encoder = None if self.encoder is None else Choice.model_validate(self.encoder)
+        scaling = self.facts.scaling
+        return SampleEvaluator(classifiers=self.classifiers, samples=self.judged, encoder=encoder, scaling=scaling)
 
     def assessment(self) -> Assessment:
         needed = frozenset({OWN, HELD}) if self.scattered else frozenset()
@@ -164,7 +244,8 @@ class Generative(Method):
         samples = generators.draw(self.learner.model, labels, seed)
         if exam.first:
             reference = self.judge.reference(exam.real_x, exam.real_y, self.classes)
-            return self.judge.against(reference, exam.x, exam.y, samples, labels).metrics
+            metrics = self.judge.against(reference, exam.x, exam.y, samples, labels).metrics
+            return metrics | self.judge.baselines(exam.real_x, exam.real_y, exam.x, exam.y, self.classes)
         return self.judge.tstr(samples, labels, exam.x, exam.y, self.classes).metrics
 
     @property
@@ -173,7 +254,7 @@ class Generative(Method):
         return False
 
     def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
-        """An image only of images, and hard classes only at the end, as they take time."""
+        """A grid of images after every evaluation; the tables, which take time, only after the last."""
         dataset = occasion.dataset
         shown = occasion.honest if occasion.members == "clients" else occasion.honest[:64]
         client_state = {**occasion.block(shown).client_state, CLIENT: shown} if self.scattered else {}
@@ -182,20 +263,24 @@ class Generative(Method):
         else:
             parts = []
             for peer in shown.tolist():
-                peer_state = {name: value[peer] for name, value in state.items()}
+                peer_state = {name: value if name in occasion.common else value[peer] for name, value in state.items()}
                 parts.append(
                     self.trained(peer_state, {name: value[peer : peer + 1] for name, value in client_state.items()})
                 )
             generators = together(parts)
-        words = _sentence(len(generators.rows), self.broadcast(state, occasion.round), occasion)
+        words = describe_exchange(len(generators.rows), self.training_broadcast(state), occasion)
         exhibits: list[Exhibit] = [Text("generated-words", "Generated samples", words, section=SECTION)]
         seed = self.facts.streams.seed_for("judged")
         if is_image(dataset.input_shape):
-            exhibits.append(_sample_grid(generators, self.learner.model, seed, dataset))
-        if occasion.last and len(dataset.classes) > 1:
+            exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))
+        if occasion.last:
             labels = generators.labels(self.judge.wanted(occasion.samples), seed)
             samples = generators.draw(self.learner.model, labels, seed)
-            exhibits.append(_hard_classes(self.judge, samples, labels, dataset))
+            if len(dataset.classes) > 1 and self.classifiers:
+                exhibits.append(baseline_table(self.classifiers, occasion))
+                exhibits.append(class_table(self.judge, samples, labels, dataset))
+            if not self.facts.apart:  # the server of a cross-silo run has no training samples
+                exhibits += copying_items(samples, dataset)
         return exhibits
 
     @abstractmethod
@@ -203,67 +288,6 @@ class Generative(Method):
         """What samples are drawn from, of a state without leading dimensions."""
 
 
-MOST_CLASSES, MOST_SAMPLES, REAL = 10, 10, 3
-"""Rows of the image, generated samples of each class, real ones."""
-
-
-def _sentence(generators: int, sends: Broadcast, occasion: Occasion) -> str:
-    down, up = human_bytes(4 * sends.start.shape[-1]), human_bytes(4 * sends.expects.size)
-    of = "the generator" if generators == 1 else f"the generators of {generators} {occasion.members}"
-    exchange = (
-        f"In a round every client receives {down} and sends {up}"
-        if occasion.members == "clients"
-        else f"In a round every peer sends each of its neighbours {up}"
-    )
-    metrics = (
-        "Metrics named TSTR (train on synthetic, test on real) are accuracies on real samples of a classifier, such as "
-        "k nearest neighbours (knn), that learned from generated samples alone."
-        if len(occasion.dataset.classes) > 1
-        else "Density measures how realistic the samples are, and coverage how much of the real data they cover."
-    )
-    return f"{exchange}. Samples are those of {of}. They may reveal training data: nothing here bounds that. {metrics}"
-
-
-def _sample_grid(generators: Generators, model: Model, seed: int, dataset: Dataset) -> Images:
-    """A row for each class: its first real samples, zeros where there are none, and generated ones."""
-    classes = torch.arange(min(len(dataset.classes), MOST_CLASSES))
-    columns = min(MOST_SAMPLES, max(2, (1 << 17) // (len(classes) * dataset.x[0].numel())))
-    fake = generators.sampler(model).drawn(classes.repeat_interleave(columns), seed)
-    rows = []
-    for label, generated in zip(classes.tolist(), fake.unflatten(0, (len(classes), columns)), strict=True):
-        real = dataset.x[dataset.y == label][:REAL]
-        real = real if dataset.scaling is None else dataset.scaling.restored(real)
-        rows.append(torch.cat([real, real.new_zeros(REAL - len(real), *real.shape[1:]), generated]))
-    low, high = range_of(gan_of(model).design.form.output, dataset.x, dataset.scaling)
-    return Images(
-        "generated",
-        "Real samples, and generated ones to the right",
-        pixels_of(torch.cat(rows), low, high),
-        columns=REAL + columns,
-        split=REAL,
-        series=True,
-        caption=f"Rows: {', '.join(dataset.classes[: len(classes)])}. The real samples are training samples, shown "
-        "because this is a simulation.",
-        section=SECTION,
-    )
-
-
-def _hard_classes(judge: SampleEvaluator, samples: Tensor, labels: Tensor, dataset: Dataset) -> Table:
-    """Accuracy of every class for classifiers that are trained on the samples that were evaluated."""
-    accuracies = judge.tstr(samples, labels, dataset.test_x, dataset.test_y, len(dataset.classes)).per_class
-    order = torch.stack(list(accuracies.values())).nan_to_num(2).min(0).values.argsort(stable=True).tolist()
-    shares = [*zip(*(map(_per_cent, accuracy) for accuracy in accuracies.values()), strict=True)]
-    tested = torch.bincount(dataset.test_y, minlength=len(dataset.classes)).tolist()
-    drawn = torch.bincount(labels, minlength=len(dataset.classes)).tolist()
-    return Table(
-        "generated-classes",
-        "Accuracy on real test samples, class by class",
-        ("class", *map(in_words, accuracies), "generated", "test samples"),
-        tuple((dataset.classes[label], *shares[label], drawn[label], tested[label]) for label in order),
-        caption="Classifiers are trained on generated samples only; the worst class comes first.",
-        section=SECTION,
-    )
-
-
-def _per_cent(value: Tensor) -> str:
-    return f"{100 * float(value):.1f} %" if bool(value.isfinite()) else "–"
+def trainer_with(learner: Learner, constants: Tensors) -> Trainer:
+    """Return the trainer whose model has these constant buffers."""
+    return replace(learner.trainer, model=learner.model.with_buffers(constants)) if constants else learner.trainer

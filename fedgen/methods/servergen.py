@@ -12,13 +12,23 @@ from torch import Tensor
 
 from fedgen.contracts import Block, Broadcast, Derived, Inbox, Update
 from fedgen.data.dataset import Samples
+from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Generators, Jury, valid_distribution
 from fedgen.machine.device import on_host
-from fedgen.methods.generative import DISCRIMINATOR, EMA, GENERATOR, LABEL_DISTRIBUTION, NETWORK, Decay, Generative
+from fedgen.methods.generative import (
+    DISCRIMINATOR,
+    EMA,
+    GENERATOR,
+    LABEL_DISTRIBUTION,
+    NETWORK,
+    Decay,
+    Generative,
+    trainer_with,
+)
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
-from fedgen.settings.idle import Idle, unused
 from fedgen.training.learner import Learner
+from fedgen.training.trainer import Trainer
 
 JURY = "jury"
 
@@ -47,10 +57,6 @@ class ServerGen(Generative):
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
-    idle: ClassVar[tuple[Idle, ...]] = (
-        *Generative.idle,
-        unused("its server trains the generator with training.optimizer", "federation.server_optimizer"),
-    )
 
     generator_steps: Annotated[int, Field(ge=1, description="generator steps per round")] = 5
     generator_batch: Annotated[
@@ -82,7 +88,7 @@ class ServerGen(Generative):
     def aggregates(self) -> int:
         return self.generator_steps
 
-    def initial_state(self, replica: int) -> Tensors:
+    def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.facts.streams, replica)
         model = row[self.goal(GENERATOR).columns].clone()
         fresh = self.learner.trainer.optimizer.state(model[None])
@@ -90,20 +96,20 @@ class ServerGen(Generative):
         law = row.new_full((self.classes,), 1 / self.classes)
         return {"model": model, EMA: model.clone(), LABEL_DISTRIBUTION: law, **kept, **self._jury(row)}
 
-    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+    def training_broadcast(self, state: Tensors) -> Broadcast:
         return Broadcast(state["model"], self.sent, reduce="derive", values=True)
 
-    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+    def train_clients(self, trainer: Trainer, block: Block) -> Update:
         discriminators = self.goal(DISCRIMINATOR).columns
         begun = replace(block, start=self._whole(block.start, self.held(block, discriminators)))
-        trained = self.learner.trainer.train(begun, goals={DISCRIMINATOR})
+        trained = trainer.train(begun, goals={DISCRIMINATOR})
         own = trained.rows[:, discriminators]
         state = {**trained.client_state, **NETWORK.keeping(own)}
         return Update(
             torch.cat([own, self.label_distribution_of(block)], 1), block.counts.double(), state, trained.metrics
         )
 
-    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+    def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         assert inbox.rows is not None
         assert inbox.derive is not None
         rows = inbox.rows.collect()
@@ -122,7 +128,7 @@ class ServerGen(Generative):
                 0, clients[:count].to(rows.device), torch.cat([discriminators[:count], counts], 1)
             )
         for step in range(self.generator_steps):
-            gradients = self._gradients(inbox, new["model"], discriminators, distributions, clients, round, step)
+            gradients = self._gradients(inbox, new, discriminators, distributions, clients, round, step)
             root = None if inbox.root is None else -gradients[count]
             update = inbox.derive(Derived(-gradients[:count], self.layout, new["model"], root)).aggregate
             new = self._step_generator(new, update, round, round * self.generator_steps + step)
@@ -134,7 +140,8 @@ class ServerGen(Generative):
             rows, sent = state[JURY].split([self.sent.size - self.classes, self.classes], 1)
             counts = self.known.to(sent) * (sent > 0).any(1, keepdim=True)  # nobody counts more by what he says
             jury = Jury(rows, self.part(self.goal(DISCRIMINATOR).columns), counts, self.keep)
-        return Generators(state[EMA][None], self.layout, self.known.sum(0), jury, scaling=self.facts.scaling)
+        law = self.known.sum(0)
+        return Generators(state[EMA][None], self.layout, law, jury, None, self.facts.scaling, self.constants(state))
 
     def _jury(self, row: Tensor) -> Tensors:
         """State [clients, sent]: every client's last discriminator, and how many samples of each label it said to hold;
@@ -149,17 +156,17 @@ class ServerGen(Generative):
     def _gradients(
         self,
         inbox: Inbox,
-        generator: Tensor,
+        state: Tensors,
         discriminators: Tensor,
         distributions: Tensor,
         clients: Tensor,
         round: int,
         step: int,
     ) -> Tensor:
-        """[n, p]: gradient in generator[p] of its loss against each of discriminators[n, q], on labels of its
-        distribution.
+        """[n, p]: gradient in the state's generator[p] of its loss against each of discriminators[n, q], on labels of
+        its distribution.
         """
-        streams = self.facts.streams
+        streams, generator = self.facts.streams, state["model"]
         if not len(clients):
             return generator.new_zeros(0, len(generator))
         uniform = streams.uniform(f"labels.{step}", round, clients, self.generator_batch).double()
@@ -168,6 +175,7 @@ class ServerGen(Generative):
         words = streams.words(f"generator.{step}", round, clients, 1)[:, 0]
         gradients = partial(_generator_gradients, self.facts.input_shape, words.tolist())
         tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": y.to(discriminators.device)}
+        tensors |= self.constants(state)
         return gradients(self.learner, tensors) if inbox.on_gpu is None else inbox.on_gpu(gradients, tensors)
 
     def _step_generator(self, state: Tensors, update: Tensor, round: int, updates: int) -> Tensors:
@@ -186,10 +194,9 @@ class ServerGen(Generative):
 def _generator_gradients(shape: tuple[int, ...], seeds: list[int], learner: Learner, tensors: Tensors) -> Tensor:
     """[n, p] of a generator[p] against each of the discriminators[n, q], on labels[n, b], with noise of seeds[n]."""
     y = tensors["labels"]
-    rows = tensors[GENERATOR].new_empty(len(y), learner.model.layout.size)
+    rows = tensors[GENERATOR].new_zeros(len(y), learner.model.layout.size)
     for goal in learner.model.goals:
         rows[:, goal.columns] = tensors[goal.name]
     blank = rows.new_zeros(1, 1, *shape).expand(*y.shape, *shape)
-    return learner.trainer.gradients(
-        GENERATOR, start=rows, samples=Samples.of(blank, y), draw_seeds=torch.tensor(seeds)
-    )
+    trainer = trainer_with(learner, {name: tensors[name] for name in gaussian_buffer_names(learner.model.skeleton)})
+    return trainer.gradients(GENERATOR, start=rows, samples=Samples.of(blank, y), draw_seeds=torch.tensor(seeds))

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from dataclasses import fields as dataclass_fields
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -175,6 +175,14 @@ class Model:
         """A model of another class with the same fields, and with no module and no cached outputs yet."""
         same = {each.name: getattr(self, each.name) for each in dataclass_fields(Model)}
         return kind(**{**same, "frozen": self.frozen.unused(), **changes})
+
+    def with_buffers(self, buffers: Tensors) -> Model:
+        """Return the model whose modules have these constant buffers. The same tensors give the same model again."""
+        held, model = vars(self).get("_with_buffers", ({}, self))
+        if held.keys() != buffers.keys() or any(held[name].data_ptr() != buffers[name].data_ptr() for name in held):
+            model = self.as_a(type(self), make=partial(_make_with_buffers, self.make, buffers))
+            vars(self)["_with_buffers"] = buffers, model
+        return cast(Model, model)
 
     def equipped(self, frozen: Frozen, checkpoints: bool) -> Model:
         """The model whose modules cache these frozen layers, and checkpoint their activations if asked to."""
@@ -368,6 +376,13 @@ class Model:
 
     def _of_part(self, call: Call, measures: Callable[[Tensor, Tensor], Tensors], x: Tensor, y: Tensor) -> Tensors:
         return measures(*self._scored(call, x, y))
+
+
+def _make_with_buffers(make: Callable[[], nn.Module], buffers: Tensors) -> nn.Module:
+    module = make()
+    for name, value in buffers.items():
+        module.get_buffer(name).copy_(value)
+    return module
 
 
 def _of_samples(call: Call, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

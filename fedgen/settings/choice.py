@@ -272,6 +272,19 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     return {**tables, "data": data, "model": model}
 
 
+def with_gan_defaults(tables: Mapping[str, object]) -> Table:
+    """Return the tables with the latent size and objective that suit "gaussian_residual", unless they name others.
+
+    >>> with_gan_defaults({"model": {"name": "gan", "networks": "gaussian_residual", "objective": "acgan"}})["model"]
+    {'latent': 128, 'objective': 'acgan', 'name': 'gan', 'networks': 'gaussian_residual'}
+    """
+    model = tables.get("model")
+    if not isinstance(model, Mapping) or name_of(model.get("networks")) != "gaussian_residual":
+        return dict(tables)
+    defaults = {"latent": 128, "objective": {"name": "adc", "adjusted": True, "penalty": 0.02, "guidance": 0.3}}
+    return {**tables, "model": {**defaults, **model}}
+
+
 def name_of(method: object) -> object:
     """The name of a method that is given by name, as a table or as a Choice."""
     return method.name if isinstance(method, Choice) else method.get("name") if isinstance(method, Mapping) else method

@@ -152,6 +152,9 @@ TABLE: tuple[Row, ...] = (
         (_NOISE, _MARGINALS, "its counts have noise of their own; set epsilon"),
         (_RULES, _MARGINALS, "counts are added up; set pooling"),
         (given("data.client_test"), _MARGINALS, "a generator is evaluated by its rows"),
+        (given("data.client_test"), method("fedsyn", "servergen"), "a generator is evaluated by its samples"),
+        (given("federation.server_optimizer"), method("servergen"),
+         "its server trains the generator with training.optimizer"),
         (_MODEL, _MARGINALS, "it fits a mixture, and trains no model"),
         (_keys("training", "optimizer proximal clip_norm epochs steps"), _MARGINALS, "it computes no gradients"),
         (_NOISE, _QUESTION, "sums have noise of their own; set its epsilon"),
@@ -220,6 +223,8 @@ TABLE: tuple[Row, ...] = (
         # Differential privacy.
         (f.EPSILON | f.RELEASE, f.REPLICATED, "privacy adds noise to models, and this method sends none",
          "choose another method"),
+        (f.EPSILON | f.RELEASE, f.GAUSSIAN_START, "clients send class statistics of their images without noise",
+         'set model.networks = "dcgan28", "dcgan32" or "mlp"'),
         (f.EPSILON | f.RELEASE, f.PLAIN_SETUP, "statistics are sent before round 0, where this noise does not apply",
          "set epsilon of the wrapper that sends them"),
         (f.CLIENT_LEVEL | f.RELEASE, f.SHOWS_CLIENTS,

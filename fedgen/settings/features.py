@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.settings.choice import Choice, replicated, within
+from fedgen.settings.choice import Choice, name_of, replicated, within
 from fedgen.settings.idle import SIMULATED, SettingValues
 
 KINDS = {
@@ -232,7 +232,13 @@ ONCE = _trait("a method that ends in the setup phase", "once")
 LACKS_MODE = _of_wrapped_method("a method whose `modes` lack the mode", _lacks_mode)
 SETUP = _of_wrapped_method("a setup exchange", lambda s: s.built("method").setup_rounds)
 NO_SETUP = _of_wrapped_method("a method without a setup exchange", lambda s: not s.built("method").setup_rounds)
-PLAIN_SETUP = _of_wrapped_method("a setup exchange without noise", lambda s: not s.built("method").setup_protected)
+GAUSSIAN_START = feature(
+    '`model.networks = "gaussian_residual"`',
+    lambda s: name_of(s.experiment.model.params.get("networks")) == "gaussian_residual",
+)
+PLAIN_SETUP = _of_wrapped_method(
+    "a setup exchange without noise", lambda s: not (s.built("method").setup_protected or GAUSSIAN_START.match(s))
+)
 NEEDS_EACH_ROW = _of_wrapped_method("a method that reads individual updates", _needs_each_row)
 SHOWS_CLIENTS = _of_wrapped_method("a generator that samples with networks of single clients", _shows_clients)
 NO_UPDATES = REPLICATED | ONCE

@@ -124,6 +124,8 @@ def _alone(model: Model) -> str:
     """Why clients cannot be trained in lockstep, whatever the engine; "" where they can."""
     if model.layout.statistics:
         return "it has running statistics"
+    if getattr(model.skeleton, "mixes_samples", False):
+        return "the loss of a sample depends on the rest of its batch"
     if model.remembers:
         return (
             f"training changes its attribute {model.remembers!r}, which is reset for each client; register a buffer "

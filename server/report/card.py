@@ -91,7 +91,7 @@ def card_of(result: Result) -> Card:
     leading = "" if name is None else format_metric(name, metrics[name])
     title = [leading, counted(result.rounds, "round"), human_seconds(result.seconds)]
     best = result.best
-    lines = [beside_baseline(name or "", result.baseline), result.message, str(result.folder)]
+    lines = [beside_baseline(name or "", result.baseline, metrics), result.message, str(result.folder)]
     if best is not None and name in best.metrics:
         lines = [f"best {round_name(best.round)}: {human_metric(name, measures(best.metrics)[name])}", *lines]
     return Card(

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from fedgen.evaluation.metric_names import MetricName, Statistic, in_words
+from fedgen.evaluation.metric_names import MetricName, Statistic, baselines_of, in_words
 from fedgen.server.drawing.canvas import OUTCOME_COLOURS, PHASE_COLOURS, Canvas
 from fedgen.server.drawing.chart import Chart
 from fedgen.server.drawing.curves import (
@@ -120,6 +120,10 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
             by_measure[name.measure][name.split] = history
         elif name.split == "test":
             by_measure[name.measure][OF_PEERS[name.statistic]] = history
+    for measure in [*by_measure]:
+        for words, baseline in baselines_of(measure).items():
+            if baseline in by_measure:
+                by_measure[measure][words] = by_measure.pop(baseline)["test"]
     domains: dict[str, Series] = {}
     if "domain_accuracy" in run.histories:  # the mean of those of single domains
         for measure in [name for name in by_measure if name.endswith("_accuracy") and name != "domain_accuracy"]:
@@ -185,9 +189,8 @@ def _network_figure(run: RunFolder, network: NetworkFacts) -> Chart:
 
 
 def _metric_figure(run: RunFolder, index: int, base: str, splits: dict[str, Series]) -> Chart:
-    series: dict[str, Series] = {
-        split: splits[split] for split in ("test", "validation", "train", *OF_PEERS.values()) if split in splits
-    }
+    order = ("test", "validation", "train", *OF_PEERS.values(), *baselines_of(base))
+    series: dict[str, Series] = {split: splits[split] for split in order if split in splits}
     name = base if base in ("accuracy", "loss") else f"metric-{index}-{_plain(base)}"
     title = capitalised(in_words(printable(base)))
     return _curves(run, name, title, series, metric_label(base), percent=is_share(base), about_metric=True)

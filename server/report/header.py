@@ -82,7 +82,8 @@ def headline(run: RunFolder) -> list[tuple[str, str, str]]:
     shown = []
     name = leading_metric(run.metrics)
     if name is not None:
-        remark = beside_baseline(name, finite(run.result.get("baseline"))) or meaning(name)
+        beside = beside_baseline(name, finite(run.result.get("baseline")), run.metrics)
+        remark = "; ".join(filter(None, [meaning(name), beside]))
         shown.append((metric_words(name), human_metric(name, run.metrics[name]), remark))
     planned = finite(run.setting("federation", "rounds"))
     done = finite(run.result.get("rounds"))

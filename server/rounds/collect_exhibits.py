@@ -37,6 +37,8 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         samples=len(federation.real[1]),
         block=lambda clients: _block(session, clients),
         names=federation.owners,
+        metrics=record.metrics,
+        common=federation.common_state,
     )
     rule_memory = run_state.rule_memory | flat(run_state.memories.rule)
     attack_memory = run_state.attack_memory | flat(run_state.memories.attack)

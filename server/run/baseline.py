@@ -1,4 +1,4 @@
-"""Says when a run's final model is no better than a constant prediction, and what the likely cause is."""
+"""Says when a run's final model is no better than its simplest baseline, and what the likely cause is."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from math import isfinite, sqrt
 
 from fedgen.data.dataset import Dataset
+from fedgen.evaluation.metric_names import BASELINES, baselines_of
 from fedgen.federation import Federation
-from fedgen.server.words import NOT_LEARNED
+from fedgen.server.words import NOT_LEARNED, format_metric, human_metric
 from fedgen.tracking.record import RoundRecord, final_metrics
 
 MARGIN = 0.05
@@ -18,8 +19,10 @@ IMBALANCED = 0.7
 
 
 def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]) -> str:
-    """Return a remark if the last evaluation is no better than a constant prediction, or else ""."""
+    """Return a remark if the last evaluation is no better than a constant prediction or a Gaussian, or else ""."""
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
+    if remark := _compare_with_gaussian(metrics):
+        return remark
     if "loss" in metrics:
         metrics.setdefault(federation.experiment.model.loss, metrics["loss"])
     gain = _gain(federation.dataset, metrics)
@@ -27,6 +30,16 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         return ""
     constant = "the majority class" if federation.dataset.kind == "classes" else "one number"
     return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", _likely_cause(federation, records)]))
+
+
+def _compare_with_gaussian(metrics: dict[str, float]) -> str:
+    """Name the TSTR metrics in which a generator loses to one Gaussian per class."""
+    lost = [
+        f"{format_metric(name, value)} against {human_metric(name, gaussian)}"
+        for name, value in metrics.items()
+        if (gaussian := metrics.get(baselines_of(name).get(BASELINES["gaussian"], ""))) and value < gaussian
+    ]
+    return f"the generator loses to one Gaussian per class, which needs no training ({', '.join(lost)})" if lost else ""
 
 
 def _gain(dataset: Dataset, metrics: dict[str, float]) -> float | None:

@@ -15,7 +15,6 @@ from fedgen.federation.causality import check_causal
 from fedgen.federation.checks import check_test_categories
 from fedgen.federation.resolve import check_nothing_read_off
 from fedgen.federation.standardising import check_normalised_once
-from fedgen.models.goals import AlternatingModel
 from fedgen.server.pools.limits import free_bytes
 from fedgen.server.rounds.flooding import Flooding
 from fedgen.server.rounds.gossip import Gossip
@@ -108,8 +107,8 @@ def loop_of(experiment: Experiment) -> Loop:
 def check_federation(experiment: Experiment, begins: bool = False, make: Made = Federation) -> Federation:
     """The federation of an experiment, checked by its loop.  make: how, where participants are no simulated ones.
 
-    begins: a run that begins is also refused for what its method forbids since then, where its models do not fit into
-    memory, and for networks of a GAN that cannot give what they are trained to give; one that was stored so opens.
+    begins: a run that begins is also refused for what its method forbids since then, and where its models do not fit
+    into memory; one that was stored so opens.
 
     Raises SettingError if the loop cannot run it, or `federation.stop` names a metric that it does not measure.
     """
@@ -124,10 +123,6 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Made = 
         check_normalised_once(federation.experiment, federation.dataset)
         check_causal(federation.experiment, federation.learner.model, federation.dataset)
         check_room(federation)
-    if begins and isinstance(federation.learner.model.skeleton, AlternatingModel):
-        from fedgen.generative.network_trial import check_networks
-
-        check_networks(federation.learner.model)
     stopping_of(federation)
     return federation
 

@@ -22,11 +22,12 @@ from fedgen.files.keys import get
 from fedgen.files.toml_json import Json
 from fedgen.generative.base import GanNetworks, Objective
 from fedgen.generative.gan import Design, Form, Gan, Output
+from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Jury, Sampler, Selection, hold
 from fedgen.machine.generator import own_generator
 from fedgen.marginals.drawn_schema import grids_of
 from fedgen.marginals.row_sampler import Rows
-from fedgen.models.model import trained_of
+from fedgen.models.tensor_kinds import travelling
 from fedgen.own_code import format_exception
 from fedgen.parameters import Layout, Tensors
 from fedgen.scaling import Scaling
@@ -70,7 +71,10 @@ def load_generator(folder: str | Path, own_code: bool = False) -> TrainedGenerat
     tensors = checked_tensors(folder, GENERATOR, card)
     module, form = _generator(folder, card)
     lead = () if card.generators == 1 else (card.generators,)
-    _check_shapes(folder / GENERATOR, tensors, {name: (*lead, *shape) for name, shape in _shapes(module).items()})
+    shared = gaussian_buffer_names(module)
+    shapes = {name: shape if name in shared else (*lead, *shape) for name, shape in _shapes(module).items()}
+    _check_shapes(folder / GENERATOR, tensors, shapes)
+    hold(module, {name: tensors.pop(name) for name in shared})
     state_dicts = [tensors] if card.generators == 1 else [_part(tensors, number) for number in range(card.generators)]
     selection = None if card.jury is None else _selection(folder, card, card.jury, module, form)
     known = None if card.known is None else torch.tensor(card.known)
@@ -214,10 +218,10 @@ OF_NETWORKS = 2
 class GanCard(Card):
     """What loading needs of the card of a Gan.
 
-    generators: how many there are; then every tensor has them as its first dimension.  jury: discriminators that choose
-    among the samples, in a file of their own.  scaled: a file has mean and deviation of the data that samples are
-    scaled back by.  known: how many samples of each class each generator has learned from, where they differ.  range:
-    the values that are black and white in images.
+    generators: how many there are; then every tensor but the class statistics has them as its first dimension.  jury:
+    discriminators that choose among the samples, in a file of their own.  scaled: a file has mean and deviation of the
+    data that samples are scaled back by.  known: how many samples of each class each generator has learned from, where
+    they differ.  range: the values that are black and white in images.
     """
 
     class Jury(BaseModel):
@@ -289,7 +293,7 @@ def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Modu
         objective: Objective = _part_of("objective", card.objective)
         design = Design(objective, (), len(card.classes), form)
         gan = Gan(generator, _networks(card).discriminator(card.shape), design)
-    discriminators = {name: value for name, value in trained_of(gan).items() if not name.startswith("generator.")}
+    discriminators = {name: value for name, value in travelling(gan).items() if not name.startswith("generator.")}
     layout = Layout({name: tuple(value.shape) for name, value in discriminators.items()})
     expected = {name: shape for name, shape in _shapes(gan).items() if not name.startswith("generator.")}
     expected |= {name: (of.members, *shape) for name, shape in layout.shapes.items()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from copy import deepcopy
 from dataclasses import replace
 
@@ -13,10 +14,11 @@ from torch.func import functional_call
 from fedgen.federation.learning import maker_of
 from fedgen.files.toml_json import Json
 from fedgen.generative.gan import Form, Gan
+from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Generators, Jury, Sampler, Selection, gan_of, hold
 from fedgen.machine.generator import own_generator
 from fedgen.models.low_rank import merge_adapters
-from fedgen.models.tensor_kinds import trained_of
+from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.scaling import Scaling
 from fedgen.server.exports.program import VERSION, program_of
@@ -31,9 +33,11 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
     if federation.experiment.model.trained.name == "all":
         return sampler
 
+    constants = source.generators.constants if isinstance(source.generators, Generators) else {}
+
     def merge(tensors: Tensors) -> Gan:
         gan = gan_of(federation.learner.model)
-        hold(gan, tensors)
+        hold(gan, constants | tensors)
         merge_adapters(gan)
         return gan
 
@@ -47,7 +51,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
         jury = selection.jury
         members = [merge(jury.layout.view(row)).state_dict() for row in jury.rows]
         plain.load_state_dict(members[0])
-        trained = trained_of(plain).items()
+        trained = travelling(plain).items()
         layout = Layout({name: tuple(value.shape) for name, value in trained if not name.startswith("generator.")})
         selection = Selection(replace(jury, rows=torch.stack([*map(layout.flatten, members)]), layout=layout), plain)
     return replace(sampler, generator=plain.generator, tensors=generators, selection=selection)
@@ -55,7 +59,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
 
 def files_of(source: RunGenerators, generators: Generators, sampler: Sampler) -> dict[str, bytes]:
     """{name: contents} of generator, jury and discriminator, where they are part of the state, and scaling."""
-    files = {GENERATOR: save(stacked(sampler.state_dicts()))}
+    files = {GENERATOR: save(stacked(sampler.state_dicts(), gaussian_buffer_names(sampler.generator)))}
     if jury := _jury(sampler):
         files[JURY] = save(jury)
     if discriminator := _discriminator(source):
@@ -101,11 +105,12 @@ def _chosen(kind: str, choice: object) -> dict[str, Json]:
     return Kind(kind).complete(Choice.model_validate(choice)).model_dump()
 
 
-def stacked(generators: list[Tensors]) -> Tensors:
-    """{name: [k, ...]} of k generators, {name: [...]} of one."""
+def stacked(generators: list[Tensors], shared: Collection[str]) -> Tensors:
+    """{name: [k, ...]} of k generators; {name: [...]} of one, and of the tensors that all share."""
+    first = generators[0]
     if len(generators) == 1:
-        return _apart(generators[0])
-    return {name: torch.stack([tensors[name] for tensors in generators]) for name in generators[0]}
+        return _apart(first)
+    return {name: first[name] if name in shared else torch.stack([each[name] for each in generators]) for name in first}
 
 
 def learned(jury: Jury) -> Tensor:
@@ -182,7 +187,9 @@ def _drawing(sampler: Sampler) -> nn.Module:
     drawing = Drawing(generator, sampler.form, sampler.scaling)
     if len(generators) == 1:
         return drawing
-    return OneOfSeveral(drawing, {f"generator.{name}": value for name, value in stacked(generators).items()})
+    shared = gaussian_buffer_names(generator)
+    tensors = stacked(generators, shared).items()
+    return OneOfSeveral(drawing, {f"generator.{name}": value for name, value in tensors if name not in shared})
 
 
 class Drawing(nn.Module):

@@ -145,6 +145,11 @@ NEEDS: dict[str, Keys] = {
 
 SETTINGS: dict[str, Feature] = {
     "resnet": Feature({"model.name": "resnet", "model.depth": 8}, {"data.clients": CLIENTS}, learns=False),
+    "gaussian_residual": Feature(
+        {**GAN, "model.networks": {"name": "gaussian_residual", "channels": 2}},
+        {"training.method": {"name": "fedsyn", "classifiers": ["knn"], "judged": 20}},
+        learns=False,
+    ),
     "layer_norm": Feature({"model.norm": "layer"}),
     "batch_norm": Feature({"model.norm": "batch"}),
     "label_smoothing": Feature({"model.label_smoothing": 0.1}),

@@ -101,7 +101,12 @@ def test_a_generator_of_pictures_without_classes_is_judged_by_how_they_look(mode
     assert not [name for name in result.metrics if "tstr" in name or "label" in name]
     assert not [name for name in directions(Federation(settings)) if "tstr" in name or "label" in name]
     exhibits = shown(tmp_path / "run")
-    assert [name for round, name in exhibits if round == 1] == ["generated-words", "generated"]
+    assert [name for round, name in exhibits if round == 1] == [
+        "generated-words",
+        "generated",
+        "generated-copies",
+        "generated-nearest",
+    ]
     assert "tstr" not in exhibits[1, "generated-words"].text
     assert "nothing to learn" not in " ".join(notes(Federation(settings)))
 

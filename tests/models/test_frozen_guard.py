@@ -8,11 +8,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 import fedgen
-from fedgen.federation import Federation
-from fedgen.generative.network_trial import check_networks
 from fedgen.methods.sgd import LocalSgd
 from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.stand_ins import copy_module
+from fedgen.server.run.loops import check_federation
 
 HEAD = {"name": "mlp", "trained": "head"}
 WRITES = {
@@ -102,9 +101,8 @@ def test_a_module_that_changes_its_own_frozen_parameter_begins_anew_for_each_cli
     assert "'offset'" in (whole.folder / "events.jsonl").read_text()
 
 
-def test_the_trial_of_a_gan_leaves_its_frozen_weights_unchanged(tiny):
+def test_the_checks_before_a_run_leave_the_frozen_weights_of_a_gan_unchanged(tiny):
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8, "trained": "lora"}
-    model = Federation(tiny(model=gan, training={"method": "fedsyn"}, federation={"cohort": 1.0})).learner.model
-    before = {name: value.clone() for name, value in model.module.state_dict().items()}
-    check_networks(model)
-    torch.testing.assert_close(model.module.state_dict(), before, rtol=0, atol=0)
+    experiment = tiny(model=gan, training={"method": "fedsyn"}, federation={"cohort": 1.0})
+    model = check_federation(experiment, begins=True).learner.model
+    torch.testing.assert_close(model.module.state_dict(), model._made(model.seed).state_dict(), rtol=0, atol=0)

@@ -118,7 +118,7 @@ ROOMS: dict[str, set[str]] = {
     "privacy": {"files", "geometry", "machine", "contracts"},
     "marginals": {"tables", "data", "models", "generative"},
     "aggregation": {"machine", "native", "settings", "topology", "contracts"},
-    "judging": {"machine", "tables", "data", "models", "training"},
+    "judging": {"machine", "settings", "geometry", "tables", "data", "models", "training"},
     "auditing": {"tables", "data", "judging", "machine", "marginals"},
     "spsa": {"machine", "models", "contracts", "training"},
     "attacks": {"machine", "settings", "tables", "data", "contracts", "aggregation"},

@@ -1,0 +1,57 @@
+"""What synthetic samples are compared with: one Gaussian per class, and the distances between real samples."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from fedgen.geometry.shapes import geometry_of
+from fedgen.geometry.statistics import statistics_of
+from fedgen.judging.classifiers import nearest
+
+RANK, FITTED = 128, 1000
+"""The principal axes of the baseline's Gaussians, and the most samples of a class to which one is fitted."""
+
+
+def sample_gaussians(x: Tensor, y: Tensor, count: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Draw `count` labelled samples from one Gaussian per class of x[s, ...], y[s], clamped to the range of x."""
+    random = torch.Generator().manual_seed(seed)
+    labels = y[torch.randint(len(y), (count,), generator=random)]
+    samples = x.new_empty(count, x[0].numel())
+    for label in labels.unique().tolist():
+        own = (y == label).nonzero()[:, 0]
+        own = own[torch.randperm(len(own), generator=random)[:FITTED]]
+        geometry = geometry_of(statistics_of(x[own].flatten(1), torch.zeros_like(own), 1), rank=RANK)
+        noise = torch.randn(int((labels == label).sum()), geometry.roots.shape[1], generator=random)
+        samples[labels == label] = geometry.means[0] + noise @ geometry.roots[0]
+    return samples.clamp_(x.min(), x.max()).view(count, *x.shape[1:]), labels
+
+
+@dataclass(frozen=True, eq=False)
+class Neighbours:
+    """The training samples that are nearest to t other samples.
+
+    Attributes:
+        index: int64[t], the nearest training sample.
+        distances: [t, 2], the root mean square differences from the nearest and the second nearest.
+    """
+
+    index: Tensor
+    distances: Tensor
+
+    @classmethod
+    def of(cls, x: Tensor, training: Tensor) -> Neighbours:
+        """Search at least two training[s, ...] samples for each of x[t, ...]."""
+        x, training = x.flatten(1).float(), training.flatten(1).float()
+        index = nearest(x, training, 2)
+        return cls(index[:, 0], (training[index] - x[:, None]).square().mean(2).sqrt())
+
+    @property
+    def copies(self) -> float:
+        """The share of samples that are at most half as far from their nearest training sample as from the second.
+
+        Distance alone cannot show copying, because a blurred sample is near many training samples.
+        """
+        return float((2 * self.distances[:, 0] <= self.distances[:, 1]).double().mean())

@@ -1,0 +1,47 @@
+"""The features of images in a pretrained encoder, for distances between synthetic and real data."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.data.embeddings import encoder_of, module_of
+from fedgen.errors import SettingError
+from fedgen.scaling import Scaling
+from fedgen.settings.choice import Choice
+
+BATCH_SIZE = 16
+
+
+@dataclass(frozen=True, eq=False)
+class ImageEmbedding:
+    """x[s, channels, height, width] -> float64[s, f], for images in the units of training.
+
+    The encoder gets them without `scaling`, and with the range low .. high mapped to 0 .. 1.
+    """
+
+    module: nn.Module
+    scaling: Scaling | None
+    low: float
+    high: float
+
+    @classmethod
+    def of(cls, encoder: Choice, real: Tensor, scaling: Scaling | None) -> ImageEmbedding:
+        """Load an encoder for images like the real ones. Raises SettingError."""
+        if real.dim() != 4:
+            shape = list(real.shape[1:])
+            raise SettingError(f"encoder {encoder.name!r} embeds images, and a sample has shape {shape}; leave it out")
+        pixels = real if scaling is None else scaling.restored(real)
+        low, high = min(0.0, float(pixels.min())), max(1.0, float(pixels.max()))
+        module = module_of(encoder_of(encoder.name, encoder.params), lambda: (pixels - low) / (high - low))
+        return cls(module, scaling, low, high)
+
+    def __call__(self, x: Tensor) -> Tensor:
+        if not len(x):  # which encoders cannot take
+            return self(x.new_zeros(1, *x.shape[1:]))[:0]
+        pixels = x if self.scaling is None else self.scaling.restored(x)
+        pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
+        with torch.no_grad():
+            return torch.cat([self.module(batch).flatten(1) for batch in pixels.split(BATCH_SIZE)]).double()
