@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import torch
+from torch import Tensor, nn
 
 from benchmarks.harness import spread, table
 from benchmarks.spsa.language import experiment, places, scores, weights_of
 from fedgen import Experiment, run
-from fedgen.data.byte_pairs import written
 from fedgen.federation import Federation
-from fedgen.models.gpt import continue_tokens
 
 START, EXAMPLE = "spsa-gpt-start", "spsa-gpt"
 GRADIENTS: dict[str, object] = {
@@ -26,6 +25,27 @@ GRADIENTS: dict[str, object] = {
 """As many forward passes of a client as in the example: 2 x 100."""
 
 ROWS: dict[str, Mapping[str, object]] = {"one byte a step": {}, "gradients, 10 rounds of FedAvg": GRADIENTS}
+
+
+def continue_tokens(
+    model: nn.Module, start: Tensor, count: int, generator: torch.Generator, heat: float = 1.0
+) -> Tensor:
+    """int64[t + count]: tokens start[t], and those that a model draws after them; heat: of the softmax."""
+    tokens = start
+    with torch.no_grad():
+        for _ in range(count):
+            chances = torch.softmax(model(tokens[None])[0, -1] / heat, dim=0)
+            tokens = torch.cat([tokens, torch.multinomial(chances, 1, generator=generator)])
+    return tokens
+
+
+def written(tokens: Iterable[str]) -> str:
+    """The text that the names of tokens are of.
+
+    >>> written(["n", "Ã©", "\\n"])
+    'né\\n'
+    """
+    return "".join(tokens).encode("latin-1").decode("utf-8", "replace")
 
 
 def gpt(seeds: list[int], tiny: bool) -> str:

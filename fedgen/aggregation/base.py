@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -12,8 +12,8 @@ from numpy.typing import ArrayLike
 from torch import Tensor
 
 from fedgen.aggregation.running_statistics import apply_rule
-from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, GramWeights, Occasion, Rows, Rule
-from fedgen.exhibits import Exhibit
+from fedgen.contracts import Aggregation, Context, Diagnostics, GramWeights, Rows, Rule
+from fedgen.forwarding import forward_to_inner
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import parameters
@@ -78,36 +78,16 @@ class BaseRule(Rule):
         return result
 
 
+@forward_to_inner("root_samples", "host", "sends_change", "minimum", "gathered_columns", "exhibits")
 class RuleWrapper(BaseRule):
     """A rule around a rule: breakdown point, root samples and messages are those of the inner rule by default."""
 
     inner: Rule
 
     @property
-    def root_samples(self) -> int:
-        return self.inner.root_samples
-
-    @property
-    def host(self) -> bool:
-        return self.inner.host
-
-    @property
-    def sends_change(self) -> bool:
-        return self.inner.sends_change
-
-    @property
     def has_memory(self) -> bool:
         """Whether `aggregate` updates a memory, so that `gram_weights` cannot replace it."""
         return isinstance(self.inner, RuleWrapper) and self.inner.has_memory
-
-    def minimum(self, f: int) -> int:
-        return self.inner.minimum(f)
-
-    def gathered_columns(self, slices: Sequence[Columns]) -> int:
-        return self.inner.gathered_columns(slices)
-
-    def exhibits(self, memory: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
-        return self.inner.exhibits(memory, occasion)
 
 
 def refuse_broken(finite: Array) -> None:

@@ -103,15 +103,6 @@ def cut(text: str, lower: bool) -> list[str]:
     return [word.encode().decode("latin-1") for word in WORD.findall(text.lower() if lower else text)]
 
 
-def written(tokens: Iterable[str]) -> str:
-    """The text that the names of tokens are of.
-
-    >>> written(["n", "Ã©", "\\n"])
-    'né\\n'
-    """
-    return "".join(tokens).encode("latin-1").decode("utf-8", "replace")
-
-
 @lru_cache(maxsize=4)
 def _learn_pairs(columns: tuple[tuple[Path, str], ...], pairs: int, lower: bool) -> tuple[Pair, ...]:
     words: Counter[str] = Counter()

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal
 
 from torch import Tensor
 
-from fedgen.contracts import Block, Broadcast, Inbox, Method, Occasion, Update
-from fedgen.contracts.method import Assessment, Log, Spent
-from fedgen.exhibits import Exhibit
+from fedgen.contracts import Block, Broadcast, Inbox, Method, Update
+from fedgen.forwarding import forward_to_inner
 from fedgen.parameters import Layout, Tensors
 
 
+@forward_to_inner(
+    "setup_rounds", "setup_protected", "common", "personal", "aggregates", "trainings", "kept_rows", "shows"
+)
+@forward_to_inner(
+    "check_new_run", "notes", "own_models", "prepared", "spent", "planned", "log", "assessment", "exhibits"
+)
 @dataclass(frozen=True, kw_only=True)
 class MethodWrapper(Method):
     """A Method around a Method; a subclass overrides what it changes, and acts in phase "train" only."""
@@ -27,24 +31,6 @@ class MethodWrapper(Method):
     @property
     def layout(self) -> Layout:
         return self.inner.layout
-
-    def check_new_run(self) -> None:
-        self.inner.check_new_run()
-
-    def notes(self) -> Sequence[str]:
-        return self.inner.notes()
-
-    @property
-    def setup_rounds(self) -> int:
-        return self.inner.setup_rounds
-
-    @property
-    def setup_protected(self) -> bool:
-        return self.inner.setup_protected
-
-    @property
-    def common(self) -> frozenset[str]:
-        return self.inner.common
 
     def initial_state(self, replica: int) -> Tensors:
         return self.inner.initial_state(replica)
@@ -61,46 +47,5 @@ class MethodWrapper(Method):
     def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
         return self.inner.evaluate(state, x, y)
 
-    @property
-    def personal(self) -> bool:
-        return self.inner.personal
-
-    def own_models(self, block: Block) -> Tensor:
-        return self.inner.own_models(block)
-
-    def prepared(self, broadcast: Broadcast, block: Block) -> Block:
-        return self.inner.prepared(broadcast, block)
-
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
-        return self.inner.spent(broadcast, inbox)
-
-    def planned(self, round: int) -> tuple[Spent, ...]:
-        return self.inner.planned(round)
-
-    @property
-    def aggregates(self) -> int:
-        return self.inner.aggregates
-
-    @property
-    def trainings(self) -> float:
-        return self.inner.trainings
-
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
         return self.inner.local_steps(counts, planned) * (self.trainings / (self.inner.trainings or 1))
-
-    @property
-    def kept_rows(self) -> float:
-        return self.inner.kept_rows
-
-    @property
-    def shows(self) -> Literal["", "rows", "networks"]:
-        return self.inner.shows
-
-    def log(self) -> Log | None:
-        return self.inner.log()
-
-    def assessment(self) -> Assessment | None:
-        return self.inner.assessment()
-
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
-        return self.inner.exhibits(state, occasion)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-import torch
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
@@ -85,15 +84,3 @@ class Gpt:
         if self.width % self.heads:
             raise SettingError(f"model.width = {self.width} must be a multiple of model.heads = {self.heads}")
         return CausalTransformer(outputs, context, self.width, self.layers, self.heads)
-
-
-def continue_tokens(
-    model: nn.Module, start: Tensor, count: int, generator: torch.Generator, heat: float = 1.0
-) -> Tensor:
-    """int64[t + count]: tokens start[t], and those that a model draws after them; heat: of the softmax."""
-    tokens = start
-    with torch.no_grad():
-        for _ in range(count):
-            chances = functional.softmax(model(tokens[None])[0, -1] / heat, dim=0)
-            tokens = torch.cat([tokens, torch.multinomial(chances, 1, generator=generator)])
-    return tokens

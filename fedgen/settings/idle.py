@@ -206,12 +206,8 @@ ONLY_MERGES = Idle((), " in a star: it is for models that peers merge in gossip"
 """For parts that act on merged models alone."""
 
 
-Needs = Mapping[str, str | tuple[str, object]]
-"""Setting -> the other one that has to be given, or (the other one, the value that it has to have)."""
-
-
 def once_listed(part: object) -> Iterator[Idle]:
-    """Those of `needs`, and of a method's `unused`, {setting: why}."""
+    """Convert `needs`, {setting: other or (other, its value)}, and a method's `unused`, {setting: why}."""
     for setting, other in _table(part, "needs").items():
         yield without(other, setting) if isinstance(other, str) else unless(*other, setting)
     yield from (unused(why, setting) for setting, why in _table(part, "unused").items())

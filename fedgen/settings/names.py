@@ -25,39 +25,9 @@ from fedgen.settings.presets import preset_of
 
 @cache
 def _stored() -> Mapping[str, Mapping[str, Any]]:
-    """Of fedgen's own parts; see `names_of_parts`."""
+    """Read the "types", "optimizers" and "defaults" of the built-in components, which `make reference` stores."""
     stored: dict[str, dict[str, Any]] = json.loads(get_data("fedgen.settings", "parts.json") or b"")
     return stored
-
-
-def names_of_parts() -> dict[str, dict[str, Any]]:
-    """{"types": {kind: {part: {parameter: type}}}, "optimizers": {method: the one that it suggests},
-    "defaults": {kind of wrappers: {part: {parameter: default}}}}.
-
-    `make reference` stores it, so that no part is imported for a misspelt name: torch takes seconds.
-    """
-    suggested = {
-        method: registry.declared("method", method).traits.suggested.get("optimizer")
-        for method in registry.members("method")
-    }
-    return {
-        "types": {
-            kind: {name: _types_of(part) for name, part in registry.members(kind).items()} for kind in registry.HOMES
-        },
-        "optimizers": {method: optimizer["name"] for method, optimizer in suggested.items() if optimizer},
-        "defaults": {
-            kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
-        },
-    }
-
-
-WRAPPERS = ("wrapper", "rule_wrapper")
-"""Kinds of parts of which an experiment has a list."""
-
-
-def _defaults_of(part: registry.Maker) -> dict[str, Any]:
-    fields = registry.parameters(part).model_fields
-    return {name: field.default for name, field in fields.items() if not field.is_required()}
 
 
 def set_parameters(part: Mapping[str, Any]) -> dict[str, Any]:
@@ -72,7 +42,7 @@ def set_parameters(part: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in part.items() if key == "name" or key not in defaults or value != defaults[key]}
 
 
-def _types_of(part: registry.Maker) -> dict[str, str]:
+def types_of(part: registry.Maker) -> dict[str, str]:
     """{parameter: its type} of a part; of one that names other parts "PART" or "PARTS" with their kind."""
     types = {}
     for name, field in registry.parameters(part).model_fields.items():
@@ -94,7 +64,7 @@ def parameter_types(kind: str, name: str) -> Mapping[str, str]:
     if ":" not in name and name not in (known := registry.places(kind)):
         raise registry.unknown(kind, name, known)
     stored: Mapping[str, str] | None = _stored()["types"].get(kind, {}).get(name)
-    return _types_of(registry.find(kind, name)) if stored is None else stored
+    return types_of(registry.find(kind, name)) if stored is None else stored
 
 
 def check_names(tables: Mapping[str, Any], experiment: type[BaseModel]) -> None:

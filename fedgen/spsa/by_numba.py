@@ -13,7 +13,6 @@ from typing import Any, TypeVar, cast
 
 import numba
 import numpy as np
-import torch
 from torch import Tensor
 
 from fedgen.machine.device import on_host
@@ -44,13 +43,6 @@ def add_signs(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> N
 def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
     for start, chunks in _in_chunks(weights, 16 * BLOCKS):
         _add_bytes(chunks, start // 16, *_counters(stream), on_host(table).numpy(), np.float32(limit))
-
-
-def dot_signs(integers: Tensor, stream: Stream) -> Tensor:
-    sums = np.zeros(len(stream.numbers), np.int64)
-    for start, chunks in _in_chunks(integers, 128 * BLOCKS):
-        _dot_signs(chunks, start // 128, *_counters(stream), sums)
-    return torch.from_numpy(sums)
 
 
 def _in_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
@@ -184,17 +176,3 @@ def _add_bytes(weights: Array, first: int, shared: Words, numbers: Words, table:
                     place = 16 * (block + b) + 4 * q + k
                     step = table[indices[4 * BLOCKS * q + 4 * b + k]]
                     weights[place] = _clamped(weights[place] + step, limit)
-
-
-@compiled
-def _dot_signs(integers: Array, first: int, shared: Words, numbers: Words, sums: Array) -> None:
-    words = np.empty((4, BLOCKS), np.uint32)
-    for block in range(0, len(integers) // 128, BLOCKS):
-        for j in range(len(numbers)):
-            _draw(words, first + block, numbers[j], shared)
-            for b in range(BLOCKS):
-                for q in range(4):
-                    word = words[q, b]
-                    for i in range(32):
-                        integer = np.int64(integers[128 * (block + b) + 32 * q + i])
-                        sums[j] += integer if word >> np.uint32(i) & _1 else -integer

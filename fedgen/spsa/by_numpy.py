@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -35,15 +34,6 @@ def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> N
     steps = on_host(table).numpy()
     for start, part in _chunks(weights):
         _add(part, steps, _bytes(stream.words(start // 4, -(-len(part) // 4)))[0], limit)
-
-
-def dot_signs(integers: Tensor, stream: Stream) -> Tensor:
-    sums = np.zeros(len(stream.numbers), np.int64)
-    for start, part in _chunks(integers):
-        bits = _bits(_bytes(stream.words(start // 32, -(-len(part) // 32))))[:, : len(part)]
-        positive = [(part * row.view(np.int8)).sum(dtype=np.int64) for row in bits]
-        sums += 2 * np.array(positive) - part.sum(dtype=np.int64)
-    return torch.from_numpy(sums)
 
 
 def _chunks(vector: Tensor) -> Iterator[tuple[int, Array]]:

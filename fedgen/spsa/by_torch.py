@@ -34,14 +34,6 @@ def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> N
         part.add_(steps[_pieces(words, 8)[: len(part)]]).clamp_(-limit, limit)
 
 
-def dot_signs(integers: Tensor, stream: Stream) -> Tensor:
-    sums = torch.zeros(len(stream.numbers), dtype=torch.int64, device=integers.device)
-    for start, part in _chunks(integers):
-        words = _words(stream, start // 32, -(-len(part) // 32), integers.device)
-        sums += torch.stack([((2 * _pieces(row, 1)[: len(part)] - 1) * part).sum() for row in words])
-    return sums
-
-
 def _chunks(vector: Tensor) -> Iterator[tuple[int, Tensor]]:
     for start in range(0, len(vector), CHUNK):
         yield start, vector[start : start + CHUNK]

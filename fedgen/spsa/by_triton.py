@@ -9,13 +9,10 @@ import triton.language as tl
 from torch import Tensor
 
 from fedgen.machine.device import on_host
-from fedgen.spsa import by_torch
 from fedgen.spsa.directions import Stream
 
 TILE = 2048
 """Weights of one program of the kernel."""
-
-dot_signs = by_torch.dot_signs
 
 
 def add_signs(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:

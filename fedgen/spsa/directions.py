@@ -101,8 +101,6 @@ class Implementation(Protocol):
 
     def add_bytes(self, weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None: ...
 
-    def dot_signs(self, integers: Tensor, stream: Stream) -> Tensor: ...
-
 
 def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], table: Tensor, limit: float = inf) -> None:
     """Adds a function of the signs of up to 8 directions to every weight, in place.
@@ -119,7 +117,7 @@ def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], tab
     tensor([-0.5000,  0.5000,  0.5000, -0.5000,  0.5000,  0.5000])
     """
     stream = _stream(seed, step, numbers)
-    _check(weights, torch.float32)
+    _check(weights)
     implementation_for(weights).add_signs(weights.detach(), stream, _table(table, 2 ** len(numbers)), _rounded(limit))
 
 
@@ -133,18 +131,8 @@ def add_bytes(weights: Tensor, seed: int, step: int, number: int, table: Tensor,
     Raises SettingError for other arguments.
     """
     stream = _stream(seed, step, [number])
-    _check(weights, torch.float32)
+    _check(weights)
     implementation_for(weights).add_bytes(weights.detach(), stream, _table(table, 256), _rounded(limit))
-
-
-def dot_signs(integers: Tensor, seed: int, step: int, numbers: Sequence[int]) -> Tensor:
-    """int64[k]: the exact inner products of int32[d] integers with up to 8 directions of signs.
-
-    Raises SettingError for other arguments.
-    """
-    stream = _stream(seed, step, numbers)
-    _check(integers, torch.int32)
-    return implementation_for(integers).dot_signs(integers, stream)
 
 
 def implementation_for(vector: Tensor) -> Implementation:
@@ -195,11 +183,11 @@ def _stream(seed: int, step: int, numbers: Sequence[int]) -> Stream:
     return Stream(seed, step, tuple(numbers))
 
 
-def _check(vector: Tensor, dtype: torch.dtype) -> None:
-    if vector.dtype != dtype or vector.dim() != 1 or not vector.is_contiguous():
+def _check(vector: Tensor) -> None:
+    if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
         layout = "contiguous" if vector.is_contiguous() else "not contiguous"
         raise SettingError(
-            f"expected a flat contiguous vector of {dtype}, got {vector.dtype}{list(vector.shape)}, {layout}"
+            f"expected a flat contiguous vector of torch.float32, got {vector.dtype}{list(vector.shape)}, {layout}"
         )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -17,10 +16,6 @@ from fedgen.tables.formulas import Formula
 from fedgen.tables.hours import HOURS
 from fedgen.tables.schema import Column, Schema
 from fedgen.tables.table import Table, number
-
-Powers: TypeAlias = tuple[tuple[str, int], ...]
-"""(column, power) of a product, in the order in which it names them; none for a plain number."""
-
 
 KINDS = {
     "number": ("number", ""),

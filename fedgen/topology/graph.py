@@ -88,12 +88,6 @@ class Graph:
         """Whether the graph is symmetric."""
         return bool((self.in_weights != self.in_weights.T).nnz == 0)
 
-    @lazy_property
-    def audience(self) -> Array:
-        """int64[N]: number of peers that receive from each peer."""
-        audience: Array = np.bincount(self.in_weights.indices, minlength=self.peers)
-        return audience
-
     @property
     def sha256(self) -> str:
         """SHA-256 of the adjacency matrix."""

@@ -40,9 +40,13 @@ def ending_at_once() -> Iterator[None]:
 
 def end_at_once() -> None:
     """The same for a command's process, up to `ignored_from_now_on`; here Ctrl-C may be forwarded, too."""
+    _install(_interrupt)
+
+
+def _install(handler: Callable[[int, FrameType | None], None] | signal.Handlers) -> None:
     if _in_main_thread():
         for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, _interrupt)
+            signal.signal(number, handler)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
@@ -63,21 +67,14 @@ def asking(interrupt: Interrupt, say: Callable[[str], None]) -> Iterator[None]:
         _call_off_abort()
         say("stopping: the unfinished round is dropped; Ctrl-C again ends at once")
 
-    def listen() -> None:
-        if _in_main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, request)
-
     with _handling(request, signal.SIGINT, signal.SIGTERM):
-        interrupt.listen = listen
+        interrupt.listen = lambda: _install(request)
         yield
 
 
 def ignored_from_now_on() -> None:
     """For a process that is about to exit, so that a signal does not change its exit code."""
-    if _in_main_thread():
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, signal.SIG_IGN)
+    _install(signal.SIG_IGN)
 
 
 def _call_off_abort() -> None:

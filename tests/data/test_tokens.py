@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 import torch
 
+from benchmarks.spsa.gpt import continue_tokens, written
 from fedgen import Experiment, run
-from fedgen.data.byte_pairs import BytePairs, written
+from fedgen.data.byte_pairs import BytePairs
 from fedgen.data.targets import IGNORED
 from fedgen.data.tokenised import Corpus, Tokenised
 from fedgen.errors import SettingError
-from fedgen.models.gpt import Gpt, continue_tokens
+from fedgen.models.gpt import Gpt
 from fedgen.tables.table import read_columns
 
 LINES = ["the cat sat,a,x", 'the dog said "no",b,y', "a cat né,a,x", "the end,b,x"]

@@ -16,6 +16,7 @@ import forked
 import pytest
 from documents import FENCED, commands, fences, shape_of, spans
 from paths import ROOT
+from references import names_of_parts, starter, starter_for
 
 import fedgen
 from fedgen import registry
@@ -24,7 +25,6 @@ from fedgen.errors import SettingError
 from fedgen.federation.checks import takes
 from fedgen.old_names import OLD
 from fedgen.server.cli import parser
-from fedgen.server.experiment_file import starter, starter_for
 from fedgen.server.run.result import Result
 from fedgen.server.schema import key_table, listing
 from fedgen.server.starters import STARTERS, STORED, written_for
@@ -32,7 +32,6 @@ from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings import combinations
 from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
-from fedgen.settings.names import names_of_parts
 from fedgen.settings.old_keys import MOVED
 from fedgen.tables.schema_file import declaration_of
 

@@ -14,6 +14,7 @@ from typing import Any
 import jsonschema
 import pytest
 from pydantic import ValidationError
+from references import starter
 from torch import Tensor
 
 from fedgen import registry
@@ -23,7 +24,7 @@ from fedgen.contracts import Aggregation, Context, Facts, Rows, Rule
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.rows import SLICE
-from fedgen.server.experiment_file import dump, load_experiment, starter
+from fedgen.server.experiment_file import dump, load_experiment
 from fedgen.server.run.loops import check_federation
 from fedgen.server.schema import experiment_schema, key_table, listing
 from fedgen.settings.experiment import Experiment, parse_experiment, parse_override

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import torch
+from references import starter
 
 from fedgen import Experiment, aggregate, registry, run, sweep
 from fedgen.errors import SettingError
 from fedgen.methods.sgd import LocalSgd
 from fedgen.published_names import ADVICE, ALIASES, normalise
-from fedgen.server.experiment_file import starter
 from fedgen.settings.experiment import parse_experiment
 from fedgen.settings.presets import PRESETS
 from fedgen.settings.sections import FederationSection

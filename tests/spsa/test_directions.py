@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.errors import SettingError
 from fedgen.spsa import by_numba, by_numpy, by_torch, directions
-from fedgen.spsa.directions import add_bytes, add_signs, dot_signs
+from fedgen.spsa.directions import add_bytes, add_signs
 from fedgen.streams import Streams
 
 IMPLEMENTATIONS = pytest.mark.parametrize(
@@ -88,17 +88,6 @@ def test_bytes_choose_the_entry_of_the_table(
 
 
 @IMPLEMENTATIONS
-@given(SEEDS, STEPS, NUMBERS, SIZES)
-@settings(max_examples=20)
-def test_products_with_signs_are_exact(module: ModuleType, seed: int, step: int, numbers: list[int], size: int) -> None:
-    integers = torch.randint(-(2**31), 2**31, (size,), generator=torch.Generator().manual_seed(0)).int()
-    expected = signs(seed, step, numbers, size) @ integers.long().numpy()
-    with pytest.MonkeyPatch.context() as patch:
-        use(module, patch)
-        assert dot_signs(integers, seed, step, numbers).tolist() == expected.tolist()
-
-
-@IMPLEMENTATIONS
 def test_the_signs_of_one_direction_are_known(module: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     """Derived by Python's integers from the paper's rounds, so that no later version draws others."""
     use(module, monkeypatch)
@@ -121,15 +110,13 @@ def test_weights_are_perturbed_and_restored(module: ModuleType, monkeypatch: pyt
 
 
 def test_another_device_has_the_same_bits(gpu: torch.device) -> None:
-    weights, table, integers = grid(1_000, 0), grid(256, 1), torch.arange(1_000, dtype=torch.int32)
+    weights, table = grid(1_000, 0), grid(256, 1)
     there = weights.to(gpu)
     add_signs(there, 1, 2, range(8), table, 3.0)
     add_bytes(there, 1, 2, 3, table)
-    sums = dot_signs(integers.to(gpu), 1, 2, range(8))
     add_signs(weights, 1, 2, range(8), table, 3.0)
     add_bytes(weights, 1, 2, 3, table)
     assert there.tolist() == weights.tolist()
-    assert sums.tolist() == dot_signs(integers, 1, 2, range(8)).tolist()
 
 
 def test_parameters_of_a_model_are_changed_in_place(gpu: torch.device) -> None:
@@ -165,7 +152,7 @@ def test_numba_compiles_where_it_can_keep_nothing() -> None:
         ("1 to 8 directions, got 0", lambda: add_signs(torch.zeros(4), 0, 0, [], torch.zeros(1))),
         (r"numbers: expected 0 .. 2\*\*32 - 1, got 4294967296",
          lambda: add_signs(torch.zeros(4), 0, 0, [2**32], torch.zeros(2))),
-        (r"seed: expected 0 .. 2\*\*64 - 1, got -1", lambda: dot_signs(torch.zeros(4).int(), -1, 0, [0])),
+        (r"seed: expected 0 .. 2\*\*64 - 1, got -1", lambda: add_signs(torch.zeros(4), -1, 0, [0], torch.zeros(2))),
         (r"table: expected torch.float32\[4\], got torch.float32\[2\]",
          lambda: add_signs(torch.zeros(4), 0, 0, [0, 1], torch.zeros(2))),
         (r"float32\[256\], got torch.float64\[256\]",
@@ -174,7 +161,6 @@ def test_numba_compiles_where_it_can_keep_nothing() -> None:
          lambda: add_bytes(torch.zeros(4).double(), 0, 0, 0, torch.zeros(256))),
         ("not contiguous", lambda: add_signs(torch.zeros(8)[::2], 0, 0, [0], torch.zeros(2))),
         (r"got torch.float32\[2, 2\]", lambda: add_signs(torch.zeros(2, 2), 0, 0, [0], torch.zeros(2))),
-        ("vector of torch.int32, got torch.int64", lambda: dot_signs(torch.arange(3), 0, 0, [0])),
         ("positive number, got 0", lambda: add_signs(torch.zeros(4), 0, 0, [0], torch.zeros(2), limit=0)),
     ],
 )  # fmt: skip

@@ -1,0 +1,86 @@
+"""Builds the files that `make reference` stores in the package: the starter files and the components' parameters."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic import BaseModel
+
+from fedgen import registry
+from fedgen.server.experiment_file import pair
+from fedgen.server.starters import written_for
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.names import types_of
+from fedgen.settings.sections import ModelSection
+
+HEAD = """\
+# A fedgen experiment with every key. All values are the defaults, and may be deleted, except for two:
+# data.standardise (default: false) and federation.evaluate_every (default: 1) are set to "auto".
+# Deleting data.standardise can change the model on table data.
+# `fedgen list` shows the available components, and `fedgen run FILE` runs this file.
+"""
+
+
+SHORT_HEAD = """\
+# `fedgen run FILE` runs this file. All other keys have their defaults; `fedgen init` writes a file with every key.
+"""
+
+
+def starter() -> str:
+    """Return a commented experiment file with every key at its default, except for the two that `HEAD` names."""
+    experiment = Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
+    tables = [f"[{name}]\n{_commented(getattr(experiment, name))}" for name in Experiment.model_fields]
+    return "\n".join([HEAD, *tables])
+
+
+def starter_for(purpose: str) -> str:
+    """Return the starter file of a purpose, with the current description above each of its keys."""
+    text = written_for(purpose).read_text("utf-8")
+    about, tables = text[: text.index(SHORT_HEAD)], tomllib.loads(text)
+    experiment = Experiment(**tables)
+    written = [f"[{name}]\n{_commented(getattr(experiment, name), table)}" for name, table in tables.items()]
+    return "\n".join([about + SHORT_HEAD, *written])
+
+
+def _commented(section: BaseModel, values: Mapping[str, object] | None = None) -> str:
+    """Every key of a section, or those given, below its description; a key without a value is a comment too."""
+    fields = {**type(section).model_fields}
+    if isinstance(section, ModelSection):
+        fields |= registry.parameters(registry.find("model", section.name)).model_fields
+    lines = []
+    for key, value in (section.model_dump() if values is None else values).items():
+        lines.append(f"# {fields[key].description or key}\n")
+        lines.append(f"# {key} =\n" if value is None else pair(key, value))
+    return "".join(lines)
+
+
+def names_of_parts() -> dict[str, dict[str, Any]]:
+    """{"types": {kind: {part: {parameter: type}}}, "optimizers": {method: the one that it suggests},
+    "defaults": {kind of wrappers: {part: {parameter: default}}}}.
+
+    `make reference` stores it, so that no part is imported for a misspelt name: torch takes seconds.
+    """
+    suggested = {
+        method: registry.declared("method", method).traits.suggested.get("optimizer")
+        for method in registry.members("method")
+    }
+    return {
+        "types": {
+            kind: {name: types_of(part) for name, part in registry.members(kind).items()} for kind in registry.HOMES
+        },
+        "optimizers": {method: optimizer["name"] for method, optimizer in suggested.items() if optimizer},
+        "defaults": {
+            kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
+        },
+    }
+
+
+WRAPPERS = ("wrapper", "rule_wrapper")
+"""Kinds of parts of which an experiment has a list."""
+
+
+def _defaults_of(part: registry.Maker) -> dict[str, Any]:
+    fields = registry.parameters(part).model_fields
+    return {name: field.default for name, field in fields.items() if not field.is_required()}
