@@ -16,7 +16,7 @@ from fedgen.server.starters import STARTERS, TEMPLATES
 EXAMPLES = ROOT / "examples"
 
 LEARNED = {
-    "fedsyn": ("tstr_logistic_accuracy", 0.7),
+    "fedsyn": ("tstr_logistic_accuracy", 0.9),
     "spsa": ("accuracy", 0.8),
     "gossip": ("accuracy", 0.8),
     "robust": ("accuracy", 0.75),
