@@ -141,7 +141,7 @@ def printable(text: object) -> str:
 
 def markdown(text: str) -> str:
     """Text that stays text: no table, emphasis, code, HTML or link."""
-    return re.sub(r"[\\`*<|]|\[(?=[^\]]*\]\()|(?<![^\W_])_|_(?![^\W_])", lambda found: f"\\{found[0]}", text)
+    return re.sub(r"[\\`*<|\[]|(?<![^\W_])_|_(?![^\W_])", lambda found: f"\\{found[0]}", text)
 
 
 def human_seconds(seconds: float) -> str:

@@ -135,7 +135,7 @@ def _noise(gate: Gate) -> str:
             f"The server claims to add noise to the aggregate (client-level epsilon {section.epsilon:g}), which this "
             "site cannot check. That protects against those who see the model, not against the server."
         )
-    epsilon = epsilon_by(gate.planned_costs, section.delta)
+    epsilon = gate.of_run.epsilon  # a server can repeat rounds up to this limit
     guarantee = f"epsilon {epsilon:.3g}, delta {section.delta:g}"
     if exact := sum(not costs for costs in gate.plan.values()) + len(gate.judged):
         answers = len(gate.plan) + len(gate.judged)
@@ -143,7 +143,7 @@ def _noise(gate: Gate) -> str:
             f"Noise covers only {answers - exact} of the {answers} answers ({guarantee}). The other "
             f"{exact} have none, and can reveal much about the samples."
         )
-    if epsilon_by(gate.planned_costs, min(section.delta, gate.allow.delta)) > WEAKEST:
+    if max(epsilon, epsilon_by(gate.planned_costs, min(section.delta, gate.allow.delta))) > WEAKEST:
         return f"Almost nothing: the noise is too weak to hide a sample ({guarantee})."
     shared = gate.noise_of > 1 and shares_noise(experiment)
     return (
@@ -176,13 +176,17 @@ def _costs(site: Site, trial: Trial) -> str:
     """Describe how much of the site's privacy budget is spent before and after this run."""
     gate = trial.gate
     allowed = gate.allow.epsilon
-    if allowed is None or not gate.noisy:
+    if not gate.noisy:
         return ""
+    if allowed is None:
+        return "Every run of this experiment spends its epsilon again; allow.epsilon would limit all runs together."
     before = costs_after(site.states.ledger.answers())
     earlier = gate.earlier()
     taken, after = (earlier + epsilon_by(costs, gate.allow.delta) for costs in (before, before + gate.planned_costs))
     failures = sum(entry.kind == STOPPED for entry in site.states.ledger.answers())
     beside = f" In addition, the server has learned of {counted(failures, 'failure')}." if failures else ""
+    if gate.of_run.epsilon > 1.01 * epsilon_by(gate.planned_costs, gate.of_run.delta):
+        beside += f" If the server repeats rounds, this run alone can spend up to {gate.of_run.epsilon:.3g}."
     budget = (
         f"This site's privacy budget is epsilon {allowed:g}: {taken:.3g} is spent now, and {after:.3g} after this run."
     )

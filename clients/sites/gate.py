@@ -311,7 +311,7 @@ class Gate:
             self._check_one_input(answer)
         if not answer.noisy:
             return
-        if not self._of_run.fits(costs_after([each for each in before if each.run == answer.run] + [answer])):
+        if not self.of_run.fits(costs_after([each for each in before if each.run == answer.run] + [answer])):
             raise Refused("this run has spent the privacy budget of its experiment; start a new one")
         if allowed is not None and not self._of_all.fits(costs_after([*before, answer])):
             raise Refused(f"this answer would bring all runs together above allow.epsilon = {allowed:g}")
@@ -367,7 +367,7 @@ class Gate:
             )
 
     @lazy_property
-    def _of_run(self) -> Allowance:
+    def of_run(self) -> Allowance:
         """The privacy budget that the experiment sets for one run."""
         section = self.federation.experiment.privacy
         costs = self.planned_costs

@@ -26,6 +26,7 @@ from fedgen.files.records import from_json, to_json
 from fedgen.files.toml_json import Json
 from fedgen.privacy.accountant import multiplier_for
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
+from fedgen.settings.old_keys import relocated
 
 SHOWN = 16
 """The number of digits of a digest that operators see. The program always compares the whole digest."""
@@ -189,8 +190,8 @@ def pretrained_in(offer: Offer, experiment: Experiment) -> Iterator[tuple[str, s
     """Yield (name or folder, revision) of each pretrained model that the experiment loads."""
     readers = (part for _, part in _reading_parts(offer.preparation["intake"]))
     for part in (experiment.model.model_dump(), *readers):
-        if registry.is_pretrained(part["name"]) or part.get("folder"):
-            yield part.get("folder") or part["name"], part.get("revision")
+        if registry.is_pretrained(part["name"]):
+            yield part["name"], part.get("revision")
 
 
 def parse_offer(offer: Offer, file: SiteFile) -> Experiment:
@@ -207,7 +208,7 @@ def parse_offer(offer: Offer, file: SiteFile) -> Experiment:
         )
     if absent := sorted(part for part in parts if find_spec(part.partition(":")[0].partition(".")[0]) is None):
         raise Refused(f"allow.parts names {', '.join(absent)}, which the site lacks; install it where fedgen is")
-    if named := next(_files(tables, readers), None):
+    if named := next(_files(relocated(tables)[0], readers), None):
         raise Refused(f"{named} is a file, and the site reads none that the server names")
     try:
         return experiment_of({name: table for name, table in tables.items() if name not in UNUSED}, SOURCE)
@@ -240,13 +241,15 @@ def _files(tables: Mapping[str, Any], readers: Sequence[Mapping[str, Any]]) -> I
     if weights := model.get("weights"):
         yield f"model.weights = {weights!r}"
     topology = tables.get("gossip", {}).get("topology")
-    if topology == "file" or (isinstance(topology, dict) and topology.get("name") == "file" and not topology["edges"]):
+    graph = topology if isinstance(topology, dict) else {"name": topology}
+    if graph.get("name") == "file" and not graph.get("edges"):
         yield "the graph of gossip.topology"
     for reader in readers:
         name = reader.get("tokenizer")
         if name and reader["learned"] is None and issubclass(registry.declared("tokenizer", name), LearnedTokenizer):
             yield f"what the tokenizer {name!r} learns from"
-    for key, value in [*model.items(), *(pair for reader in readers for pair in reader.get("parameters", {}).items())]:
+    parts = [model, *readers, *(reader.get("parameters", {}) for reader in readers)]
+    for key, value in (pair for part in parts for pair in part.items()):
         if isinstance(value, str) and (value.startswith(("/", "~")) or ".." in Path(value).parts):
             yield f"{key} = {value!r}"
 

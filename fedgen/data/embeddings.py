@@ -10,10 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, Protocol
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
+from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen import registry
@@ -63,6 +64,11 @@ class LearnedEncoder(ABC):
         """The module that has them."""
 
 
+Norm = Annotated[
+    Annotated[float, Field(gt=0)] | Literal["none"] | None,
+    Field(description="mean L2 norm of a training embedding; none: embeddings are not scaled"),
+]
+
 Parts = tuple[Tensor, Tensor]
 """Of the training and of the test samples."""
 
@@ -81,7 +87,7 @@ class Encoding:
 
     name: str
     parameters: Mapping[str, object]
-    norm: float | None
+    norm: Norm
 
     def embeddings(
         self,
@@ -104,7 +110,7 @@ class Encoding:
             state = module().state_dict() if names and module is not None else {}
             stored = store_embeddings(path, StoredEmbeddings(*parts, {name: state[name].cpu() for name in names}))
         x, test_x, learned = stored
-        factor = 1.0 if self.norm is None else self.norm / float(x.norm(dim=1).mean())
+        factor = 1.0 if self.norm is None or self.norm == "none" else self.norm / float(x.norm(dim=1).mean())
         return ScaledEmbeddings((factor * x, factor * test_x), factor, learned)
 
     def _hash(self, encoder: object, content: str) -> str:
@@ -132,6 +138,12 @@ def encoder_of(name: str, parameters: Mapping[str, object]) -> Any:
     with own_generator():
         seed_generator(0)
         return build_component("encoder", "data.dataset.encoder", name, parameters)
+
+
+def is_fitted(name: str, parameters: Mapping[str, object]) -> bool:
+    """Return whether an encoder may learn from the training samples."""
+    encoder = encoder_of(name, parameters)
+    return bool(encoder.learned) if isinstance(encoder, LearnedEncoder) else not isinstance(encoder, nn.Module)
 
 
 def module_of(encoder: Any, training: Callable[[], Tensor]) -> nn.Module:

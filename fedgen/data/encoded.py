@@ -17,6 +17,7 @@ from fedgen.data.embeddings import (
     EncodedIntake,
     Encoding,
     LearnedEncoder,
+    Norm,
     Parts,
     build_component,
     encoder_of,
@@ -59,7 +60,7 @@ class Encoded(Source):
         default_factory=dict
     )
     revision: Revision = None
-    norm: Annotated[float | None, Field(gt=0, description="mean L2 norm of a training embedding")] = 10.0
+    norm: Norm = 10.0
     reading: Annotated[
         Literal[0, 1, 2, 3], Field(description="version of the rules for reading samples; 0 to 2 reproduce older runs")
     ] = 3

@@ -13,7 +13,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.data.dataset import Dataset, twins
-from fedgen.data.embeddings import Encoding, Limited, Parts, build_component, pin_revision
+from fedgen.data.embeddings import Encoding, Limited, Norm, Parts, build_component, pin_revision
 from fedgen.data.hub import Revision
 from fedgen.data.texts import Embedded, Sentences
 from fedgen.registry import register
@@ -40,7 +40,7 @@ class Text(Sentences):
         default_factory=dict
     )
     revision: Revision = None
-    norm: Annotated[float | None, Field(gt=0, description="mean L2 norm of a training embedding")] = 10.0
+    norm: Norm = 10.0
 
     def load(self, folder: Path) -> Dataset:
         parameters = pin_revision(self.parameters, self.revision)

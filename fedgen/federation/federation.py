@@ -11,6 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 from fedgen import registry
 from fedgen.contracts import Block, Samples
 from fedgen.data import lazy_samples
+from fedgen.data.embeddings import EncodedIntake, is_fitted
 from fedgen.data.feature_skew import FeatureSkew
 from fedgen.errors import ErrorCollector
 from fedgen.federation.agreement import Agreement
@@ -28,6 +29,7 @@ from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.gaps import gaps_of
 
 
 class Federation(Agreement):
@@ -102,6 +104,17 @@ class Federation(Agreement):
     def server(self) -> Tensor:
         """The client number under which the server trains on its root samples, as the tensor [N]."""
         return torch.tensor([len(self.shards)])
+
+    @lazy_property
+    def gaps(self) -> list[str]:
+        """The reasons why the run has no epsilon, although it has noise."""
+        return gaps_of(self.experiment, self)
+
+    @lazy_property
+    def fits_custom_encoder(self) -> bool:
+        """Whether the samples have passed through custom code that may have learned from them."""
+        read = self.dataset.intake
+        return isinstance(read, EncodedIntake) and ":" in read.encoder and is_fitted(read.encoder, read.parameters)
 
     @lazy_property
     def _custom_code(self) -> str:

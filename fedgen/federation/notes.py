@@ -47,6 +47,7 @@ def notes(federation: Federation, of_data: bool = True) -> list[str]:
     sentences = [
         *first,
         *combination_notes(experiment, federation),
+        *(f"the run has noise, but reports no epsilon because of {gap}" for gap in federation.gaps),
         *experiment.old.notes(),
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),

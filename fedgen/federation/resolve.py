@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil
+from types import SimpleNamespace
 
 import torch
 
@@ -22,6 +23,7 @@ from fedgen.privacy.noise import PerParticipant, PerSample
 from fedgen.privacy.release import Release
 from fedgen.settings.choice import unset
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.gaps import asks_for_epsilon
 from fedgen.tables.undeclared import check_declared
 from fedgen.training.dp_sgd import PrivateSteps
 from fedgen.training.learner import Learner
@@ -203,30 +205,11 @@ def release_of(
 
 
 def check_nothing_read_off(experiment: Experiment, facts: Facts, method: Method) -> None:
-    """Raises SettingError where there is a target epsilon, but preprocessing has already leaked statistics of the
-    samples.
-    """
-    if experiment.apart:  # the server's own samples have provided it
-        return
-    if experiment.privacy.epsilon is not None:
-        guarantee = "privacy.epsilon"
-    elif experiment.training.wrappers and own_noise(experiment, method):
-        guarantee = f"training.wrappers {experiment.training.wrappers[0].name!r}"
-    else:
-        return
-    without = f"leave {'its epsilon' if experiment.privacy.epsilon is None else guarantee} out"
-    if experiment.model.class_weights == "balanced":
-        raise SettingError(
-            f'{guarantee}: model.class_weights = "balanced" counts the labels of all samples, which no noise protects; '
-            f"give a number for each class, or {without}"
-        )
-    if facts.schema is not None:
-        check_declared(facts.schema, facts.draft, False, guarantee, without)
-    elif experiment.data.standardise:
-        raise SettingError(
-            f"{guarantee}: data.standardise subtracts the mean of all samples and divides by their standard deviation, "
-            f"which no noise protects; set data.standardise = false, or {without}"
-        )
+    """Raise SettingError, with a draft, if the experiment asks for an epsilon and its schema depends on the rows."""
+    asked = asks_for_epsilon(experiment, SimpleNamespace(method=method))
+    if asked and facts.schema is not None and not experiment.apart:
+        without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
+        check_declared(facts.schema, facts.draft, False, asked, without)
 
 
 def most_rounds(experiment: Experiment, participants: Participants) -> int:

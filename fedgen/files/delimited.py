@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from operator import itemgetter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from fedgen.errors import ErrorCollector, SettingError
@@ -243,9 +244,15 @@ def as_csv(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 def csv_lines(rows: Iterable[Sequence[object]]) -> str:
     """The same of rows alone."""
-    written = io.StringIO()
-    csv.writer(written, lineterminator="\n").writerows(map(shown, row) for row in rows)
-    return written.getvalue()
+    return quoted_lines(map(shown, row) for row in rows)
+
+
+def quoted_lines(rows: Iterable[Iterable[object]], separator: str = ",") -> str:
+    """Return CSV lines that end with a line feed, in which cells with either kind of line break are quoted."""
+    lines: list[str] = []
+    # Before Python 3.11.9 and 3.12.3, the writer quotes only the characters of its own line terminator.
+    csv.writer(SimpleNamespace(write=lines.append), delimiter=separator, lineterminator="\r\n").writerows(rows)
+    return "".join(f"{line[:-2]}\n" for line in lines)
 
 
 def shown(cell: object) -> object:

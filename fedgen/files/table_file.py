@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
@@ -17,7 +15,7 @@ from numpy.typing import NDArray
 
 from fedgen.errors import SettingError
 from fedgen.files.atomic import Unwritable, whole
-from fedgen.files.delimited import shown
+from fedgen.files.delimited import quoted_lines, shown
 from fedgen.files.table_form import PLAIN, FileForm
 from fedgen.files.workbook import NewSheet
 
@@ -102,12 +100,8 @@ def lines_of(table: Mapping[str, Cells], head: bool = True, form: FileForm = PLA
     >>> lines_of(table), lines_of(table, False, FileForm(";", ","))
     ("row,p,said\\n1,0.1,'=1+1\\n2,,-\\n", "1;0,1;'=1+1\\n2;;-\\n")
     """
-    written = io.StringIO()
-    writer = csv.writer(written, delimiter=form.separator, lineterminator="\n")
-    if head:
-        writer.writerow(map(shown, table))
-    writer.writerows(zip(*(_texts(name, cells, form) for name, cells in table.items()), strict=True))
-    return written.getvalue()
+    rows = zip(*(_texts(name, cells, form) for name, cells in table.items()), strict=True)
+    return quoted_lines([map(shown, table)] if head else [], form.separator) + quoted_lines(rows, form.separator)
 
 
 def _texts(name: str, cells: Cells, form: FileForm) -> Sequence[object]:

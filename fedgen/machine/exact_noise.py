@@ -35,6 +35,20 @@ sqrt(d) steps.
 CELLS, REACH = 64, 12.0
 """For `discrete_normal`: the cells per standard deviation, and the cut-off beyond which the mass is below 1e-32."""
 
+SUMMED_TOGETHER = 1 << 13
+"""The number of squares that a norm adds in single precision, for which the error stays well within `MORE`."""
+
+
+def clipping_factors(rows: Tensor, length: float) -> Tensor:
+    """Return the factors [...] that clip rows[..., d] to the L2 norm `length`, accurately for any d."""
+    whole = rows.shape[-1] - rows.shape[-1] % SUMMED_TOGETHER
+    norms = rows[..., whole:].norm(dim=-1)
+    if whole:
+        parts = rows[..., :whole].unflatten(-1, (-1, SUMMED_TOGETHER)).norm(dim=-1)
+        norms = torch.cat([parts, norms[..., None]], -1).double().norm(dim=-1).to(norms)
+    factors: Tensor = (length / norms.clamp_min(1e-30)).clamp_max(1)
+    return factors
+
 
 def noised(exact: Tensor, deviation: float, normal: Tensor | None = None, finest: float = 0.0) -> Tensor:
     """Return exact[...] as float64 plus discrete Gaussian noise from the system's entropy.

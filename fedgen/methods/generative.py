@@ -109,7 +109,7 @@ class Generative(Method):
         """int64[clients, classes]: how many samples of each label every client has, among those that have taken part so
         far; the same of all where no client reports them.
         """
-        if self.facts.held is None or self.facts.private:
+        if self.facts.held is None or self.facts.private or self.facts.noisy_updates:
             return torch.ones(self.facts.clients, self.classes, dtype=torch.int64)
         return self.facts.held
 

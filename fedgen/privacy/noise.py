@@ -87,8 +87,7 @@ class NoisySums:
 
     def clipped(self, x: Tensor) -> Tensor:
         """Clip each sample of x[s, d] to L2 norm `clip`."""
-        factors: Tensor = (self.clip / x.norm(dim=1, keepdim=True).clamp_min(1e-12)).clamp_max(1)
-        return x * factors
+        return clipped(x, self.clip)
 
     def with_noise(self, rows: Tensor, normal: Tensor | None = None) -> Tensor:
         """Add each client's share of the noise to rows[n, size], on a grid that is common to all clients.

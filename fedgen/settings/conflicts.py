@@ -10,18 +10,20 @@ from typing import Any
 from fedgen.errors import SettingError
 from fedgen.settings.combinations import TABLE, Stage
 from fedgen.settings.features import SELECTION, USES_LOSSES, Setup
+from fedgen.settings.gaps import refused_gaps
 from fedgen.settings.idle import without_effect
 
 
 def find_conflicts(experiment: Any, built: object = None, stage: Stage = Stage.NEW_RUN) -> list[str]:
-    """Return a message for each row that refuses the experiment by this stage, and for each refused `idle` entry.
+    """Return a message for each row, `idle` entry and gap in a requested epsilon that refuses by this stage.
 
     built: the `Agreement` or `Federation`, which may be incomplete. Rows that need more of it are skipped.
     """
     setup = Setup(experiment, built)
     rows = (row.message(setup) for row in TABLE if row.verdict != "note" and row.stage <= stage)
     declared = without_effect(experiment, refused=True) if stage > Stage.SETTINGS else ()
-    return [*dict.fromkeys(filter(None, (*rows, *declared)))]
+    gaps = refused_gaps(experiment, built) if stage == Stage.NEW_RUN else ()
+    return [*dict.fromkeys(filter(None, (*rows, *declared, *gaps)))]
 
 
 def check_combinations(experiment: Any, built: object = None, stage: Stage = Stage.BUILD) -> None:

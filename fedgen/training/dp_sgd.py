@@ -14,7 +14,7 @@ from torch.func import grad_and_value, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedgen.machine.device import on_host
-from fedgen.machine.exact_noise import noised
+from fedgen.machine.exact_noise import clipping_factors, noised
 from fedgen.machine.generator import Noise, system_uniform
 from fedgen.models.goals import Goal
 from fedgen.models.model import Model
@@ -105,8 +105,7 @@ class PrivateSteps:
                 here = slice(int(some[0]), int(some[-1]) + 1), slice(int(part[0]), int(part[-1]) + 1)
                 sample_gradients, loss = compute(rows[here[0]], *(value[here] for value in batch))
                 sample_gradients = sample_gradients.nan_to_num(0.0, 0.0, 0.0)
-                lengths = sample_gradients.norm(dim=2)
-                factors = (self.clip / lengths.clamp_min(1e-30)).clamp_max(1) * mask[here]
+                factors = clipping_factors(sample_gradients, self.clip) * mask[here]
                 gradients[here[0]] += sample_gradients.mul_(factors[..., None]).sum(1, dtype=torch.float64)
                 losses[here[0]] += (loss * mask[here]).sum(1)
         return gradients, losses

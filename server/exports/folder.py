@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, replace
 from hashlib import sha256
@@ -59,7 +60,7 @@ from fedgen.server.store.file_names import (
     README,
     WEIGHTS,
 )
-from fedgen.server.store.guarantee import COMMON, model_guarantee, spent_in, total_epsilon
+from fedgen.server.store.guarantee import COMMON, model_guarantee, publishable_metrics, spent_in, total_epsilon
 from fedgen.server.store.guarantee import OWN as OWN_MODELS
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
@@ -110,12 +111,13 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
     result = Result.open(run)
     stored = StoredRun(run)
     privacy = model_guarantee(stored.privacy, of_client=client is not None)
+    metrics = final_metrics(result, best) if client is None else _metrics_of(run, str(client))
     return {
         "client": client,
-        "notice": NOTICE_OF_NOISE if privacy else NOTICE_OF_OWN if client is not None and stored.privacy else NOTICE,
+        "notice": NOTICE_OF_NOISE if privacy else NOTICE_OF_OWN if model_guarantee(stored.privacy) else NOTICE,
         "privacy": privacy or "none",
         **_origin(run, result, best),
-        **({} if client is None else {"metrics": _metrics_of(run, str(client))}),
+        "metrics": publishable_metrics(metrics, privacy, of_client=client is not None),
     }
 
 
@@ -254,7 +256,6 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     rounds = result.best.round + 1 if best and result.best else result.rounds
     return {
         "data": data,
-        "metrics": final_metrics(result, best),
         "training": training_of(experiment, rounds, state=result.state, sha256=result.sha256),
     }
 
@@ -286,8 +287,10 @@ def export_own_model(site: Site, folder: Path) -> Path:
     if common:
         row = common.row
         training = training_of(experiment, common.rounds, state="as distributed by the server")
-        metrics = {**(common.facts.get("metrics") or {}), **_prefixed(common.facts.get("here") or {})}
-        privacy = _guarantee(site, manifest.run, agreement, COMMON)
+        claimed = (common.facts.get("metrics") or {}).items()
+        metrics = {name: value for name, value in claimed if not re.match(r"(?i)[\W_]*own(?![a-z])", name)}
+        metrics |= {f"own_{name}": value for name, value in (common.facts.get("here") or {}).items()}
+        privacy = _guarantee(site, agreement, COMMON)
     else:
         assert newest is not None
         stored = site.states.take(manifest.run, newest[1])
@@ -296,7 +299,7 @@ def export_own_model(site: Site, folder: Path) -> Path:
         row = _own_row(agreement, stored, manifest.offer.names.index(site.file.name), preparation)
         metrics = {}
         training = training_of(experiment, round_of(newest[1]) + 1, state="as the peer has it")
-        privacy = _guarantee(site, manifest.run, agreement, OWN_MODELS) if own_models_have_noise(agreement) else {}
+        privacy = _guarantee(site, agreement, OWN_MODELS) if own_models_have_noise(agreement) else {}
     tensors = agreement.exported(row)
     module = module_with(experiment, preparation.alike, tensors, str(site.file.path))
     trained = TrainedModel(module, preparation, data_folder(site.file.keys.data_dir))
@@ -310,7 +313,7 @@ def export_own_model(site: Site, folder: Path) -> Path:
         "privacy": privacy or "none",
         "data": {**(_learned_from(manifest) if common else {"dataset": site.file.name}), "sha256": None},
         **({"by_server": {"privacy": common.facts.get("privacy") or "none"}} if common else {}),
-        "metrics": metrics,
+        "metrics": publishable_metrics(metrics, privacy),
         "training": training,
     }
     return write_model(folder, trained, (files, described), origin, manifest.offer.columns)
@@ -323,17 +326,13 @@ def _learned_from(manifest: RunManifest) -> dict[str, Json]:
     return {"dataset": ", ".join(manifest.offer.names), **samples}
 
 
-def _prefixed(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Those on the samples that a participant holds out."""
-    return {f"own_{name}": value for name, value in metrics.items()}
+def _guarantee(site: Site, agreement: Agreement, covers: str) -> dict[str, Json]:
+    """Return the guarantee of a site's whole ledger, or {} if any answer had no noise or was sent before the ledger.
 
-
-def _guarantee(site: Site, run: str, agreement: Agreement, covers: str) -> dict[str, Json]:
-    """Return the guarantee of a site's ledger for its samples, or for the site; nothing where an answer had no
-    noise.
+    The server and other peers can put the answers of any run into a model.
     """
-    spent = [kind for answer in site.states.ledger.answers() if answer.run == run for kind in answer.spent]
-    if not spent or not all(kind.multiplier for kind in spent):
+    spent = [kind for answer in site.states.ledger.answers() for kind in answer.spent]
+    if not spent or not all(kind.multiplier for kind in spent) or site.states.earlier():
         return {}
     section = agreement.experiment.privacy
     releases: list[Json] = [asdict(kind) for kind in spent_in({"releases": [asdict(kind) for kind in spent]})]

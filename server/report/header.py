@@ -9,7 +9,7 @@ from statistics import median
 
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
-from fedgen.server.store.guarantee import COMMON, OWN, SEARCH
+from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
 from fedgen.server.words import (
     beside_baseline,
     capitalised,
@@ -187,6 +187,8 @@ def privacy_sentences(run: RunFolder) -> list[str]:
     privacy = run.privacy
     if not privacy:
         return []
+    if reasons := privacy.get(WITHHELD):
+        return ["No epsilon holds for this run, although it had noise.", *(f"{printable(each)}." for each in reasons)]
     covers = privacy["covers"]
     sentences = _guarantees("the run" if COMMON in covers else "what had noise", privacy["epsilon"], privacy["delta"])
     if COMMON in covers:

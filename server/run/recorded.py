@@ -37,7 +37,7 @@ from fedgen.server.directions import directions
 from fedgen.server.run.loops import federation_of
 from fedgen.server.store import file_names, old_formats, own_sources
 from fedgen.server.store.file_names import PRIVACY
-from fedgen.server.store.guarantee import COMMON, OWN, SEARCH
+from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import read_object
@@ -348,7 +348,7 @@ def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str,
     with suppress(SettingError):  # no file yet, or one that somebody has changed
         if search := read_object(folder / PRIVACY).get(SEARCH):
             record[SEARCH] = {key: value for key, value in search.items() if key != "epsilon"}
-    return record
+    return withhold(record, federation.gaps)
 
 
 def _covered_models(federation: Federation, ledger: Ledger) -> list[Json]:

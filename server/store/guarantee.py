@@ -8,6 +8,7 @@ from dataclasses import asdict, replace
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
+from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.toml_json import Json, Table
 
 if TYPE_CHECKING:
@@ -18,6 +19,9 @@ COMMON, OWN = "model", "own models"
 
 SEARCH = "search"
 """The key under which the record of a run describes the other runs of its study."""
+
+WITHHELD = "withheld"
+"""The key of the reasons why no epsilon holds for a run, although it had noise."""
 
 Record = Mapping[str, Any]
 """The contents of privacy.json in the current format (`StoredRun.privacy`). It is empty without noise."""
@@ -35,6 +39,29 @@ def model_guarantee(record: Record, of_client: bool = False) -> Table:
         return {}
     search = record.get(SEARCH)
     return {**record, "epsilon": search["epsilon"]} if search else {**record}
+
+
+def withhold(record: Record, reasons: Sequence[str]) -> Table:
+    """Return the record without any epsilon if there are reasons why none holds, and otherwise unchanged."""
+    if not reasons:
+        return {**record}
+    nothing: Table = {"epsilon": dict.fromkeys(record["epsilon"])}
+    search = {SEARCH: record[SEARCH] | nothing} if record.get(SEARCH) else {}
+    return {**record, **nothing, **search, "covers": [], WITHHELD: [*reasons]}
+
+
+def publishable_metrics(metrics: Record, guarantee: Record, of_client: bool = False) -> Table:
+    """Return the metrics that may be published beside a model's guarantee, which no noise on them protects.
+
+    Those of training never may, and those on the samples that clients hold out not under a client-level epsilon.
+    """
+    of_clients = bool(guarantee and guarantee["epsilon"].get("participant"))
+
+    def leaks(name: str) -> bool:
+        at_client = of_client or name.startswith("own_") or MetricName.of(name).statistic.startswith("client")
+        return MetricName.of(name).split == "train" or (of_clients and at_client)
+
+    return {name: value for name, value in metrics.items() if not (guarantee and leaks(name))}
 
 
 def search_among(record: Record, others: Sequence[Record]) -> Table:
@@ -69,7 +96,7 @@ def spent_in(*records: Record) -> list[Spent]:
 
     times = Counter[Any]()
     for record in records:
-        for release in record["releases"]:
+        for release in (WITHOUT_NOISE if record.get(WITHHELD) else record)["releases"]:
             entry = spent_of({key: value for key, value in release.items() if key != "participants"})
             times[replace(entry, times=1)] += entry.times
     return [replace(kind, times=times[kind]) for kind in sorted(times, key=str)]

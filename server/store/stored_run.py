@@ -18,11 +18,12 @@ from fedgen.files.toml_json import Json, Table
 from fedgen.lazy import lazy_property
 from fedgen.server.selection import Chosen, Directions, Points, best, chosen, unlearns
 from fedgen.server.store import old_formats
-from fedgen.server.store.file_names import ENVIRONMENT, PRIVACY, RESOLVED, RESULT, RUNS, STUDY
-from fedgen.server.store.guarantee import with_epsilon
+from fedgen.server.store.file_names import COLUMNS, ENVIRONMENT, PREPARATION, PRIVACY, RESOLVED, RESULT, RUNS, STUDY
+from fedgen.server.store.guarantee import WITHHELD, with_epsilon, withhold
 from fedgen.server.store.journal import read_lines, read_rounds
 from fedgen.server.store.run_folder import read_object, state_without_result
 from fedgen.server.words import measures, members_of, numbers, printable
+from fedgen.settings.gaps import Reading, find_gaps
 from fedgen.tracking.record import RoundRecord, final_metrics, strict
 
 Record: TypeAlias = Table
@@ -115,8 +116,15 @@ class StoredRun:
 
     @lazy_property
     def privacy(self) -> Record:
-        """What was released with noise, and which epsilon holds for what; empty without noise."""
-        return with_epsilon(old_formats.privacy(self.contents(PRIVACY), self.config))
+        """What was released with noise, and which epsilon holds for what; empty without noise.
+
+        An epsilon that an earlier version reported is withdrawn if the settings or the data reader did not allow it.
+        """
+        record = old_formats.privacy(self.contents(PRIVACY), self.config)
+        if record and WITHHELD not in record:
+            reading = Reading(self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {}))
+            record = withhold(record, find_gaps(self.config, reading))
+        return with_epsilon(record)
 
     def lines(self, name: str) -> list[Record]:
         """The objects of a log."""

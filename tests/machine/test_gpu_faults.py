@@ -17,7 +17,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, cross_entropy, token_cross_entropy
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
-from fedgen.federation.resolve import check_nothing_read_off, coordinates_on_host, on_device
+from fedgen.federation.resolve import coordinates_on_host, on_device
 from fedgen.machine.device import HOST, OutOfMemory
 from fedgen.models import find_frozen, in_parts
 from fedgen.models.model import Model
@@ -193,9 +193,3 @@ def test_only_the_coordinator_of_ray_workers_stays_on_the_host(
     runtime: dict[str, str], variables: dict[str, str], expected: bool, tiny: Tiny
 ) -> None:
     assert coordinates_on_host(tiny(runtime=runtime), variables) == expected
-
-
-def test_balanced_class_weights_are_refused_with_an_epsilon(tiny: Tiny) -> None:
-    federation = Federation(tiny(model={"class_weights": "balanced"}, privacy={"epsilon": 5.0}))
-    with pytest.raises(SettingError, match="counts the labels of all samples, which no noise protects"):
-        check_nothing_read_off(federation.experiment, federation.facts, federation.method)

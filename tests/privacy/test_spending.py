@@ -87,7 +87,8 @@ def test_a_budget_ends_a_run_and_a_larger_one_lets_it_go_on(
     assert (again.rounds, again.message) == (3, result.message)
     assert again.sha256 == result.sha256
     further = resume(result.folder, overrides={"privacy.epsilon_budget": 100.0})
-    assert (further.state, further.rounds, further.message) == ("completed", 6, "")
+    assert (further.state, further.rounds) == ("completed", 6)
+    assert "epsilon_budget" not in further.message  # the noise may leave the model no better than a constant
     (paid,) = ledger_of(further).paid.values()
     assert paid[1].tolist() == [6] * 12
 

@@ -13,9 +13,10 @@ from pydantic import BaseModel
 
 from fedgen import Experiment, registry
 from fedgen.clients.sites import policy
-from fedgen.clients.sites.policy import TABLE, UNUSED, Policy
+from fedgen.clients.sites.policy import UNUSED, Policy
 from fedgen.server.experiment_file import dump
 from fedgen.settings.choice import Kind, Named, Section
+from fedgen.settings.classification import TABLE
 from fedgen.settings.experiment import parse_experiment
 from fedgen.settings.idle import SIMULATED
 
@@ -41,22 +42,32 @@ def everything() -> Iterator[tuple[str, str]]:
         if section not in UNUSED:
             yield from keys_of(section, field.annotation)  # type: ignore[arg-type]
     yield "engine auto", ""
-    for kind in registry.HOMES:
+    for kind in registry.HOMES.keys() - {"observer"}:  # which only [tracking] names
         for name, member in registry.members(kind).items():
-            if f"{kind} {name}" not in TABLE and f"{kind} *" in TABLE:
-                yield f"{kind} *", ""
-            elif member.__module__.startswith("fedgen."):
+            if member.__module__.startswith("fedgen."):
                 yield f"{kind} {name}", ""
                 yield from keys_of(f"{kind} {name}", registry.parameters(member)) if isinstance(member, type) else ()
 
 
+READERS = {
+    "dataset encoded.dataset": "dataset",
+    "dataset encoded.encoder": "encoder",
+    "dataset text.encoder": "text_encoder",
+    **{f"dataset {name}.tokenizer": "tokenizer" for name in ("chat", "corpus", "tokenised")},
+}
+"""Parameters that name a component as plain text."""
+
+
 def test_the_table_classifies_every_setting_part_and_parameter() -> None:
-    """Whoever adds one decides in clients/sites/policy.py under which protections a site accepts it."""
-    assert dict(everything()) == {name: row.kind for name, row in TABLE.items()}
+    """Whoever adds one decides in fedgen/settings/classification.py when sites accept it and an epsilon holds."""
+    assert dict(everything()) | READERS == {name: row.kind for name, row in TABLE.items()}
 
 
-def test_a_row_for_all_other_parts_refuses() -> None:
-    assert not [name for name, row in TABLE.items() if name.endswith("*") and row.always.holds("anything")]
+def test_sites_accept_no_component_of_a_simulation() -> None:
+    kinds = ("dataset", "partition", "feature_skew", "attack", "compression", "selection", "distribution")
+    parts = [(kind, name) for kind in kinds for name in registry.places(kind)]
+    accepted = [name for kind, name in parts if TABLE[f"{kind} {name}"].always.holds(name)]
+    assert accepted == ["sites", "iid", "none", "none", "none", "uniform", "none"]
 
 
 def test_what_is_for_simulations_has_its_default_alone() -> None:

@@ -1,0 +1,508 @@
+"""The classification of every setting, component and parameter: what sites accept, and when an epsilon holds.
+
+Anything without a row is refused at a site, has no epsilon in a simulation, and fails test_site_policy.py.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fedgen import registry
+from fedgen.files.toml_json import toml_value
+from fedgen.settings.idle import DEVICES
+from fedgen.settings.sections import ModelSection
+
+
+@dataclass(frozen=True)
+class Values:
+    """A predicate for the accepted values. `remedy` says why others are refused and what to write instead."""
+
+    holds: Callable[[Any], bool]
+    remedy: str = ""
+
+
+ANY = Values(lambda value: True)
+
+
+def only(*values: object, why: str) -> Values:
+    remedy = "leave it out" if values == (None,) else f"set it to {' or '.join(map(toml_value, values))}"
+    return Values(lambda value: value in values, f"{why}; {remedy}")
+
+
+def never(why: str) -> Values:
+    return Values(lambda value: False, why)
+
+
+@dataclass(frozen=True)
+class Row:
+    """The accepted values of one setting or component, under each protection of a site and under a run's noise.
+
+    A row without restrictions declares that no protection depends on it, or that the ledger charges for it.
+
+    Attributes:
+        always: At every site.
+        epsilon: Under `allow.epsilon`, or if the experiment has a sample-level guarantee by noise of the sites.
+        secure: With secure aggregation.
+        groups: Under `allow.smallest_group`.
+        local: With `privacy.release = "local"`.
+        kind: If the value names components, their kind. They have rows of their own.
+        guarantee: The values with which a run has an epsilon, if any of the conditions `when` holds for it.
+        when: "noise": always. "updates": noise on training. "server": noise that the server adds. "shared": attacks on
+            noise of which each client adds a share. "weighted": a release with weights by samples. "data": simulated
+            data. "scaled": the same, other than a table. "no columns": the run has no schema to inspect.
+    """
+
+    always: Values = ANY
+    epsilon: Values = ANY
+    secure: Values = ANY
+    groups: Values = ANY
+    local: Values = ANY
+    kind: str = ""
+    guarantee: Values = ANY
+    when: tuple[str, ...] = ("noise",)
+
+
+FREE = Row()
+"""The row of a setting on which no protection depends."""
+
+UNUSED = ("runtime", "tracking")
+"""The sections that affect no result, and that a site replaces with their defaults."""
+
+SIMULATED = "it is for simulations"
+SINGLE = never("the server would need individual updates; choose another one")
+ROBUST = Row(secure=never('it compares individual updates; set aggregation.rule = "mean" without wrappers'))
+CLIP = Values(lambda clip: 1e-6 <= clip <= 1e6, "rounding would defeat the bound; choose one from 1e-6 to 1e6")
+WEAK = "its noise would not hide a group of one; set it to"
+PINNED = Row(
+    Values(
+        lambda revision: bool(re.fullmatch("[0-9a-f]{40,64}", revision or "")),
+        "the model could change after it was accepted; give its commit, or the hash of its folder",
+    )
+)
+NO_ENCODER = Row(only(None, why="a site does not evaluate samples"), kind="encoder")
+NO_NOISE = never("it sends what this noise does not cover; choose another one")
+UNPINNED = Row(never('its folder could change after it was accepted; give the folder as the name, such as "./model"'))
+SIMULATION = Row(never(f"{SIMULATED}; leave it out"))
+
+INFERRED = "the schema was inferred from the data; declare the columns in a file, and name it as data.dataset.schema"
+READS_CLASSES = ("features", "images", "leaf", "sequences", "text", "tokenised")
+"""The data sets whose classes are the labels that their files happen to have."""
+SCHEMA = Row(guarantee=Values(bool, INFERRED), when=("no columns",))
+FITTED = "it is fitted to the training samples without noise"
+NORM = Row(guarantee=Values(lambda norm: norm in (None, "none"), f'{FITTED}; set it to "none"'))
+TOKENIZER = Row(kind="tokenizer")
+OMNISCIENT = replace(
+    SIMULATION,
+    guarantee=never("it can amplify honest updates before noise covers them; choose an attack that does not read them"),
+    when=("server", "shared"),
+)
+UNSHARED = "it removes the attackers' shares of the noise; set byzantine.start = 1, or choose another attack"
+REPLACING = replace(SIMULATION, guarantee=never(UNSHARED), when=("shared",))
+SCALE = Row(guarantee=Values(lambda scale: scale >= 1, UNSHARED), when=("shared",))
+TRIGGER = "target size corner value share words raw"
+TEXTS = "train test client parameters revision"
+
+
+def _settings(section: str, free: str = "", /, **rows: Row) -> dict[str, Row]:
+    """Return the rows of a section. `free` lists the keys that are `FREE`."""
+    return {f"{section}.{key}": row for key, row in (dict.fromkeys(free.split(), FREE) | rows).items()}
+
+
+def _part(kind: str, name: str, free: str = "", row: Row = FREE, /, **rows: Row) -> dict[str, Row]:
+    """Return the rows of a component and of its parameters."""
+    return {f"{kind} {name}": row, **_settings(f"{kind} {name}", free, **rows)}
+
+
+def _parts(kind: str, names: str, row: Row = FREE, /, **parameters: str) -> dict[str, Row]:
+    """Return the rows of several components whose parameters are all `FREE`.
+
+    `names` lists the components without parameters, and `parameters` maps the others to their parameter names.
+    """
+    parts = dict.fromkeys(names.split(), "") | parameters
+    return {key: value for name, free in parts.items() for key, value in _part(kind, name, free, row).items()}
+
+
+def _simulated(section: str, **defaults: object) -> dict[str, Row]:
+    def row(default: object) -> Row:
+        return Row(Values(lambda value: value == default, f"{SIMULATED}; leave it out"))
+
+    return _settings(section, **{key: row(default) for key, default in defaults.items()})
+
+
+# fmt: off
+OF_SIMULATIONS: Mapping[str, Row] = {
+    **_part("dataset", "sites", "names"),
+    # The embeddings of banking77 have equal lengths, so its factor is a constant.
+    **_parts("dataset", "cifar10 digits fashion_mnist mnist usps", SIMULATION, banking77="norm",
+             images="path test size reading", leaf="path reading", sequences="path padding test reading"),
+    **_part("dataset", "adult", "", SIMULATION, schema=SCHEMA),
+    **_part("dataset", "table", "path label kind test client categorical ignore missing header empty keep decimal same "
+            "every_row reading", SIMULATION, schema=SCHEMA),
+    **_part("dataset", "features", "path test reading", SIMULATION, norm=Row(guarantee=only(None, why=FITTED))),
+    **_part("dataset", "office_caltech10", "features norm seed beta",
+            replace(SIMULATION, guarantee=never("its scale is fitted to the samples; choose another data set"))),
+    **_part("dataset", "encoded", "parameters revision reading", SIMULATION, dataset=Row(kind="dataset"), norm=NORM,
+            encoder=Row(kind="encoder", guarantee=Values(lambda name: name != "patches", f"{FITTED}; choose another"))),
+    **_part("dataset", "text", f"{TEXTS} text label reading", SIMULATION, encoder=Row(kind="text_encoder"), norm=NORM),
+    **_part("dataset", "chat", f"{TEXTS} length prompt completion messages max_new_tokens answer_pattern legacy",
+            SIMULATION, tokenizer=TOKENIZER),
+    **_part("dataset", "corpus", f"{TEXTS} length text reading", SIMULATION, tokenizer=TOKENIZER),
+    **_part("dataset", "tokenised", f"{TEXTS} length text label reading text_pair", SIMULATION, tokenizer=TOKENIZER),
+    **_parts("partition", "iid"),
+    **_parts("partition", "", SIMULATION, classes="per_client", quantiles="per_client", shards="per_client",
+             dirichlet="alpha minimum", client_dirichlet="alpha", few="per_class", domains="beta seed",
+             label_skew="beta seed", quantity="law alpha minimum", file="path reading", natural="by reading"),
+    **_parts("feature_skew", "none"),
+    **_parts("feature_skew", "", SIMULATION, noise="variance", rotation="angles"),
+    **_parts("attack", "none"),
+    **_parts("attack", "", SIMULATION, augmented="transform share noise smoothness", label_flip="source target",
+             forged="kind", garbage="kind", statistics="scale"),
+    **_part("attack", "backdoor", TRIGGER, SIMULATION, boost=SCALE),
+    **_part("attack", "dba", f"{TRIGGER} parts", SIMULATION, boost=SCALE),
+    **_part("attack", "scaling", "", SIMULATION, scale=SCALE),
+    **_part("attack", "sign_flip", "", SIMULATION, scale=SCALE),
+    **_parts("attack", "zeros", REPLACING, constant="value", dropped="share", gaussian="scale", uniform="low high"),
+    **_parts("attack", "", OMNISCIENT, alie="z optimize", dissensus="epsilon", drift="strength window", mimic="client",
+             fang_krum="least", fang_trimmed_mean="b", free_rider="update noise decay", ipm="epsilon optimize",
+             min_max="perturbation", min_sum="perturbation", poisoned_fl="scale window",
+             veiled="strength shared optimize", constrained_backdoor=f"{TRIGGER} boost radius noise optimize",
+             neurotoxin=f"{TRIGGER} boost radius avoided", pgd_backdoor=f"{TRIGGER} boost radius"),
+    **_parts("compression", "none"),
+    **_parts("compression", "", SIMULATION, power_sgd="rank error_feedback", qsgd="levels bucket error_feedback",
+             random_k="fraction error_feedback", top_k="fraction error_feedback", sign="error_feedback"),
+    **_parts("selection", "uniform"),
+    **_parts("selection", "by_size", SIMULATION, power_of_choice="factor",
+             oort="exploration exploration_decay exploration_min penalty cutoff quantile pacer_step pacer_rounds"),
+    **_parts("distribution", "none"),
+    **_parts("distribution", "", SIMULATION, constant="value", exponential="mean", half_normal="mean",
+             log_normal="median sigma", pareto="minimum shape", uniform="low high"),
+}
+"""The kinds of components for simulations, each with the one member that sites accept."""
+# fmt: on
+
+TABLE: Mapping[str, Row] = {
+    # Settings.
+    **_settings("experiment", "name seed label"),
+    **_settings(
+        "data",
+        "clients standardise_images augment_dataset",
+        standardise=Row(
+            guarantee=Values(lambda value: value is not True, f"{FITTED}; set data.standardise = false"),
+            when=("scaled",),
+        ),
+        augment=Row(Values(lambda value: not value, f"{SIMULATED}; leave it out"), kind="augmentation"),
+        dataset=Row(kind="dataset"),
+        partition=Row(kind="partition"),
+        feature_skew=Row(kind="feature_skew"),
+        validation=Row(only(0.0, why="the server has its own samples for validation")),
+        client_test=Row(local=only(0.0, why="metrics on samples that are held out have no noise")),
+    ),
+    **_settings(
+        "model",
+        "label_smoothing frozen_dropout frozen_statistics frozen_dtype save_trained_only init",
+        name=Row(kind="model"),
+        loss=Row(kind="loss"),
+        metrics=Row(kind="metric"),
+        trained=Row(kind="subset"),
+        weights=Row(only(None, why="a site reads no file that the server names")),
+        class_weights=Row(
+            epsilon=Values(
+                lambda value: value != "balanced",
+                "one label would change the weight of every sample; give a number for each class",
+            ),
+            guarantee=Values(
+                lambda value: value != "balanced",
+                "it counts the labels of all samples, which no noise protects; give a number for each class",
+            ),
+            when=("data",),
+        ),
+    ),
+    **_settings(
+        "training",
+        "keep_optimizer proximal clip_norm epochs steps batch_size block threads device precision "
+        "micro_batch_size checkpoint_activations gpu_budget_mb",
+        method=Row(kind="method"),
+        wrappers=Row(kind="wrapper"),
+        fit=Row(only(None, why=SIMULATED)),
+        compression=Row(kind="compression"),
+        optimizer=Row(kind="optimizer"),
+        schedule=Row(kind="schedule"),
+        engine=Row(kind="engine"),
+    ),
+    **_settings(
+        "federation",
+        "rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
+        fewest=Row(guarantee=only(1, why="one client could have a round skipped without noise"), when=("server",)),
+        mode=Row(secure=only("star", why="in gossip no server adds updates")),
+        server_optimizer=Row(kind="server_optimizer"),
+        selection=Row(kind="selection"),
+    ),
+    "federation.stop.on": Row(
+        guarantee=Values(
+            lambda name: not str(name).startswith("train_"),
+            'exact training metrics would choose the last round; set it to "validation_loss"',
+        ),
+        when=("updates",),
+    ),
+    **_simulated(
+        "federation", over_selection=0.0, buffer=None, concurrency=None, staleness_exponent=0.5, max_staleness=None
+    ),
+    **dict.fromkeys(DEVICES, Row(kind="distribution")),
+    **_simulated(
+        "virtual_time", availability_period_s=None, trace=None, trace_start_s="auto", deadline_s=None, tick_s=None
+    ),
+    **_settings("gossip", "mixing keep protocol seed_agreement", topology=Row(kind="topology")),
+    **_simulated("gossip", clock="rounds", consensus_step=0.2, hops=1, signatures=None),
+    **_simulated(
+        "virtual_time", training_ticks=(8, 12), stragglers=0.0, slowdown=4.0, delay=(0, 0), inbox=1.0, age_decay=0.0
+    ),
+    **_simulated("faults", dropout=0.0, loss=0.0, late=0.0, churn=0.0, churn_rounds=None, away=20, newcomers=None),
+    **_simulated(
+        "byzantine", clients=0, start=0, stop=None, every=1, per_cohort=None, redraw=False, per_neighbour=False
+    ),
+    **_settings("byzantine", attack=Row(kind="attack")),
+    **_settings(
+        "aggregation",
+        "f weights scope norm_limit statistics_limit slice",
+        rule=Row(kind="rule"),
+        wrappers=Row(kind="rule_wrapper"),
+    ),
+    **_simulated("aggregation", unlearning_lr=0.05),
+    "aggregation.unlearning_samples": Row(
+        only(0, why=SIMULATED), guarantee=only(0, why="it trains without noise"), when=("updates",)
+    ),
+    **_settings(
+        "privacy",
+        "unit epsilon delta sums epsilon_budget",
+        release=Row(kind="release"),
+        noise=Row(only("system", why='"repeatable" protects nobody, as the server could subtract the noise')),
+        clip=Row(epsilon=CLIP),
+    ),
+    **OF_SIMULATIONS,
+    # Methods.
+    **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
+    **_part("method", "flower", "app run_config config", Row(never(f"{SIMULATED}; choose another one"))),
+    **_part("method", "fedsyn", "classifiers judged sync noise ema", encoder=NO_ENCODER),
+    **_part(
+        "method",
+        "servergen",
+        "classifiers judged generator_steps generator_batch generator_lr ema keep",
+        Row(secure=SINGLE),
+        encoder=NO_ENCODER,
+    ),
+    **_part(
+        "method",
+        "spsa",
+        "code eps slope directions samples group clip audit_every bounded pool hash_every commutative limit",
+        Row(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
+        eps_schedule=Row(kind="schedule"),
+    ),
+    **_part(
+        "method",
+        "marginals",
+        "epsilon delta noise",
+        Row(local=NO_NOISE),
+        pooling=Row(secure=only("sum", why="others compare the counts of individual sites")),
+    ),
+    **_part(
+        "method",
+        "question",
+        "ask columns where smallest",
+        Row(local=NO_NOISE),
+        epsilon=Row(groups=Values(lambda value: value == "none" or value <= 10, f"{WEAK} 10 or less")),
+        delta=Row(groups=Values(lambda value: value <= 1e-3, f"{WEAK} 0.001 or less")),
+    ),
+    **_part("wrapper", "worker_momentum", "beta"),
+    **_part(
+        "wrapper",
+        "ggeur",
+        "mode target prototypes minimum_count upload precision rank pooling bound start penalty balanced sharpness "
+        "shrinkage normalise delta",
+        Row(
+            local=never("the weight of an update would reveal the label counts; leave it out"),
+            guarantee=never('the weight of an update reveals label counts; set aggregation.weights = "equal"'),
+            when=("weighted",),
+        ),
+        epsilon=Row(epsilon=Values(lambda value: value is not None, "its statistics need noise; give it an epsilon")),
+        clip=Row(Values(lambda clip: clip is None or CLIP.holds(clip), CLIP.remedy)),
+    ),
+    **_part("release", "none"),
+    **_part("release", "central", "clip multiplier", Row(epsilon=never("the server adds its noise; leave it out"))),
+    **_part("release", "local", "multiplier", clip=Row(local=CLIP)),
+    # Models, and how samples become their inputs.
+    **_parts(
+        "model",
+        "logistic",
+        cnn="channels hidden padding dropout",
+        gpt="width layers heads context",
+        minilm="norm layers",
+    ),
+    **_part("model", "transformers", "folder train_new keep_head", UNPINNED),
+    **_part(
+        "model",
+        "mlp",
+        "hidden dropout",
+        norm=Row(epsilon=Values(lambda norm: norm != "batch", 'it mixes the samples of a batch; set it to "layer"')),
+    ),
+    **_part(
+        "model",
+        "resnet",
+        "depth groups stem",
+        norm=Row(epsilon=Values(lambda norm: norm != "batch", 'it mixes the samples of a batch; set it to "group"')),
+    ),
+    **_part("model", "hub", "prompt words keep_head", revision=PINNED),
+    **_part(
+        "model",
+        "gan",
+        "latent output diversity",
+        networks=Row(kind="gan_networks"),
+        objective=Row(kind="objective"),
+        augment=Row(kind="augmentation"),
+        vary=Row(kind="augmentation"),
+    ),
+    **_parts(
+        "gan_networks",
+        "",
+        dcgan28="generator_channels discriminator_channels hidden spectral",
+        dcgan32="generator_channels discriminator_channels hidden spectral",
+        mlp="hidden spectral",
+    ),
+    **_part(
+        "gan_networks",
+        "gaussian_residual",
+        "channels deep anchor",
+        Row(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
+    ),
+    **_parts("objective", "projection unconditional", acgan="weight", adc="weight adjusted penalty guidance"),
+    **_parts("augmentation", "", affine="rotation scale shear shift", cutout="share probability", translate="share"),
+    **_parts("augmentation", "", crop="padding", flip="probability"),
+    **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed"),
+    **_parts("subset", "", lora="rank alpha patterns target_modules freeze_a grouped legacy"),
+    **_part("encoder", "hub", "size", revision=PINNED),
+    **_part("text_encoder", "hub", "batch", revision=PINNED),
+    **_part("tokenizer", "hub", revision=PINNED),
+    **_parts("encoder", "", patches="filters size pools patches iterations threshold"),
+    **_parts("text_encoder", "", minilm="tokens batch layers"),
+    **_parts("tokenizer", "word_pieces", byte_pairs="files pairs lower"),
+    **_part("tokenizer", "transformers", "folder", UNPINNED),
+    **_parts("loss", "absolute_error binary_cross_entropy cross_entropy huber mean_squared_error token_cross_entropy"),
+    **_parts(
+        "metric",
+        "absolute_error accuracy auc balanced_accuracy brier_score calibration_error exact_match_accuracy f1 "
+        "exact_match label_accuracy label_f1 mean_squared_error perplexity r_squared token_accuracy",
+    ),
+    # Training.
+    **_parts(
+        "optimizer",
+        "",
+        adam="lr beta1 beta2 epsilon weight_decay",
+        adamw="lr beta1 beta2 epsilon weight_decay",
+        sgd="lr momentum nesterov weight_decay",
+    ),
+    **_parts("schedule", "constant", cosine="rounds warmup", exponential="decay", step="every decay"),
+    **_parts("engine", "auto deferred native planar reference sequential stacked vmap"),
+    # What the server does with updates, or a peer with the models of its neighbours.
+    **_parts(
+        "server_optimizer",
+        "",
+        adagrad="lr beta1 tau",
+        adam="lr beta1 tau beta2",
+        sgd="lr momentum nesterov",
+        yogi="lr beta1 tau beta2",
+    ),
+    **_parts("rule", "mean"),
+    **_parts(
+        "rule",
+        "bulyan caf cge foolsgold krum mda meamed median monna normalised_mean phocas trimmed_mean",
+        ROBUST,
+        auto="far",
+        alignins="top cosine_radius sign_radius",
+        flame="noise compare",
+        fldetector="window start base columns",
+        robust_lr="threshold",
+        signguard="lower upper share",
+        centred_clipping="centre radius iterations",
+        dnc="share steps",
+        flag="form length rank iterations regularisation pairs",
+        fltrust="root_samples",
+        geometric_median="smoothing iterations",
+        multi_krum="select",
+        sign_majority="step",
+        smea="subsets",
+        voices="far",
+    ),
+    **_parts(
+        "rule_wrapper",
+        "arc nnm",
+        ROBUST,
+        bucketing="size",
+        history="threshold window",
+        clip="radius",
+        delta_sum="scale",
+        variance_correction="policy tolerance limit",
+    ),
+    **_parts(
+        "topology",
+        "complete exponential line one_peer_exponential ring star torus",
+        epidemic="fanout",
+        erdos_renyi="redraw degree",
+        k_regular="redraw degree",
+        scale_free="redraw attach",
+        small_world="redraw degree rewire",
+    ),
+    **_part("topology", "file", "path", edges=Row(Values(bool, "a site reads no file that the server names"))),
+}
+
+
+@dataclass(frozen=True)
+class Checker:
+    """Applies a check to the row of every setting, component and parameter of an experiment.
+
+    Attributes:
+        check: (row or None, path in the experiment, value) -> its messages.
+        registered_code: Whether a component that a user has registered counts as custom code, which has no rows.
+    """
+
+    table: Mapping[str, Row]
+    check: Callable[[Row | None, str, Any], Iterator[str]]
+    registered_code: bool = False
+
+    def of_tables(self, tables: Mapping[str, Any]) -> Iterator[str]:
+        """Yield the messages for all tables of an experiment."""
+        for section, table in tables.items():
+            if section == "model":  # whose further keys are the parameters of the model
+                keys = ModelSection.model_fields.keys() - {"name"}
+                part = {key: value for key, value in table.items() if key not in keys}
+                table = {key: value for key, value in table.items() if key in keys} | {"name": part}
+            for key, value in () if section in UNUSED else table.items():
+                yield from self.of_setting(f"{section}.{key}", f"{section}.{key}", value)
+
+    def of_setting(self, name: str, path: str, value: Any) -> Iterator[str]:
+        """Yield the messages for one setting. `name` is its row, and `path` its place in the experiment."""
+        row = self.table.get(name)
+        if row is None and isinstance(value, Mapping) and value:
+            for key, inner in value.items():
+                yield from self.of_setting(f"{name}.{key}", f"{path}.{key}", inner)
+            return
+        yield from self.check(row, path, value)
+        if row is not None and row.kind:
+            for part in filter(None, value if isinstance(value, list | tuple) else [value]):
+                yield from self.of_part(row.kind, path, {"name": part} if isinstance(part, str) else part)
+
+    def of_part(self, kind: str, path: str, part: Mapping[str, Any]) -> Iterator[str]:
+        """Yield the messages for one component, which is given by its name and parameters."""
+        if ":" in part.get("name", ":"):  # custom code, which a site accepts by allow.parts
+            return
+        registered = registry.registered_as(kind, part["name"])
+        name = f"{kind} {registered}"
+        if self.registered_code and name not in self.table and registered not in registry.places(kind):
+            return
+        # A reader lists only the parameters that were set.
+        part = {**{key: None for key in ("revision", "schema") if f"{name}.{key}" in self.table}, **part}
+        messages = [*self.check(self.table.get(name), path, part["name"])]
+        yield from messages
+        for key in () if messages else sorted(part.keys() - {"name"}):
+            yield from self.of_setting(f"{name}.{key}", f"{path.removesuffix('.name')}.{key}", part[key])

@@ -1,0 +1,141 @@
+"""Finds what a run's noise does not cover. A run with any such gap has no epsilon."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from os.path import normpath
+from typing import Any, NamedTuple
+
+from fedgen.files.keys import get
+from fedgen.files.toml_json import toml_value
+from fedgen.settings import classification as c
+from fedgen.settings import features as f
+
+Tables = Mapping[str, Any]
+
+
+class Reading(NamedTuple):
+    """How the data were read: the contents of columns.json, and the intake of preparation.json. Both may be empty."""
+
+    columns: Tables
+    intake: Tables
+
+
+def find_gaps(tables: Tables, reading: Reading, unknown: str = "", also: frozenset[str] = frozenset()) -> list[str]:
+    """Return why no epsilon holds for a run with these settings, assuming that it has noise.
+
+    Args:
+        unknown: The reason for anything without a row. By default it is skipped, as stored runs may have retired keys.
+        also: Conditions that only the built components show.
+    """
+    conditions = _conditions(tables, reading) | also
+
+    def check(row: c.Row | None, path: str, value: Any) -> Iterator[str]:
+        holds = row.guarantee.holds(value) or conditions.isdisjoint(row.when) if row else not unknown
+        if not holds:
+            yield f"{path} = {toml_value(value)}: {row.guarantee.remedy if row else unknown}"
+
+    gaps = [*c.Checker(c.TABLE, check, registered_code=True).of_tables(tables)]
+    clip, limit = get(tables, "privacy.release.clip"), get(tables, "aggregation.norm_limit")
+    if "server" in conditions and clip and limit and limit <= clip:
+        gaps.append("aggregation.norm_limit: the data decide who is rejected, without noise; raise it above the clip")
+    return [*gaps, *_of_reading(tables, reading, fitted=not gaps)] if "data" in conditions else gaps
+
+
+def _conditions(tables: Tables, reading: Reading) -> set[str]:
+    """Return the conditions of `Row.when` that hold."""
+    release, dataset = get(tables, "privacy.release.name") or "none", get(tables, "data.dataset.name")
+    epsilon = get(tables, "privacy.epsilon") is not None
+    parts = [get(tables, "training.method") or {}, *(get(tables, "training.wrappers") or ())]
+    holds = {
+        "noise": True,
+        "updates": epsilon or release != "none",
+        "server": release == "central" or (epsilon and get(tables, "privacy.unit") != "sample"),
+        "shared": not get(tables, "byzantine.start") and any(_shares_noise(part) for part in parts),
+        "weighted": release != "none" and get(tables, "aggregation.weights") == "samples",
+        "data": dataset != "sites",
+        "scaled": dataset not in ("sites", "table", "adult") and not reading.columns,
+        "no columns": not reading.columns,
+    }
+    return {name for name, value in holds.items() if value}
+
+
+def _shares_noise(part: Tables | str) -> bool:
+    return not isinstance(part, str) and _has_epsilon(part) and ":" not in part["name"] and part.get("noise") != "each"
+
+
+def _has_epsilon(part: Tables) -> bool:
+    return isinstance(part.get("epsilon"), float | int)
+
+
+def _of_reading(tables: Tables, reading: Reading, fitted: bool) -> Iterator[str]:
+    """Yield what the data reader has taken from the samples. fitted: also what rows may have reported already."""
+    columns, intake = reading
+    if columns and not columns.get("declared"):
+        yield f"data.dataset: {c.INFERRED}"
+    imputed = any("filled" in column and not column.get("gaps") for column in columns.get("columns", ()))
+    if imputed or any(each.get("missing") in ("mean", "median") for each in get(intake, "inner.columns") or ()):
+        yield 'data.dataset: missing values are imputed with statistics of the data; set missing = "mark" in the schema'
+    while fitted and intake:  # nested data sets list only the parameters that were set
+        if intake.get("factor", 1.0) != 1.0 or ("encoder" in intake and intake.get("learned")):
+            yield 'data.dataset: an encoder or its scale is fitted to the data; use a fixed one with norm = "none"'
+        intake = intake.get("inner", {})
+    data = get(tables, "data.dataset")
+    if get(data, "tokenizer") == "byte_pairs" and get(data, "parameters.pairs") != 0:
+        files = get(data, "parameters.files") or ["banking77/train.csv:text"]
+        if normpath(data["train"]) in (normpath(file.rpartition(":")[0]) for file in files):
+            yield "data.dataset: the vocabulary is learned from the training texts; name others in parameters.files"
+
+
+def gaps_of(experiment: Any, built: object, with_schema: bool = True) -> list[str]:
+    """Return why the noise of an experiment gives no epsilon, as far as its `Federation` is built; [] without noise.
+
+    Custom code is trusted to keep its contract, unless the contract itself lets it read what the noise must hide.
+    """
+    setup, tables = f.Setup(experiment, built), experiment.model_dump()
+    if not (f.EPSILON | f.RELEASE | f.OWN_NOISE).match(setup):
+        return []
+    reading, custom = Reading({}, {}), []
+    also = frozenset({"server"} if f.CENTRAL_NOISE.match(setup) else ())
+    with suppress(f.Undecided):
+        dataset = setup.built("dataset")
+        columns = {} if dataset.schema is None else dataset.schema.record() if with_schema else {"declared": True}
+        reading = Reading(columns, dataset.intake.record() if dataset.intake else {})
+        custom += _of_samples(setup)
+    with suppress(f.Undecided):
+        amplifies = ":" in setup["byzantine.attack"].name and setup.declared("byzantine.attack").omniscient
+        if amplifies and not (_conditions(tables, reading) | also).isdisjoint(c.OMNISCIENT.when):
+            custom.append(f"{setup.named('byzantine.attack')}: {c.OMNISCIENT.guarantee.remedy}")
+    return [*find_gaps(tables, reading, "this version of fedgen has not classified it as safe", also), *custom]
+
+
+def _of_samples(setup: f.Setup) -> Iterator[str]:
+    """Yield the gaps of a custom encoder, and of classes that are read from labels."""
+    source, dataset, held = setup["data.dataset"], setup.built("dataset"), setup.built("facts").held
+    if source.name != "sites" and setup.built("fits_custom_encoder"):
+        yield "data.dataset.encoder: it is given the training samples; write it as a torch.nn.Module"
+    if source.name in c.READS_CLASSES and dataset.kind == "classes" and held is not None:
+        rare = {*((held > 0).sum(0) == 1).nonzero().flatten().tolist()} - {*dataset.test_y.tolist()}
+        if rare:
+            yield (
+                f"data.dataset: the model would reveal the class {dataset.classes[min(rare)]!r}, which only the "
+                "training samples of one client have; add it to the test set, or remove these samples"
+            )
+
+
+def refused_gaps(experiment: Any, built: object) -> list[str]:
+    """Return a refusal for each gap if the experiment asks for an epsilon. Schemas are checked apart, with a draft."""
+    asked = asks_for_epsilon(experiment, built)
+    gaps = gaps_of(experiment, built, with_schema=False) if asked else ()
+    without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
+    return [f"{asked} asks for a guarantee that does not hold with {gap}, or {without}" for gap in gaps]
+
+
+def asks_for_epsilon(experiment: Any, built: object) -> str:
+    """Return the setting by which the experiment asks for an epsilon, or ""."""
+    setup, training = f.Setup(experiment, built), experiment.training
+    keys = [key for key in ("privacy.epsilon", "privacy.epsilon_budget") if setup[key] is not None]
+    for key, parts in (("training.method", [training.method]), ("training.wrappers", training.wrappers)):
+        keys += [f"{key} {part.name!r}" for part in parts if _has_epsilon(part.params) and f.OWN_NOISE.match(setup)]
+    return keys[0] if keys else ""

@@ -1,0 +1,201 @@
+"""A run has an epsilon only if its noise covers everything in it. Otherwise it is refused, or says why it has none."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+import fedgen
+from fedgen import Experiment, Result, SettingError, registry
+from fedgen.attacks.base import BaseAttack
+from fedgen.contracts import Spent
+from fedgen.federation import Federation
+from fedgen.federation.notes import notes
+from fedgen.machine.exact_noise import MORE, clipping_factors
+from fedgen.privacy.ledger import Ledger
+from fedgen.privacy.release import clipped
+from fedgen.server.report.page import write_report
+from fedgen.server.run.loops import check_federation
+from fedgen.server.store.guarantee import publishable_metrics, total_epsilon
+from fedgen.settings import classification
+
+Tiny = Callable[..., Experiment]
+CLIENTS, SAMPLES = {"epsilon": 5.0}, {"epsilon": 5.0, "unit": "sample"}
+CENTRAL, LOCAL = ({"release": {"name": name, "multiplier": 5.0}} for name in ("central", "local"))
+GGEUR = {"name": "ggeur", "epsilon": 3.0, "clip": 6.0, "upload": "second_moment"}
+IMAGES, TABLE = {"name": "images", "path": "images.npz"}, {"name": "table", "path": "rows.csv", "label": "y"}
+TEXTS = {"name": "corpus", "train": "rows.csv", "test": "other.csv", "text": "word", "length": 4}
+
+
+class Peeking(BaseAttack):
+    omniscient = True
+
+
+class Fixed(nn.Flatten):
+    def __init__(self) -> None:
+        super().__init__()
+
+
+class Learning:
+    def module(self, x: Tensor) -> nn.Module:
+        return nn.Flatten()
+
+
+def attack(name: str, **more: Any) -> dict[str, Any]:
+    return {"byzantine": {"clients": [0], "attack": name, **more}}
+
+
+def data(dataset: dict[str, Any], **keys: Any) -> dict[str, Any]:
+    return {"data": {"dataset": {**dataset, **keys}, "clients": 4}}
+
+
+def encoded(encoder: str = f"{__name__}:Fixed", **keys: Any) -> dict[str, Any]:
+    return data({"name": "encoded", "dataset": IMAGES, "encoder": encoder, "norm": "none", **keys})
+
+
+def tokens(file: str) -> dict[str, Any]:
+    model = {"name": "gpt", "width": 8, "layers": 1, "heads": 1}
+    return {**data(TEXTS, tokenizer="byte_pairs", parameters={"files": [f"{file}:word"], "pairs": 2}), "model": model}
+
+
+@pytest.fixture
+def private(tiny: Tiny, tmp_path: Path) -> Tiny:
+    """Return `tiny` with a data directory of small files."""
+    x, y = np.random.default_rng(0).integers(0, 256, (60, 8, 8), dtype=np.uint8), np.arange(60) % 2
+    np.savez(tmp_path / "images.npz", x_train=x[:40], y_train=y[:40], x_test=x[40:], y_test=y[40:])
+    rows = x.reshape(60, -1) / 255
+    for name, labels in (("features", y[:40]), ("rare", [2, *y[1:40]])):
+        np.savez(tmp_path / f"{name}.npz", x_train=rows[:40], y_train=labels, x_test=rows[40:], y_test=y[40:])
+    for name in ("rows", "other"):
+        lines = (f"{n % 7},{'ab' * (n % 3 + 1)},{'no' if n % 2 else 'yes'}\n" for n in range(60))
+        (tmp_path / f"{name}.csv").write_text("".join(["a,word,y\n", *lines]))
+
+    def make(**tables: dict[str, Any]) -> Experiment:
+        tables["data"] = {"validation": 0.0, **tables.get("data", {})}
+        return tiny(**tables, runtime={"data_dir": str(tmp_path)})
+
+    return make
+
+
+GAPS: list[tuple[str, dict[str, Any]]] = [
+    ("schema", data(TABLE)),
+    ("schema", encoded(dataset=TABLE)),
+    ("data.standardise", {"data": {"standardise": True}}),
+    ("counts the labels of all samples", {"model": {"class_weights": "balanced"}}),
+    ("patches", encoded("patches", parameters={"filters": 2, "size": 3, "patches": 100})),
+    ("torch.nn.Module", encoded(f"{__name__}:Learning")),
+    ("data.dataset.norm", encoded(norm=10.0)),
+    ("data.dataset.norm", data({"name": "features", "norm": 1.0})),
+    ("its scale is fitted", encoded(dataset={"name": "encoded", "dataset": IMAGES, "encoder": f"{__name__}:Fixed"})),
+    ("the class '2'", data({"name": "features", "path": "rare.npz"})),
+    ("vocabulary", tokens("./rows.csv")),
+    ("federation.fewest", {"federation": {"fewest": 2}}),
+    ("amplify", attack("ipm")),
+    ("amplify", attack(f"{__name__}:Peeking")),
+]
+
+
+@pytest.mark.parametrize(("reason", "tables"), GAPS)
+def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, tables: Any, private: Tiny) -> None:
+    for asking in (CLIENTS, {**CENTRAL, "epsilon_budget": 9.0}):
+        with pytest.raises(SettingError, match=reason):
+            check_federation(private(**tables, privacy=asking), begins=True)
+    federation = check_federation(private(**tables, privacy=CENTRAL), begins=True)
+    assert any("reports no epsilon" in note and reason in note for note in notes(federation))
+    assert not Federation(private(**tables)).gaps
+
+
+@pytest.mark.parametrize(
+    ("reason", "tables"),
+    [
+        ("stop.on", {"federation": {"stop": {"on": "train_loss"}}, "privacy": LOCAL}),
+        ("norm_limit", {"aggregation": {"norm_limit": 0.5}, "privacy": CENTRAL}),
+        ("label counts", {"training": {"wrappers": [GGEUR]}, "privacy": LOCAL}),
+        ("amplify", {"training": {"wrappers": [GGEUR]}, **attack("mimic")}),
+        ("shares of the noise", {"training": {"wrappers": [GGEUR]}, **attack("zeros")}),
+    ],
+)
+def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny) -> None:
+    (gap,) = Federation(private(**tables)).gaps
+    assert reason in gap
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {**encoded(), "privacy": SAMPLES},
+        {**tokens("other.csv"), "privacy": CLIENTS},
+        {**attack("ipm"), "federation": {"fewest": 2}, "privacy": SAMPLES},
+        {**attack(f"{__name__}:Peeking"), "privacy": LOCAL},
+        {**attack("sign_flip"), "privacy": CLIENTS},
+        {"model": {"name": "gan", "networks": "mlp"}, "training": {"method": "fedsyn"}, "privacy": SAMPLES},
+        {**attack("ipm", start=1), "training": {"wrappers": [GGEUR]}},
+    ],
+)
+def test_what_the_noise_covers_keeps_its_epsilon(tables: Any, private: Tiny) -> None:
+    assert not check_federation(private(**tables), begins=True).gaps
+
+
+@pytest.mark.parametrize("name", ["training.proximal", "dataset digits", "optimizer sgd.momentum"])
+def test_what_is_not_classified_has_no_epsilon(name: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(classification.TABLE, name)  # type: ignore[arg-type]
+    with pytest.raises(SettingError, match=f"{name.split()[-1].split('.')[-1]}.* not classified"):
+        check_federation(tiny(privacy=CLIENTS), begins=True)
+    assert Federation(tiny(privacy=LOCAL)).gaps
+
+
+def test_every_omniscient_attack_is_classified_as_one() -> None:
+    for name in registry.places("attack"):
+        row = classification.TABLE[f"attack {name}"]
+        assert (row is classification.OMNISCIENT) == registry.declared("attack", name).omniscient, name
+
+
+def test_a_run_with_a_gap_has_no_epsilon_and_a_stored_one_loses_it(
+    private: Tiny, run_in: Callable[..., Result], tmp_path: Path
+) -> None:
+    run = run_in(private(**data(TABLE), privacy=LOCAL))
+    path = run.folder / "privacy.json"
+    record = json.loads(path.read_text())
+    assert (record["epsilon"], record["covers"]) == ({"participant": None}, [])
+    assert total_epsilon([record], 1e-5, ["participant"]) == {"participant": None}
+    earlier = {key: value for key, value in record.items() if key != "withheld"}
+    path.write_text(json.dumps(earlier | {"epsilon": {"participant": 2.0}, "covers": ["model"]}))
+    assert Result.open(run.folder).privacy == run.privacy == record
+    report = write_report(run.folder).read_text()
+    assert "No epsilon holds for this run" in report
+    assert "the schema was inferred" in report
+    assert json.loads((fedgen.export(run.folder, tmp_path / "model") / "card.json").read_text())["privacy"] == "none"
+
+
+def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
+    tiny: Tiny, run_in: Callable[..., Result], tmp_path: Path
+) -> None:
+    run = run_in(tiny(data={"client_test": 0.2}, privacy=LOCAL))
+    card = json.loads((fedgen.export(run.folder, tmp_path / "model") / "card.json").read_text())
+    assert card["privacy"]["epsilon"]["participant"]
+    assert {*card["metrics"]} == {"accuracy", "loss", "validation_accuracy", "validation_loss"}
+    assert publishable_metrics(run.metrics, {}) == run.metrics
+
+
+def test_a_generator_under_a_release_does_not_know_the_label_counts(tiny: Tiny) -> None:
+    gan = {"name": "gan", "networks": "mlp"}
+    method: Any = Federation(tiny(model=gan, training={"method": "fedsyn"}, privacy=LOCAL)).method
+    assert method.known.unique().tolist() == [1]
+
+
+def test_clipping_is_accurate_for_millions_of_values() -> None:
+    rows = torch.full((1, 4_000_003), 0.1)
+    assert float(clipped(rows, 1.0).double().norm()) == pytest.approx(1, abs=(MORE - 1) / 10)
+    assert clipping_factors(rows[None], 1.0).item() == pytest.approx(1 / float(rows.double().norm()), rel=1e-4)
+
+
+def test_an_exchange_without_clients_charges_nothing() -> None:
+    ledger = Ledger().charged([Spent("updates", 1.0, "participant")], torch.empty(0, dtype=torch.int64))
+    assert ledger.record(1e-5)["releases"] == []
