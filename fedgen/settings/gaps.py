@@ -96,7 +96,7 @@ def gaps_of(experiment: Any, built: object, with_schema: bool = True) -> list[st
     setup, tables = f.Setup(experiment, built), experiment.model_dump()
     if not (f.EPSILON | f.RELEASE | f.OWN_NOISE).match(setup):
         return []
-    reading, custom = Reading({}, {}), []
+    reading, custom = Reading({}, {}), list[str]()
     also = frozenset({"server"} if f.CENTRAL_NOISE.match(setup) else ())
     with suppress(f.Undecided):
         dataset = setup.built("dataset")
