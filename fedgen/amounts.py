@@ -31,6 +31,14 @@ def counted(count: int, one: str, many: str = "") -> str:
     return f"{human_count(count)} {one if count == 1 else many or one + 's'}"
 
 
+def parse_float(text: str) -> float | None:
+    """Return the number in a text, or None if it is none."""
+    try:
+        return float(text)
+    except ValueError:
+        return None
+
+
 def note_unused(source: str, what: str, names: Iterable[object], remedy: str = "") -> tuple[str, ...]:
     """Return one note that names the parts of an input that are not used, or no note if there are none.
 

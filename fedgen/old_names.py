@@ -38,6 +38,8 @@ class Old(NamedTuple):
 
 _PARTS = "fedgen.contracts.old_parts"
 
+_POOL = "fedgen.server.pools.pool"
+
 _OPTIMIZERS = "fedgen.training.server_optimizers"
 
 _TRAITS = ("in_turns", "gradients", "replicated", "running_mean", "suggested", "once")
@@ -49,6 +51,7 @@ OLD = (
     Old("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
     Old("function", _OPTIMIZERS, "opened", "initial_server_state"),
     Old("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),
+    *(Old("function", "fedgen.contracts", name, f"{_POOL}.{name}") for name in ("Pool", "BlockFailure")),
     Old("function", "fedgen.errors", "Mistakes", "ErrorCollector"),
     Old("function", "fedgen.errors", "SeveralMistakes", "SeveralErrors"),
     Old("function", "fedgen.evaluation.measure", "declared", "declared_traits"),
@@ -60,6 +63,7 @@ OLD = (
     Old("argument", "run", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     Old("argument", "resume", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     Old("argument", "BaseAttack.__call__", "liars", "byzantine"),
+    Old("argument", "finish_metric", "said", "values"),
     Old("argument", "Replace", "lie", "replacement"),
     Old("argument", "Distort", "lie", "replacement"),
     Old("argument", "Weighing", "diagnostics", "by_row"),
@@ -109,14 +113,15 @@ def _translation(row: Old) -> Callable[..., Any]:
 
 
 def old_functions(module: str) -> Callable[[str], Any]:
-    """Return a `__getattr__` for a module, which finds its renamed functions by their old names."""
+    """Return a `__getattr__` for a module, which finds its renamed or moved functions by their old names."""
     renamed = {row.old: row.new for row in OLD if row.kind == "function" and row.of == module}
 
     def find(name: str) -> Any:
         if name not in renamed:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         warn(f"{module}.{name}", renamed[name])
-        return getattr(sys.modules[module], renamed[name])
+        home, _, new = renamed[name].rpartition(".")
+        return getattr(import_module(home or module), new)
 
     return find
 

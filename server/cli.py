@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from fedgen.files.toml_json import argument
 from fedgen.server.commands import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
 from fedgen.server.site_commands import add_site_commands
-from fedgen.server.starters import STARTERS, written_for
+from fedgen.server.starters import STARTERS, list_components, written_for
 from fedgen.server.stress_command import add_stress
 from fedgen.server.study_commands import add_cost_options, add_study_commands
 
@@ -410,8 +410,6 @@ def _topology(parsed: argparse.Namespace) -> int:
 
 
 def _list(parsed: argparse.Namespace) -> int:
-    from fedgen.server.starters import list_components
-
     print(list_components(parsed.kind))
     return 0
 

@@ -32,6 +32,7 @@ from fedgen.data.targets import TargetKind as TargetKind
 from fedgen.data.targets import Targets as Targets
 from fedgen.exhibits import Exhibit as Exhibit
 from fedgen.lazy import lazy_property as lazy_property
+from fedgen.old_names import old_functions
 from fedgen.parameters import Layout as Layout
 from fedgen.parameters import Tensors as Tensors
 from fedgen.streams import Streams as Streams
@@ -45,7 +46,7 @@ def __getattr__(name: str) -> Any:  # which loads the networks of GANs
         from fedgen.generative.sampling import Generators
 
         return Generators
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_functions(__name__)(name)
 
 
 __all__ = [

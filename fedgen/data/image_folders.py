@@ -11,7 +11,11 @@ from fedgen.amounts import note_unused
 from fedgen.data.images import visible
 from fedgen.errors import SettingError
 
-SPLITS = {"train": "train(ing)?", "test": "test(ing)?", "val": "val(id|idation)?|dev|eval(uation)?|h[eo]ld[-_ ]?out"}
+SPLITS = {
+    "train": "train(ing|val)?",
+    "test": "test(ing)?",
+    "val": "val(id|idation)?|dev|eval(uation)?|h[eo]ld[-_ ]?out",
+}
 """The usual names of each split, which may have a prefix and a suffix, as in `seg_train` and `val2017`."""
 
 
@@ -33,7 +37,9 @@ def list_images(path: Path, reading: int) -> Listing:
     if reading < 3:
         has_splits = {"train", "test"} <= {folder.name for folder in folders}
         return [[*_listed(path / name)] for name in (("train", "test") if has_splits else (".",))]
-    if splits := _splits(folders):
+    named = [folder for folder in folders if _split_of(folder.name)]
+    are_classes = not any(map(_folders, folders)) and 2 * len(named) <= len(folders)
+    if not are_classes and (splits := _splits(folders)):  # `bullet_train` and `crash_test` may be classes
         return [[image for folder in split for image in _listed(folder)] for split in splits]
     inner = [_splits(own) if all(_split_of(each.name) for each in own) else [] for own in map(_folders, folders)]
     if not any(inner):
@@ -53,14 +59,15 @@ def remarks_on_images(path: Path, listing: Listing) -> tuple[str, ...]:
     has_validation = any(_split_of(entry.name) == "val" for entry in unused)
     remedy = "data.validation holds out a fraction of the training images instead" if has_validation else ""
     remarks = note_unused(path.name, "files and folders", [entry.relative_to(path) for entry in unused], remedy)
-    if len(listing) == 1 and (names := sorted(filter(_split_of, {image.domain for image in listing[0]}))):
+    domains = sorted({image.domain for image in listing[0]}) if len(listing) == 1 else []
+    if names := [name for name in domains if any(map(_split_of, [name, *re.split("[-_ ]", name)]))]:
         mixed = "is taken for a domain, and its images are divided at random; splits need both `train` and `test`"
         return (*remarks, f"{path.name}: the folder {names[0]!r} {mixed}")
     return remarks
 
 
 def _split_of(name: str) -> str:
-    form = r"(.*[-_ ])?({})[-_ ]?(set|split|data|images|\d+)?"
+    form = r"(.*[-_ ])?({})[-_ ]?(set|split|data|images?|imgs?|\d+)?"
     return next((split for split, names in SPLITS.items() if re.fullmatch(form.format(names), name, re.I)), "")
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedgen.data.targets import KINDS, ORDINARY, TargetKind
 from fedgen.exhibits import Exhibit
 from fedgen.machine.device import on_host
-from fedgen.old_names import old_functions
+from fedgen.old_names import old_functions, with_old_names
 
 T = TypeVar("T", bound=Callable[..., object])
 
@@ -60,6 +60,7 @@ def is_mean(measure: object) -> bool:
     return not isinstance(measure, Measure) or type(measure).finish is Measure.finish
 
 
+@with_old_names
 def finish_metric(measure: object, values: Tensor, targets: Tensor | None = None) -> float:
     """The number that reports show of a loss or metric, from its values of all samples of a set.
 

@@ -19,6 +19,7 @@ from fedgen.models.hub.images import ImageFormat
 from fedgen.models.pretrained import from_folder
 from fedgen.settings.choice import Choice, name_of
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
 
 READERS = ("encoder", "tokenizer")
 """Parameters of data sets that may name a pretrained model."""
@@ -43,11 +44,11 @@ def pin_revisions(experiment: Experiment, revisions: Mapping[str, str] = NEWEST)
     reads: Table = {}
     if registry.is_pretrained(model.name):
         snapshot = Snapshot.of(model.name, model.params["revision"] or revisions.get(model.name), weights=False)
-        _check_has_no_adapter(model.name, str(snapshot.folder))
+        _check_is_no_adapter(model.name, str(snapshot.folder))
         own = {"tokenizer": model.name, "revision": snapshot.revision}
         reads = own if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot) else {}
     elif model.name == "transformers":
-        _check_has_no_adapter(model.params["folder"], model.params["folder"])
+        _check_is_no_adapter(model.params["folder"], model.params["folder"])
         if dataset.name == "chat" and dataset.params["tokenizer"] == "model":
             reads = {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
     for key in READERS:
@@ -76,19 +77,25 @@ def _sample_encoder(experiment: Experiment) -> Choice | None:
     return Choice.model_validate(encoder) if registry.is_pretrained(str(name_of(encoder))) else None
 
 
-def _check_has_no_adapter(name: str, folder: str) -> None:
-    """Raise SettingError for a folder with an adapter, which transformers would attach whenever peft is installed."""
-    if not (adapter := settings_in(folder, ADAPTER_CONFIG)):
-        return
-    if settings_in(folder, "config.json"):
+def _check_is_no_adapter(name: str, folder: str) -> None:
+    """Raise SettingError for a folder that holds only an adapter."""
+    if (adapter := settings_in(folder, ADAPTER_CONFIG)) and not settings_in(folder, "config.json"):
         raise SettingError(
-            f"the model {name!r} has an adapter beside its weights; move the files adapter_* into a folder of their "
-            "own, and name that in model.weights to start from the adapter"
+            f"model.name {name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
+            f'model.weights = {folder!r} and model.trained = "lora"'
         )
-    raise SettingError(
-        f"model.name {name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
-        f'model.weights = {folder!r} and model.trained = "lora"'
-    )
+
+
+def check_has_no_adapter(model: ModelSection) -> None:
+    """Refuse a new run whose model has an adapter, which transformers attaches whenever peft is installed."""
+    folder = model.params["folder"] if model.name == "transformers" else None
+    if registry.is_pretrained(model.name):
+        folder = str(Snapshot.of(model.name, model.params["revision"], weights=False).folder)
+    if folder and settings_in(folder, ADAPTER_CONFIG):
+        raise SettingError(
+            f"the model in {folder!r} has an adapter beside its weights; move the files adapter_* into a folder of "
+            "their own, and name that in model.weights to start from the adapter"
+        )
 
 
 def with_lora_settings(experiment: Experiment) -> Experiment:

@@ -32,6 +32,7 @@ from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
 from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, travelling
 from fedgen.models.tensor_kinds import trained_of as trained_of
+from fedgen.old_names import warn
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
@@ -311,8 +312,14 @@ class Model:
         """`state_dict`, one tensor at a time."""
         return deferred(self.state_dict(row))
 
-    def forward(self, tensors: Tensors, *inputs: object) -> Tensor:
+    def masked_loss(self, tensors: Tensors, x: Tensor, y: Tensor, taken: Tensor) -> Tensor:
+        """Deprecated: return the mean loss over the samples of x[b, ...] with taken[b]; 0 if there are none."""
+        warn("Model.masked_loss", "Model.loss of Model.forward")
+        return (self.loss(self.forward(tensors, x), y) * taken).sum() / taken.sum().clamp_min(1)
+
+    def forward(self, tensors: Tensors, *inputs: object, x: Tensor | None = None) -> Tensor:
         """Outputs of the module with these tensors; those that are missing are its own, which stay as they are."""
+        inputs = inputs if x is None else (x, *inputs)
         kept = {name: value.clone() for name, value in self.first_kept.items()}
         shared = self._shared
         try:

@@ -147,11 +147,11 @@ class LanguageModel(Pretrained):
 
         def select(head: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
             selected.append(True)
-            return _at(inputs[0], wanted), *inputs[1:]
+            return select_positions(inputs[0], wanted), *inputs[1:]
 
         with self.model.get_output_embeddings().register_forward_pre_hook(select):
             logits = self._logits(ids, int(wanted.max()) + 1)
-        return logits if selected else _at(logits, wanted)
+        return logits if selected else select_positions(logits, wanted)
 
     def _logits(self, ids: Tensor, length: int) -> Tensor:
         """Return the logits of the first positions."""
@@ -194,7 +194,7 @@ def _accept_padding(input_ids: Tensor, attention_mask: Tensor | None) -> None:
     """Replace a warning of transformers that does not apply to padding on the right, and that vmap cannot run."""
 
 
-def _at(states: Tensor, positions: Tensor) -> Tensor:
+def select_positions(states: Tensor, positions: Tensor) -> Tensor:
     """Select [b, k, h] from states[b, t, h]."""
     return states.gather(1, positions[..., None].expand(-1, -1, states.shape[2]))
 

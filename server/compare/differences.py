@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from fedgen.files.keys import get, put
 from fedgen.server.store.old_formats import earlier_behaviour
 from fedgen.settings import sections
+from fedgen.settings.choice import name_of
 from fedgen.settings.experiment import LATER
 from fedgen.settings.idle import OF_MODE
 from fedgen.settings.names import set_parameters
@@ -83,7 +84,7 @@ def differing(configs: Sequence[Mapping[str, object]], also: Collection[str] = (
     columns: dict[str, list[object]] = {}
     _add_differing(configs, "", columns)
     for key in also:
-        values = [_name_of(get(config, key)) for config in configs]
+        values = [name_of(get(config, key)) for config in configs]
         if not any(_covers(other, known, key) for other, known in columns.items()) and any(
             value is not None and value is not UNSET for value in values
         ):
@@ -104,11 +105,6 @@ def is_within(key: str, above: str) -> bool:
     (True, False)
     """
     return f"{key}.".startswith(f"{above}.")
-
-
-def _name_of(value: object) -> object:
-    """Of a part its name, as its parameters are settings of their own."""
-    return value.get("name") if isinstance(value, Mapping) else value
 
 
 def _mode(config: Mapping[str, object]) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from fedgen.amounts import parse_float
 from fedgen.files.keys import get
 from fedgen.server.compare.differences import IGNORED, UNSET, Config, key_of
 from fedgen.settings.in_words import METHOD, method_in_words, part_in_words, setting_in_words
@@ -130,20 +131,13 @@ class Labels:
     def of_value(self, key: str, value: object, written: str) -> str:
         """written: the value in tables for programs, where numbers may have less digits."""
         given = self.values(key)
-        same = (text for other, text in given.items() if isinstance(value, int | float) and _number(other) == value)
+        same = (text for other, text in given.items() if isinstance(value, int | float) and parse_float(other) == value)
         return given.get(written) or next(same, "")
 
 
 def ends_in(key: str, end: str) -> bool:
     """Whether a dotted key may be called so."""
     return f".{key}".endswith(f".{end}")
-
-
-def _number(written: str) -> float | None:
-    try:
-        return float(written)
-    except ValueError:
-        return None
 
 
 LABEL = "experiment.label"

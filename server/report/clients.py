@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TypeVar
 
+from fedgen.amounts import parse_float
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.report.run_record import Partition, RunFolder
 from fedgen.server.store.file_names import CLIENTS, NO_METRICS
@@ -48,7 +49,7 @@ def client_table(run: RunFolder, most: int) -> ClientTable | None:
     classes = ["main classes"] if partition.classes and run.used_partition else []
 
     def worst_first(client: int) -> tuple[float, int, int]:
-        value = _number(measured.get(client, {}).get(leading or "", ""))
+        value = parse_float(measured.get(client, {}).get(leading or "", ""))
         lower = run.directions.get(str(MetricName(leading or "loss", statistic="client")), leading == "loss")
         place = float("inf") if value is None else value if not lower else -value
         return place, -rejected[client] - failed[client], client
@@ -111,15 +112,8 @@ def _main_classes(partition: Partition, client: int) -> str:
     return ", ".join(f"{name}: {100 * count / counts.sum():.0f} %" for name, count in shares)
 
 
-def _number(text: str) -> float | None:
-    try:
-        return float(text)
-    except ValueError:
-        return None
-
-
 def _cell(name: str, text: str) -> str:
-    value = _number(text or "")
+    value = parse_float(text or "")
     return "" if value is None else human_metric(name, value)
 
 

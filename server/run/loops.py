@@ -13,6 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.causality import check_causal
 from fedgen.federation.checks import check_test_categories
+from fedgen.federation.pretrained import check_has_no_adapter
 from fedgen.federation.resolve import check_nothing_read_off
 from fedgen.federation.standardising import check_normalised_once
 from fedgen.server.pools.limits import free_bytes
@@ -112,6 +113,8 @@ def check_federation(experiment: Experiment, begins: bool = False, make: Made = 
 
     Raises SettingError if the loop cannot run it, or `federation.stop` names a metric that it does not measure.
     """
+    if begins:
+        check_has_no_adapter(experiment.model)
     federation = make(experiment)
     if begins:
         check_combinations(federation.experiment, federation, Stage.NEW_RUN)

@@ -93,9 +93,11 @@ class StudyTally:
 class StudyView(Protocol):
     """Shows a study from `begin` until it is left as a context."""
 
-    def __enter__(self) -> Self: ...
+    def __enter__(self) -> Self:
+        return self
 
-    def __exit__(self, *exception: object) -> None: ...
+    def __exit__(self, *exception: object) -> None:
+        return None
 
     def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
         """runs: of the whole study; done: by an earlier command.  Called again when the chosen runs continue."""
@@ -119,12 +121,6 @@ class PlainStudyView(StudyView):
         self.stream = stream
         self.tally = StudyTally(clock)
         self._said_at = clock()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        return None
 
     def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
         self.tally.begin(runs, done)
@@ -162,9 +158,6 @@ class LiveStudyView(StudyView):
         self.tally = StudyTally(clock)
         self.title = ""
         self._live: Live | None = None
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *exception: object) -> None:
         if self._live is not None:

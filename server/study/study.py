@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from fedgen.errors import SettingError
 from fedgen.lazy import lazy_property
@@ -259,9 +259,6 @@ class NotebookStudyView(StudyView):
         self.output = LiveOutput()
         self.drawing = Pace(clock)
         self.showing = Pace(clock)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *exception: object) -> None:
         if self.tally.runs:  # it has begun

@@ -3,6 +3,7 @@
 import sys
 import warnings
 from importlib import import_module
+from pkgutil import resolve_name
 
 import pytest
 
@@ -23,5 +24,5 @@ def test_the_old_name_gives_the_module_of_today(old: str, new: str, monkeypatch:
 def test_the_old_name_gives_the_renamed_function(row: Old) -> None:
     module = import_module(row.of)
     with pytest.warns(FutureWarning, match=f"{row.old} is now {row.new}"):
-        assert getattr(module, row.old) is getattr(module, row.new)
+        assert getattr(module, row.old) is resolve_name(row.new if "." in row.new else f"{row.of}:{row.new}")
     assert not hasattr(module, "no_such_function")

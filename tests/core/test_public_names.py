@@ -9,10 +9,14 @@ import inspect
 from importlib import import_module
 
 import pytest
+import torch
 from paths import ROOT
 
 import fedgen
-from fedgen import errors
+from fedgen import contracts, errors
+from fedgen.evaluation.measure import finish_metric
+from fedgen.federation import Federation
+from fedgen.server.pools import pool
 
 LINES = [line.split() for line in (ROOT / "tests/stored/public-names.txt").read_text().splitlines()]
 
@@ -47,3 +51,15 @@ def test_renamed_members_work_and_warn():
     with pytest.warns(FutureWarning, match="noted is now collecting"), collector.noted():
         raise fedgen.SettingError("wrong")
     assert collector.lines == ["wrong"]
+
+
+def test_names_of_the_first_releases_work_and_warn():
+    with pytest.warns(FutureWarning, match="is now fedgen.server.pools.pool"):
+        assert (contracts.Pool, contracts.BlockFailure) == (pool.Pool, pool.BlockFailure)
+    with pytest.warns(FutureWarning, match="said"):
+        assert finish_metric(len, said=torch.tensor([1.0, 3.0])) == 2
+    federation = Federation(fedgen.Experiment(model={"name": "logistic"}))
+    model, x, y = federation.learner.model, federation.dataset.x[:2], federation.dataset.y[:2]
+    with pytest.warns(FutureWarning, match="masked_loss"):
+        loss = model.masked_loss({}, x, y, torch.tensor([False, True]))
+    assert loss == model.loss(model.forward({}, x=x), y)[1]

@@ -26,7 +26,7 @@ def photos(root, form, **counts):
     """Write images of cats and dogs whose brightness is the number of images per class in their split."""
     for split, count in counts.items():
         for label in ("cat", "dog"):
-            (folder := root / "photos" / form.format(split=split, label=label)).mkdir(parents=True)
+            (folder := root / "photos" / form.format(split=split, label=label)).mkdir(parents=True, exist_ok=True)
             for number in range(count):
                 Image.new("L", (4, 4), count).save(folder / f"{number}.png")
 
@@ -38,7 +38,14 @@ def brightness(x):
 @pytest.mark.parametrize("form", ["{split}/{label}", "{label}/{split}", "web/{split}/{label}", "{split}/web/{label}"])
 @pytest.mark.parametrize(
     ("train", "test"),
-    [("train", "val"), ("Train", "TEST"), ("Training", "Testing"), ("train", "valid"), ("seg_train", "val2017")],
+    [
+        ("train", "val"),
+        ("Train", "TEST"),
+        ("Training", "Testing"),
+        ("train", "valid"),
+        ("seg_train", "val2017"),
+        ("trainval", "test_imgs"),
+    ],
 )
 def test_the_usual_names_are_splits(form, train, test, tmp_path):
     photos(tmp_path, form, **{train: 5, test: 2})
@@ -64,9 +71,19 @@ def test_validation_images_replace_test_images_without_classes(tmp_path):
     assert "'test'" in data.remarks[0]
 
 
+def test_classes_whose_names_end_like_splits_stay_classes(tmp_path):
+    photos(tmp_path, "{split}", bullet_train=5, bus=5, crash_test=5, ship=5)
+    assert load(tmp_path, "images", path="photos").classes == ("bullet_train", "bus", "crash_test", "ship")
+
+
 def test_a_split_without_a_known_partner_is_named(tmp_path):
     photos(tmp_path, "{split}/{label}", train=5, unseen=5)
     assert "'train' is taken for a domain" in load(tmp_path, "images", path="photos").remarks[0]
+
+
+def test_a_split_with_an_unknown_suffix_is_named(tmp_path):
+    photos(tmp_path, "{split}/{label}", train_photos=5, test_photos=5)
+    assert "'test_photos' is taken for a domain" in load(tmp_path, "images", path="photos").remarks[0]
 
 
 def test_older_readings_keep_their_division_of_images(tmp_path):

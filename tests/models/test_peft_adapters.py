@@ -19,6 +19,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.server.cli import main
+from fedgen.server.run.loops import check_federation
 from fedgen.server.run.trained_model import trained_model
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
@@ -253,12 +254,14 @@ def test_runs_without_a_faithful_adapter_are_not_exported_as_one(folder: Path, t
             fedgen.export(run, tmp_path / "out", adapter=True)
 
 
-def test_an_adapter_beside_a_model_is_refused(folder: Path, tmp_path: Path) -> None:
+def test_an_adapter_beside_a_model_is_refused_in_new_runs_only(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder / "llama", tmp_path / "both")
     with_peft(folder, "llama", ["q_proj"]).save_pretrained(tmp_path / "both")
     for model in ({"name": str(tmp_path / "both")}, {"name": "transformers", "folder": str(tmp_path / "both")}):
+        experiment = finetuning(folder, "llama").replace(model={**model, "trained": "lora"})
         with pytest.raises(SettingError, match="has an adapter beside its weights"):
-            Federation(finetuning(folder, "llama").replace(model=model))
+            check_federation(experiment, begins=True)
+        assert check_federation(experiment).learner.model.layout.size  # as a stored run is opened
 
 
 def test_the_head_of_an_adapter_follows_the_names_of_its_classes(folder: Path, tmp_path: Path) -> None:

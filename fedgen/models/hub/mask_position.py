@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.models.frozen import override_members
+from fedgen.models.task_modules import select_positions
 
 
 def narrow_to_mask(model: Any) -> str:
@@ -29,7 +30,7 @@ def narrow_to_mask(model: Any) -> str:
         try:
             with torch.no_grad(), looking_at(part, mask_positions):
                 outputs: Tensor = base(input_ids=ids, attention_mask=torch.ones_like(ids)).last_hidden_state
-            return outputs if part is not None else _at(outputs, mask_positions)
+            return outputs if part is not None else select_positions(outputs, mask_positions)
         except (RuntimeError, ValueError):  # where all places are needed
             return None
 
@@ -60,18 +61,13 @@ def _narrow(forward: Any) -> Any:
     def at_mask_positions(part: Any, *inputs: Any, **named: Any) -> Any:
         outputs = forward(part, *inputs, **named)
         if isinstance(outputs, Tensor):
-            return _at(outputs, part.mask_positions)
+            return select_positions(outputs, part.mask_positions)
         if isinstance(outputs, tuple):
-            return _at(outputs[0], part.mask_positions), *outputs[1:]
-        outputs.last_hidden_state = _at(outputs.last_hidden_state, part.mask_positions)
+            return select_positions(outputs[0], part.mask_positions), *outputs[1:]
+        outputs.last_hidden_state = select_positions(outputs.last_hidden_state, part.mask_positions)
         return outputs
 
     return at_mask_positions
-
-
-def _at(states: Tensor, mask_positions: Tensor) -> Tensor:
-    """[b, 1, h] of states[b, t, h]."""
-    return states.gather(1, mask_positions[..., None].expand(-1, -1, states.shape[2]))
 
 
 def _alike(first: Tensor | None, second: Tensor | None) -> bool:
