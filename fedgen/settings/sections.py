@@ -365,10 +365,6 @@ def _per_client(description: str) -> Any:
     return Field(Choice(name="none"), validate_default=True, description=f"{description}; a number or a distribution")
 
 
-def _in_ticks(values: SettingValues) -> bool:
-    return bool(values["gossip.clock"] == "events")
-
-
 class VirtualTimeSection(Section):
     """Simulated time: the clients' devices in seconds, and the ticks of `gossip.clock = "events"`."""
 
@@ -379,7 +375,7 @@ class VirtualTimeSection(Section):
             ": the run ends before any peer has trained",
             "raise federation.rounds or lower virtual_time.training_ticks",
             lambda values: (
-                _in_ticks(values)
+                values["gossip.clock"] == "events"
                 and values["federation.rounds"] <= values["training_ticks"][0]
                 and not (values.is_set("step_s") or values["trace"])
             ),

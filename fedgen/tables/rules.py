@@ -12,6 +12,7 @@ from typing import NoReturn, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgen.amounts import parse_float
 from fedgen.arrays import Array
 from fedgen.errors import SettingError
 from fedgen.tables.hours import hours_of
@@ -126,14 +127,7 @@ def _numbers(cells: Array) -> Array:
     if cells.dtype.kind != "U":
         return cells
     distinct, places = np.unique(cells, return_inverse=True)
-    return np.array([_number(text) for text in distinct.tolist()])[places.reshape(cells.shape)]
-
-
-def _number(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        return float("nan")
+    return np.array([parse_float(text) for text in distinct.tolist()], np.float64)[places.reshape(cells.shape)]
 
 
 PIECES = re.compile(

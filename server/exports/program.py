@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from fedgen.data.preparation import Preparation
 from fedgen.files.toml_json import Json
-from fedgen.parameters import Tensors
 from fedgen.server.exports.alone import sequence
 from fedgen.server.store.file_names import MAIN
 from fedgen.server.store.own_sources import modules_of
@@ -75,15 +74,11 @@ def layers_of(module: nn.Module, x: Tensor) -> list[Json] | None:
     try:
         with torch.no_grad():
             again = sequence(layers)
-            again.load_state_dict(_state(module))
+            again.load_state_dict({name: value.clone() for name, value in module.state_dict().items()})
             same = torch.equal(again.eval()(x), module(x))
     except Exception:  # whatever a layer raises that has settings of another form
         return None
     return layers if same else None
-
-
-def _state(module: nn.Module) -> Tensors:
-    return {name: value.clone() for name, value in module.state_dict().items()}
 
 
 def _listed(module: nn.Module) -> list[Json] | None:

@@ -165,6 +165,7 @@ def old_name_table() -> str:
     for row in OLD:
         form = "{}({}=...)" if row.kind == "argument" else "{}({})" if row.kind == "arguments" else "{}.{}"
         old, new = (form.format(row.of, name) if row.of else name for name in (row.old, row.new))
+        new = row.new if row.kind == "function" and "." in row.new else new  # moved to another module
         rows.setdefault(old, row.new if "`" in row.new else f"`{new}`")
     return "\n".join(["| old | new |", "| --- | --- |", *(f"| `{old}` | {new} |" for old, new in rows.items())]) + "\n"
 
