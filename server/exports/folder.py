@@ -329,9 +329,10 @@ def _learned_from(manifest: RunManifest) -> dict[str, Json]:
 def _guarantee(site: Site, agreement: Agreement, covers: str) -> dict[str, Json]:
     """Return the guarantee of a site's whole ledger, or {} if any answer had no noise or was sent before the ledger.
 
-    The server and other peers can put the answers of any run into a model.
+    The server and other peers can put the answers of any run into a model. The sample counts in the answer to an offer
+    are public, as the consent page says.
     """
-    spent = [kind for answer in site.states.ledger.answers() for kind in answer.spent]
+    spent = [kind for answer in site.states.ledger.answers() if answer.kind != "offer" for kind in answer.spent]
     if not spent or not all(kind.multiplier for kind in spent) or site.states.earlier():
         return {}
     section = agreement.experiment.privacy
