@@ -19,9 +19,9 @@ from fedgen.federation.division import hold_out_local
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name, device_of
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.features import HOST_ENGINES
 from fedgen.streams import Streams
 from fedgen.tables.schema import Schema
-from fedgen.training.choose import ON_HOST
 
 
 @dataclass(frozen=True)
@@ -69,5 +69,5 @@ def on_site_device(experiment: Experiment, keys: SiteKeys) -> Experiment:
         device_of(device)
     except SettingError as error:
         raise SettingError(str(error).replace("training.device", "device")) from error
-    engine = "auto" if device == "cuda" and experiment.training.engine in ON_HOST else experiment.training.engine
+    engine = "auto" if device == "cuda" and experiment.training.engine in HOST_ENGINES else experiment.training.engine
     return experiment.replace(training={"device": device, "engine": engine}, runtime={"data_dir": keys.data_dir})

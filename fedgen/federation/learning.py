@@ -109,10 +109,6 @@ def is_pretrained(section: ModelSection) -> bool:
 
 def unprobed_model(section: ModelSection, alike: Dataset, streams: Streams, findings: Findings | None = None) -> Model:
     """The model before any module is made.  alike: samples of the same form as those of training."""
-    if section.weights is not None and section.init == "xavier":
-        raise SettingError(
-            f'model.init = "xavier" would overwrite what model.weights = {section.weights!r} loads; leave one out'
-        )
     is_saved = is_pretrained(section)
     last_layer = LastLayer(alike.x[:2].clone(), set(findings.last_layer if findings else ()), weightless=is_saved)
     loss = _loss(section, alike)
@@ -229,13 +225,8 @@ def _loss(section: ModelSection, dataset: Dataset) -> Any:
     """The loss, with the weights of classes and the smoothing that the section asks for."""
     loss = _measure("loss", section.loss, dataset)
     chosen, smoothing = section.class_weights, section.label_smoothing
-    if chosen is None and not smoothing:
+    if loss is not cross_entropy or (chosen is None and not smoothing):
         return loss
-    if loss is not cross_entropy:
-        raise SettingError(
-            "model.label_smoothing and model.class_weights apply to the loss cross_entropy, and model.loss is "
-            f"{section.loss!r}; leave them out"
-        )
     classes = dataset.targets.outputs
     class_weights = balanced(dataset.y, classes) if chosen == "balanced" else chosen or (1.0,) * classes
     if len(class_weights) != classes:

@@ -130,45 +130,19 @@ class Spsa(Method):
     )
 
     def __post_init__(self) -> None:
-        if self.audit_every and self.facts.clients < 3:
-            raise SettingError(
-                f"training.method.audit_every = {self.audit_every} compares each client with the others, which takes "
-                "at least 3; leave it out"
-            )
         if self.clip is not None and self.code == "sign":
             raise SettingError(
                 f'training.method.clip = {self.clip}: with code = "sign" all directional derivatives have the same '
                 "magnitude; leave clip out"
             )
-        if self.pool and (self.directions != "signs" or self.weight_decay):
+        if self.pool and self.directions != "signs":
             raise SettingError(
-                f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions and "
-                "training.optimizer.weight_decay out"
+                f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions out"
             )
-        self._check_commutative()
         if (still := standstill(self._eps_schedule, self.facts.rounds)) is not None:
             raise SettingError(
                 f"training.method.eps_schedule reaches 0 in round {still}, where the finite difference is undefined; "
                 f"let it span all federation.rounds = {self.facts.rounds}"
-            )
-
-    def _check_commutative(self) -> None:
-        if self.facts.gossip and self.commutative is False:
-            raise SettingError(
-                "training.method.commutative = false needs the messages of a whole round in one order, which gossip "
-                'peers do not have; leave it out, or set federation.mode = "star"'
-            )
-        ordered = {
-            "training.method.group": self.group > 1,
-            "training.method.clip": self.clip is not None,
-            "training.method.audit_every": self.audit_every,
-            "training.method.bounded": self.bounded,
-            "training.optimizer.weight_decay": self.weight_decay,
-        }
-        if self.commutes and (keys := [key for key, given in ordered.items() if given]):
-            raise SettingError(
-                f"{' and '.join(keys)}: this needs all messages of a round at once, but gossip and commutative = true "
-                'apply each by itself; leave it out, or use federation.mode = "star" without commutative'
             )
 
     @property

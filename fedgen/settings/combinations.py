@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Literal
 
 from fedgen.settings import features as f
-from fedgen.settings.features import Feature, Setup, chosen, engine_except, feature, given, method
+from fedgen.settings.features import Feature, Setup, chosen, engine_except, equals, feature, given, method
 from fedgen.settings.idle import HOW, OF_MODE, SIMULATED
 
 
@@ -91,6 +91,10 @@ def _inner_method(setup: Setup) -> Any:
     return built
 
 
+def _spsa(having: str, holds: Callable[[Any], object]) -> Feature:
+    return chosen("training.method", "spsa", having=having, holds=holds)
+
+
 _GOSSIP, _EVENTS = (f"set {HOW[mode]}, or leave {{them}} out" for mode in ("gossip", "gossip in virtual time"))
 _STAR, _UNIFORM = 'set federation.mode = "star"', 'set federation.selection = "uniform"'
 _MEAN, _PER_SAMPLE = 'set aggregation.rule = "mean" without wrappers', 'set privacy.unit = "sample"'
@@ -105,6 +109,8 @@ _SPARSE = chosen(
     having="a small `fraction`",
     holds=lambda params: params["fraction"] <= 0.5,
 )
+_COMMUTES = f.GOSSIP | _spsa("`commutative = true`", lambda params: params["commutative"])
+_OTHER_NETWORKS = 'set model.networks = "dcgan28", "dcgan32" or "mlp"'
 _STALLS = (
     "most clients send 0 in each coordinate, so the rule discards the other values and training stalls",
     'set training.compression = "qsgd", or aggregation.rule = "auto"',
@@ -209,6 +215,28 @@ TABLE: tuple[Row, ...] = (
         (engine_except("sequential", "planar", "reference"), f.ANSWERS,
          "the engine weights all samples of a batch equally, and the data set chat weights all tokens equally",
          'set training.engine = "auto" or "sequential"'),
+        (f.HOST_ENGINE, f.GPU | equals("training.precision", "bf16") | given("model.frozen_dtype"),
+         "the engine computes in float32 on the CPU", 'set training.engine = "auto"'),
+        (equals("model.init", "xavier"), given("model.weights"), "it would overwrite the loaded weights",
+         "leave one of them out"),
+        (feature("`model.label_smoothing` or `model.class_weights`",
+                 lambda s: s["model.label_smoothing"] or s["model.class_weights"] is not None), f.OTHER_LOSS,
+         "they apply only to the loss cross_entropy", "leave them out"),
+        # SPSA.
+        (_spsa("`audit_every`", lambda params: params["audit_every"]),
+         feature("fewer than 3 clients", lambda s: s["data.clients"] < 3, "data.clients"),
+         "an audit compares each client with the others, which takes at least 3", "leave audit_every out"),
+        (_spsa("`pool`", lambda params: params["pool"]), f.WEIGHT_DECAY,
+         "the weights are sums over the pool", "leave one of them out"),
+        (_spsa("`commutative = false`", lambda params: params["commutative"] is False), f.GOSSIP,
+         "it needs the messages of a whole round in one order, which peers do not have",
+         f"leave commutative out, or {_STAR}"),
+        (_spsa("`group`, `clip`, `audit_every` or `bounded`", lambda params: (
+            params["group"] > 1 or params["clip"] or params["audit_every"] or params["bounded"])), _COMMUTES,
+         "these need all messages of a round at once, and commutative steps apply each by itself",
+         f"leave them out, or {_STAR} without commutative"),
+        (f.WEIGHT_DECAY, f.SPSA, _COMMUTES, "commutative steps only add to the weights",
+         f"leave weight_decay out, or {_STAR} without commutative"),
         # Custom training loops.
         (given("training.fit"), f.NOT_SGD, "it replaces the local steps, which the method controls",
          'set training.method = "sgd"'),
@@ -224,7 +252,7 @@ TABLE: tuple[Row, ...] = (
         (f.EPSILON | f.RELEASE, f.REPLICATED, "privacy adds noise to models, and this method sends none",
          "choose another method"),
         (f.EPSILON | f.RELEASE, f.GAUSSIAN_START, "clients send class statistics of their images without noise",
-         'set model.networks = "dcgan28", "dcgan32" or "mlp"'),
+         _OTHER_NETWORKS),
         (f.EPSILON | f.RELEASE, f.PLAIN_SETUP, "statistics are sent before round 0, where this noise does not apply",
          "set epsilon of the wrapper that sends them"),
         (f.CLIENT_LEVEL | f.RELEASE, f.SHOWS_CLIENTS,
@@ -260,6 +288,8 @@ TABLE: tuple[Row, ...] = (
         (f.SECURE, f.NONLINEAR, "it hides individual updates from the server, and the rule compares them",
          f"{_MEAN}, and rely on what participants say"),
         (f.SECURE, f.CLIENT_LEVEL, "Poisson sampling may select a single participant", _PER_SAMPLE),
+        (f.SECURE, f.GAUSSIAN_START, "it hides individual uploads, and principal axes cannot be added up",
+         _OTHER_NETWORKS),
         (f.SECURE, f.NEEDS_EACH_ROW, "it hides individual updates from the server, and the method needs them", _OTHER),
         # Backdoor unlearning.
         (f.UNLEARNING, f.GOSSIP | f.SITES, "it needs a server with simulated clients",
@@ -299,7 +329,7 @@ TABLE: tuple[Row, ...] = (
         (feature("`gossip.signatures = false`", lambda s: s["gossip.signatures"] is False, "gossip.signatures"),
          f.EQUIVOCATION, "a Byzantine peer could forge messages or send conflicting ones, which splits the network"),
         (f.SITES, f.GOSSIP, f.SETUP, "in an exchange before the first round, peers would see what each one sends",
-         f"leave out training.wrappers, or {_STAR}"),
+         f'leave out training.wrappers and model.networks = "gaussian_residual", or {_STAR}'),
         # Compression.
         (f.COMPRESSION, f.NO_UPDATES, "this method sends no model updates", _OTHER),
         (f.COMPRESSION, f.SECURE, "secure aggregation masks every coordinate, so its messages are dense",

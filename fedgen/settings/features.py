@@ -25,6 +25,9 @@ KINDS = {
 }
 """Key -> the kind of component that it names."""
 
+HOST_ENGINES = ("stacked", "deferred", "native")
+"""The engines that compute without torch, in float32 on the CPU."""
+
 
 class Undecided(Exception):
     """A feature depends on something that has not been built yet."""
@@ -199,7 +202,8 @@ def _broadcasts(setup: Setup, rounds: range) -> list[Any]:
 
 
 def _needs_each_row(setup: Setup) -> bool:
-    rounds = range(-setup.built("method").setup_rounds, min(1, setup["federation.rounds"]))
+    first = 0 if GAUSSIAN_START.match(setup) else -setup.built("method").setup_rounds  # which has a row of its own
+    rounds = range(first, min(1, setup["federation.rounds"]))
     return any(broadcast.reduce not in ("aggregate", "sum") for broadcast in _broadcasts(setup, rounds))
 
 
@@ -255,6 +259,15 @@ MARGINAL_SUMS = chosen(
 )
 NOISY_SUMS = NOISY_GGEUR | MARGINAL_SUMS
 SAVES_MEMORY = given("training.micro_batch_size", "training.checkpoint_activations")
+HOST_ENGINE = feature(
+    f"`training.engine` {', '.join(f'`{name}`' for name in HOST_ENGINES)}",
+    lambda s: s["training.engine"] in HOST_ENGINES,
+    "training.engine",
+)
+GPU = feature("a GPU", lambda s: s["training.device"] not in ("cpu", "auto"), "training.device")
+WEIGHT_DECAY = feature(
+    "`training.optimizer.weight_decay`", lambda s: s["training.optimizer"].params.get("weight_decay")
+)
 COMPRESSION = feature("`training.compression`", lambda s: s.experiment.compresses, "training.compression")
 
 # Models and data.
@@ -264,6 +277,14 @@ def _is_gan(setup: Setup) -> bool:
     return bool(setup["model.name"] == "gan" or setup.built("alternates"))
 
 
+def _has_other_loss(setup: Setup) -> bool:
+    try:
+        return registry.find("loss", setup["model.loss"]) is not registry.find("loss", "cross_entropy")
+    except SettingError:  # building the loss reports it
+        raise Undecided from None
+
+
+OTHER_LOSS = feature("a loss other than `cross_entropy`", _has_other_loss, "model.loss")
 GAN = feature("a GAN", _is_gan, "model.name")
 NO_GAN = feature("a model that is no GAN", lambda s: not _is_gan(s), "model.name")
 ANSWERS = feature("prompts with answers", lambda s: s.built("answers") and not s.experiment.privacy.per_sample)

@@ -55,9 +55,6 @@ TRIED = 8
 ALONE = ("planar", "reference", "sequential")
 """Engines that train one client after another."""
 
-ON_HOST = {"stacked": "with numpy", "deferred": "with numpy", "native": "in float32"}
-"""Engines without torch -> how they compute."""
-
 
 def choose_engine(
     setting: str,
@@ -87,9 +84,6 @@ def choose_engine(
         "native": lambda model, x, y: native.unfit(model, x) or _stacked_fails(model, x, y),
     }
     fails = trials.get(setting)
-    if setting in ON_HOST and torch_for:
-        how = ON_HOST[setting]
-        raise SettingError(f"training.engine {setting!r} computes {how} on the host, and {torch_for}; use 'auto'")
     if setting == "native" and missing():
         raise SettingError(f"training.engine 'native': {missing()}")
     if fails is not None and (reason := _alone(model) or fails(model, x, y)):

@@ -352,10 +352,12 @@ def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str,
 
 
 def _covered_models(federation: Federation, ledger: Ledger) -> list[Json]:
-    """The models that have all of the noise: none where exact updates follow noisy statistics."""
+    """The models that have all of the noise: none where exact updates or statistics join noisy statistics."""
     method = federation.method
-    noisy_in_setup = {spent.what for round in range(-method.setup_rounds, 0) for spent in method.planned(round)}
-    if federation.experiment.federation.rounds and {kind.what for kind in ledger.paid} <= noisy_in_setup:
+    setup = [method.planned(round) for round in range(-method.setup_rounds, 0)]
+    noisy_in_setup = {spent.what for planned in setup for spent in planned}
+    has_exact_messages = federation.experiment.federation.rounds or not (method.setup_protected or all(setup))
+    if has_exact_messages and {kind.what for kind in ledger.paid} <= noisy_in_setup:
         return []
     return [COMMON, OWN] if own_models_have_noise(federation) else [COMMON]
 

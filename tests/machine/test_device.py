@@ -180,7 +180,7 @@ def test_a_gpu_that_is_not_there_is_refused_with_the_fix(tiny: Tiny) -> None:
 
 
 def test_the_stacked_engine_is_refused_on_a_gpu(tiny: Tiny, gpu: torch.device) -> None:
-    with pytest.raises(SettingError, match=r"'stacked' computes with numpy on the host.*'auto'"):
+    with pytest.raises(SettingError, match=r'"stacked" .* training.device = "cuda.* on the CPU.*"auto"'):
         Federation(tiny(training={"device": "cuda", "engine": "stacked"}))
 
 
@@ -230,7 +230,7 @@ def test_bfloat16_is_near_float32_and_is_not_it(method: str, tiny: Tiny, run_in:
 
 def test_the_stacked_engine_is_refused_for_bfloat16(tiny: Tiny) -> None:
     assert Federation(tiny(training={"precision": "bf16"})).engine != "stacked"
-    with pytest.raises(SettingError, match=r"'stacked' computes with numpy .*training\.precision = 'bf16'"):
+    with pytest.raises(SettingError, match=r'"stacked" .*training\.precision = "bf16".* in float32'):
         Federation(tiny(training={"precision": "bf16", "engine": "stacked"}))
 
 

@@ -52,7 +52,7 @@ def test_the_folder_of_the_last_experiment_comes_first(tmp_path: Path) -> None:
             "has a tensor '2.bias', which the model does not have; did you mean '1.bias'?",
         ),
         ({"1.bias": torch.ones(11)}, {}, "'1.bias' is [11] there, and [10] in the model"),
-        ({"1.bias": torch.ones(10)}, {"init": "xavier"}, 'model.init = "xavier" would overwrite what model.weights'),
+        ({"1.bias": torch.ones(10)}, {"init": "xavier"}, 'model.init = "xavier" cannot be used with model.weights'),
     ],
 )
 def test_weights_that_do_not_fit_are_named(

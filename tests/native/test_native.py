@@ -206,7 +206,6 @@ def test_auto_never_chooses_it(tiny: Callable[..., Experiment]) -> None:
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
     "layer": ({"model": {"name": "mlp", "norm": "layer"}}, "it has LayerNorm, and 'native' only Flatten, Linear, ReLU"),
     "loss": ({"model": {"loss": "own_loss:squares"}}, "its loss is not cross_entropy"),
-    "precision": ({"training": {"precision": "bf16"}}, "computes in float32 on the host, and training.precision"),
     "statistics": ({"model": {"name": "mlp", "norm": "batch"}}, "it has running statistics"),
 }
 

@@ -184,6 +184,25 @@ def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
     assert publishable_metrics(run.metrics, {}) == run.metrics
 
 
+@pytest.mark.parametrize(
+    ("model", "training", "covers"),
+    [
+        ({}, {"wrappers": [GGEUR | {"start": "ridge"}]}, ["model"]),
+        (
+            {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4},
+            {"method": {"name": "fedsyn", "classifiers": [], "judged": 20}, "wrappers": [GGEUR | {"start": "none"}]},
+            [],
+        ),
+    ],
+    ids=["noisy", "also-exact"],
+)
+def test_noisy_statistics_do_not_cover_a_model_that_also_has_exact_ones(
+    model: Any, training: Any, covers: list[str], private: Tiny, run_in: Callable[..., Result]
+) -> None:
+    run = run_in(private(**data(IMAGES), model=model, training=training, federation={"rounds": 0}))
+    assert run.privacy["covers"] == covers
+
+
 def test_a_generator_under_a_release_does_not_know_the_label_counts(tiny: Tiny) -> None:
     gan = {"name": "gan", "networks": "mlp"}
     method: Any = Federation(tiny(model=gan, training={"method": "fedsyn"}, privacy=LOCAL)).method

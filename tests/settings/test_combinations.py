@@ -66,6 +66,41 @@ def test_conflicts_that_need_the_model_are_reported_with_the_others(tiny: Tiny) 
     )
 
 
+@pytest.mark.parametrize(
+    ("tables", "conflicts"),
+    [
+        (
+            {
+                "model": {"label_smoothing": 0.1, "loss": "mean_squared_error"},
+                "training": {"engine": "native", "precision": "bf16"},
+            },
+            [("label_smoothing", "mean_squared_error"), ("native", "bf16"), ("one number per sample",)],
+        ),
+        (
+            {
+                "data": {"clients": 2},
+                "federation": {"cohort": 2},
+                "training": {
+                    "method": {"name": "spsa", "commutative": True, "pool": 8, "audit_every": 2},
+                    "optimizer": {"weight_decay": 0.1},
+                    "steps": None,
+                },
+            },
+            [("data.clients = 2",), ("pool", "weight_decay"), ("all messages",), ("weight_decay", "commutative")],
+        ),
+    ],
+    ids=["engine-and-loss", "spsa"],
+)
+def test_conflicts_of_engines_losses_and_spsa_do_not_hide_each_other(tiny: Tiny, tables: Any, conflicts: Any) -> None:
+    assert_one_line_each(refusal(tiny, **tables), *conflicts)
+
+
+def test_secure_aggregation_names_the_networks_that_it_cannot_train(tiny: Tiny) -> None:
+    gan = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4}
+    lines = refusal(tiny, model=gan, training={"method": "fedsyn"}, privacy={"sums": "secure"})
+    assert_one_line_each(lines, ("secure", "gaussian_residual", "dcgan28"))
+
+
 def test_another_error_does_not_hide_conflicts(tiny: Tiny) -> None:
     lines = refusal(tiny, data={"clients": 100_000}, training={"method": "feddyn", "proximal": 0.1})
     assert_one_line_each(lines, ("proximal", "feddyn"), ("data.clients = 100000", "training samples"))

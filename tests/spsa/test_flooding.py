@@ -185,8 +185,8 @@ def test_every_backend_gives_the_same_bits(backend, flooded, run_in, request):
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
-        ({"method": {"clip": 2.0}}, "clip: this needs all messages"),
-        ({"method": {"group": 2, "audit_every": 4}}, "group and training.method.audit_every"),
+        ({"method": {"clip": 2.0}}, "clip.* need all messages"),
+        ({"method": {"group": 2, "audit_every": 4}}, "group.*audit_every"),
         ({"method": {"commutative": False}}, "in one order"),
         ({"training": {"optimizer": {"lr": 0.1, "weight_decay": 0.1}}}, "weight_decay"),
         ({"gossip": {"clock": "events"}}, "round by round"),
