@@ -186,7 +186,8 @@ class TrainedGenerator:
                 good &= condition.holds(table)[0]
             return good
 
-        free = partial(drawn_labels, law) if labels is None or labels == LIKE_DATA else None
+        like_data = labels is None or (isinstance(labels, str) and labels == LIKE_DATA)
+        free = partial(drawn_labels, law) if like_data else None
         with one_thread():
             return chosen(sampler.drawn, fits, y, seed, free)
 

@@ -23,7 +23,6 @@ from fedgen.server.store.guarantee import WITHHELD, with_epsilon, withhold
 from fedgen.server.store.journal import read_lines, read_rounds
 from fedgen.server.store.run_folder import read_object, state_without_result
 from fedgen.server.words import measures, members_of, numbers, printable
-from fedgen.settings.gaps import Reading, find_gaps
 from fedgen.tracking.record import RoundRecord, final_metrics, strict
 
 Record: TypeAlias = Table
@@ -122,6 +121,8 @@ class StoredRun:
         """
         record = old_formats.privacy(self.contents(PRIVACY), self.config)
         if record and WITHHELD not in record:
+            from fedgen.settings.gaps import Reading, find_gaps  # needs pydantic, which other reports do without
+
             reading = Reading(self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {}))
             record = withhold(record, find_gaps(self.config, reading))
         return with_epsilon(record)

@@ -61,7 +61,7 @@ def test_training_begins_at_the_gaussians_of_the_pooled_classes(gan, run_in):
     result = run_in(experiment)
     x, y = Federation(experiment).real
     real = x[y == 3].flatten(1).numpy()
-    samples = fedgen.sample(result.folder, 4000, labels=3).x.reshape(4000, -1)
+    samples = fedgen.sample(result.folder, 4000, labels=np.full(4000, 3)).x.reshape(4000, -1)
     np.testing.assert_allclose(constants(result)["generator.means"][3], real.mean(0), atol=1e-3)
     np.testing.assert_allclose(samples.mean(0), real.mean(0), atol=0.03)
     expected = np.cov(real.T, bias=True)

@@ -20,6 +20,8 @@ FORBIDDEN = {
 }
 # The one exception: it resolves the public names lazily, through importlib, so it must name what lies above it.
 FACADE = "fedgen"
+# Two deprecated names of fedgen.contracts, which are resolved in the same way.
+OLD_POOL = ("fedgen.old_names", "fedgen.server.pools.pool")
 # They read days that files name, and never the clock.
 DAYS = {("fedgen.tables.dates", "datetime"), ("fedgen.files.workbook", "datetime")}
 
@@ -64,7 +66,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     found = []
     for line, name in imports(tree, package):
         target = layer_of(name)
-        if target and LAYERS.index(target) > LAYERS.index(layer) and module != FACADE:
+        if target and LAYERS.index(target) > LAYERS.index(layer) and module != FACADE and (module, name) != OLD_POOL:
             found.append(f"{module}:{line} {layer} must not import {name}, which lies above it")
         allowed = REACHED if module.startswith(OUTWARD) else set()
         if name.split(".")[0] in FORBIDDEN[layer] - allowed and (module, name.split(".")[0]) not in DAYS | FLOWER:

@@ -117,7 +117,7 @@ def test_metropolis_hastings_refuses_directions(network: Callable[..., Network])
 
 
 def test_keep_is_of_uniform_mixing() -> None:
-    with pytest.raises(SettingError, match="leave keep out"):
+    with pytest.raises(SettingError, match=r"leave gossip\.keep out"):
         Experiment(federation={"mode": "gossip"}, gossip={"mixing": "metropolis_hastings", "keep": 0.3})
 
 

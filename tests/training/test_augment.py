@@ -167,8 +167,9 @@ def test_a_gpu_waits_no_more_for_more_steps(engine: str, tiny: Tiny) -> None:
 
 def test_sites_refuse_augmentation() -> None:
     policy = Policy(frozenset())
-    assert not [*policy.of_setting("data.augment", "data.augment", ())]
-    (refusal,) = policy.of_setting("data.augment", "data.augment", ({"name": "flip"},))
+    augmented = Experiment(data={"augment": ["flip"]})
+    (refusal,) = set(policy.refusals(augmented)) - set(policy.refusals(Experiment()))
+    assert refusal.startswith("data.augment")
     assert "it is for simulations" in refusal
 
 

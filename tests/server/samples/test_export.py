@@ -275,7 +275,9 @@ def test_a_partly_trained_generator_loads_from_its_export(method: Any, trained: 
 
 
 def test_an_export_with_other_samples_is_removed(star: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.server.samples.networks.stacked", lambda each: {k: v + 1 for k, v in each[0].items()})
+    monkeypatch.setattr(
+        "fedgen.server.samples.networks.stacked", lambda each, _: {k: v + 1 for k, v in each[0].items()}
+    )
     with pytest.raises(SettingError, match=r"does not reproduce the run.*samples of fedgen.load_generator differ"):
         fedgen.export(star, tmp_path / "out")
     assert not any((tmp_path / "out").iterdir())

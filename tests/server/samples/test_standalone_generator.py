@@ -164,7 +164,7 @@ def test_the_card_has_data_settings_metrics_and_hashes(exported: Callable[[str],
     for name, each in card["files"].items():
         assert hashlib.sha256((folder / name).read_bytes()).hexdigest() == each["sha256"]
         assert each["sha256"] in said
-    assert "networks = mlp (hidden = [16], spectral = True)" in said
+    assert "networks = mlp (hidden = [16], spectral = True)" in said.replace("\\[", "[")
     assert "keeps the 40 % of the samples" in said
 
 
