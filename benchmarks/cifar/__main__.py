@@ -2,17 +2,18 @@
 
 python -m benchmarks.cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: fedavg, speed, gossip, ggeur (needs the extra "hub"), fedsyn (writes docs/images/fedsyn-cifar.png).
+Parts: fedavg, speed, gossip, ggeur (needs the extra "hub"), fedsyn, hour (writes docs/images/fedsyn-cifar.png).
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 """
 
 from __future__ import annotations
 
 from benchmarks.cifar.fedavg import fedavg, speed
-from benchmarks.cifar.methods import fedsyn, ggeur, gossip
+from benchmarks.cifar.gans import fedsyn, fedsyn_hour
+from benchmarks.cifar.methods import ggeur, gossip
 from benchmarks.harness import run_benchmark
 
-PARTS = {"fedavg": fedavg, "speed": speed, "gossip": gossip, "ggeur": ggeur, "fedsyn": fedsyn}
+PARTS = {"fedavg": fedavg, "speed": speed, "gossip": gossip, "ggeur": ggeur, "fedsyn": fedsyn, "hour": fedsyn_hour}
 
 if __name__ == "__main__":
     run_benchmark("cifar", ("torch", "numpy"), PARTS, PARTS, seeds=3)

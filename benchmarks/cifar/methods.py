@@ -1,18 +1,13 @@
-"""Variance correction, GGEUR and federated GANs on CIFAR-10, each beside its baselines."""
+"""Variance correction and GGEUR on CIFAR-10, each beside its baselines."""
 
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-from PIL import Image
-
-from benchmarks.cifar.setting import SCRATCH, TUNING_SEED, subset, timed_run, tuned
-from benchmarks.fedsyn.setting import ceiling
-from benchmarks.harness import ROOT, spread, table
-from fedgen import Result, registry, sample
+from benchmarks.cifar.setting import TUNING_SEED, subset, timed_run, tuned
+from benchmarks.harness import spread, table
+from fedgen import Result
 
 
 def percent(results: list[Result], metric: str = "accuracy") -> str:
@@ -87,53 +82,3 @@ def ggeur(seeds: list[int], tiny: bool) -> str:
             cells.append(f"{percent([train(head, partition, seed, lr) for seed in seeds])} (lr {lr})")
         rows.append((head, *cells))
     return table(("method", *skews), rows)
-
-
-def fedsyn(seeds: list[int], tiny: bool) -> str:
-    """dcgan32 with 128, 64 and 32 channels on 10,000 images; 5 clients, Dirichlet 0.3, 3,000 steps of 16 images per
-    client, or of 80 for the single GAN. TSTR: accuracy in % of a CNN trained on 5,000 samples, on 2,000 test images."""
-    dataset = subset(tiny, 1000, 200)
-    steps, channels = (10, [8, 8, 8]) if tiny else (3000, [128, 64, 32])
-    networks = {"name": "dcgan32", "generator_channels": channels, "discriminator_channels": channels}
-    classifier = "knn" if tiny else "cnn"
-    evaluation = {"classifiers": [classifier], "judged": 60 if tiny else 5000}
-    trainers = {"one GAN on all images": 1, "fedsyn": 5}
-
-    def train(trainer: str, seed: int) -> tuple[Result, float]:
-        clients, local = trainers[trainer], 10
-        return timed_run(
-            seed,
-            data={"dataset": dataset, "clients": clients, "partition": {"name": "dirichlet", "alpha": 0.3}},
-            model={"name": "gan", "networks": networks},
-            training={
-                "method": {"name": "fedsyn", **evaluation},
-                "optimizer": {"name": "adam", "lr": 3e-4, "beta1": 0.5, "beta2": 0.9},
-                "schedule": "cosine",
-                "steps": local,
-                "batch_size": 80 // clients,
-            },
-            federation={"rounds": steps // local, "cohort": 1.0, "evaluate_every": steps},
-        )
-
-    real = registry.build("dataset", "images", {"path": dataset["path"]}).load(Path(SCRATCH.name))
-    rows, grids = [], []
-    for name in trainers:
-        runs = [train(name, seed) for seed in seeds]
-        results = [result for result, _ in runs]
-        scores = [spread([result.metrics[key] or 0 for result in results], 2) for key in ("coverage", "frechet")]
-        rows.append(
-            (name, percent(results, f"tstr_{classifier}_accuracy"), *scores, spread([time for _, time in runs], 0))
-        )
-        grids.append(_grid(results[0], len(real.classes)))
-    rows.append(("real images", f"{100 * ceiling(real, (classifier,))[classifier]:.1f}", "", "", ""))
-    if not tiny:
-        Image.fromarray(np.hstack(grids)[:, :-16]).save(ROOT / "docs/images/fedsyn-cifar.png")
-    return table(("samples of", "TSTR", "coverage", "Fréchet", "CPU s"), rows)
-
-
-def _grid(result: Result, classes: int, columns: int = 8) -> np.ndarray:
-    """Return a row of unselected samples for each class, with a white margin on the right."""
-    labels = [label for label in range(classes) for _ in range(columns)]
-    x = np.asarray(sample(result, len(labels), labels).x).reshape(classes, columns, 3, 32, 32)
-    pixels = (255 * x.clip(0, 1)).astype(np.uint8).transpose(0, 3, 1, 4, 2).reshape(32 * classes, -1, 3)
-    return np.pad(pixels, ((0, 0), (0, 16), (0, 0)), constant_values=255)

@@ -2,9 +2,8 @@
 
 python -m benchmarks.fedsyn [--tiny] [SEED ...] [PART ...]
 
-Parts: digits, mnist, dcgan, whole, byzantine, graph (writes docs/images/fedsyn-graph.svg), speed. Four of them, from
-mnist to byzantine, need FEDGEN_DATA_DIR. Runs that were measured before are read from the folder FEDGEN_BENCHMARK_RUNS,
-if it is set.
+Parts: digits, mnist, byzantine, graph (writes docs/images/fedsyn-graph.svg), speed. The parts mnist and byzantine need
+FEDGEN_DATA_DIR. Runs that were measured before are read from the folder FEDGEN_BENCHMARK_RUNS, if it is set.
 
 TSTR: a classifier is trained on samples and tested on real test images; its seed is fixed. Cells are the mean and the
 standard deviation over the seeds. Everything was chosen on images of the training set that no participant held.
@@ -15,17 +14,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from benchmarks.fedsyn.byzantine import byzantine
-from benchmarks.fedsyn.digits import digits
 from benchmarks.fedsyn.graph import graph
-from benchmarks.fedsyn.mnist import dcgan, mnist, whole
+from benchmarks.fedsyn.quality import digits, mnist
 from benchmarks.fedsyn.speed import speed
 from benchmarks.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "digits": digits,
     "mnist": mnist,
-    "dcgan": dcgan,
-    "whole": whole,
     "byzantine": byzantine,
     "graph": graph,
     "speed": speed,

@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from benchmarks.fedsyn.findings import run_cached
-from benchmarks.fedsyn.mnist import MLP, SERVERGEN, setting
 from benchmarks.fedsyn.setting import Tables, spread, trained
 from benchmarks.harness import table
 from fedgen.attacks.base import BaseAttack, Distort, Scaled
@@ -27,7 +26,17 @@ RULES: dict[str, dict[str, Any]] = {
     "NNM, geometric median": {"rule": "geometric_median", "wrappers": ["nnm"], "f": 2},
 }
 ROUNDS = 300
-"""Fewer than in part mnist."""
+MLP: Tables = {
+    "data": {"clients": 10, "partition": {"name": "dirichlet", "alpha": 0.3}},
+    "model": {
+        "networks": {"name": "mlp", "spectral": False},
+        "augment": ["affine"],
+        "diversity": 0.05,
+        "vary": ["affine"],
+    },
+    "training": {"batch_size": 32, "optimizer": {"name": "adam", "lr": 2e-3, "beta1": 0.5, "beta2": 0.9}},
+}
+SERVERGEN = {"name": "servergen", "generator_steps": 1, "generator_batch": 16, "ema": 0.999, "keep": 0.5}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +48,7 @@ class Silent(BaseAttack):
 
 
 def byzantine(seeds: list[int], tiny: bool) -> str:
-    """MNIST as in part mnist: CNN TSTR by rule, where two of ten participants are Byzantine, or send nothing."""
+    """MLPs on 3,000 MNIST images: CNN TSTR by rule, where two of ten participants are Byzantine, or send nothing."""
     attacks = dict(list(ATTACKS.items())[: 1 if tiny else None])
     alone = _accuracy(seeds, tiny, RULES["mean"], "benchmarks.fedsyn.byzantine:Silent")
     rows = [
@@ -49,7 +58,10 @@ def byzantine(seeds: list[int], tiny: bool) -> str:
 
 
 def _accuracy(seeds: list[int], tiny: bool, rule: dict[str, Any], attack: str | dict[str, Any]) -> str:
-    method = trained({**SERVERGEN, "judged": 3000}, 2 if tiny else ROUNDS, steps=1)
+    method = trained({**SERVERGEN, "classifiers": ["cnn"], "judged": 3000}, 2 if tiny else ROUNDS, steps=1)
     changes: Tables = {"aggregation": rule, "byzantine": {"attack": attack, "clients": 2}}
-    found = [run_cached(seed, *setting(seed, MLP, tiny), method, changes) for seed in seeds]
+    found = []
+    for seed in seeds:
+        dataset = "digits" if tiny else {"name": "benchmarks.fedsyn.setting:Mnist3000", "seed": seed}
+        found.append(run_cached(seed, MLP, {"data": {"dataset": dataset}}, method, changes))
     return spread([each.metrics["tstr_cnn_accuracy"] for each in found])

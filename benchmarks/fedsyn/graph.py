@@ -7,13 +7,21 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.fedsyn.digits import DIGITS
 from benchmarks.fedsyn.setting import Tables, merged, trained
 from benchmarks.gossip.curves import save
 from benchmarks.harness import table
 from fedgen import Experiment, run
 from fedgen.server.drawing.curves import by_round
 
+DIGITS: Tables = {
+    "model": {
+        "networks": {"name": "mlp", "spectral": False},
+        "augment": [{"name": "affine", "rotation": 8.0, "scale": 0.08, "shear": 0.08, "shift": 0.06}],
+        "vary": [{"name": "affine", "rotation": 5.0, "scale": 0.05, "shear": 0.05, "shift": 0.05}],
+        "diversity": 0.05,
+    },
+    "training": {"batch_size": 32, "optimizer": {"name": "adam", "lr": 2e-3, "beta1": 0.5, "beta2": 0.9}, "block": 5},
+}
 MERGES: dict[str, Tables] = {
     "own weights, plain": {},
     "own weights, corrected": {"aggregation": {"wrappers": ["variance_correction"]}},

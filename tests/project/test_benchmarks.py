@@ -61,7 +61,7 @@ from paths import ROOT
         ),
         pytest.param(
             "fedsyn",
-            ("iid | servergen", "servergen, half kept", "NNM, geometric median", "own weights, corrected"),
+            ("fedsyn in gossip", "Gaussian baseline", "NNM, geometric median", "own weights, corrected"),
             marks=pytest.mark.slow,
         ),
         pytest.param(
@@ -78,7 +78,10 @@ def test_tiny_preset_prints_its_table(benchmark: str, rows: tuple[str, ...]) -> 
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_tiny_preset_of_cifar_prints_its_tables() -> None:
-    prints("cifar", ("IID | 0.03", "variance correction", "GGEUR, fedgen's defaults", "fedsyn |"))
+    prints(
+        "cifar",
+        ("IID | 0.03", "variance correction", "GGEUR, fedgen's defaults", "two classes each |", "ResNet-8 on samples"),
+    )
 
 
 @pytest.mark.slow
