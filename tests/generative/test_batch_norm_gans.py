@@ -52,6 +52,7 @@ def dcgan(tiny, monkeypatch):
             model={"name": "gan", "networks": "usual:Dcgan", "latent": 8},
             training={"method": {**method, "classifiers": ["knn"], "judged": 50}, "steps": 2},
             federation={"mode": mode, "rounds": rounds, "evaluate_every": 100},
+            gossip={"topology": "ring"} if mode == "gossip" else {},
             **tables,
         )
 
