@@ -252,3 +252,10 @@ def test_subspace_iteration_finds_the_axes_of_the_exact_decomposition(monkeypatc
     torch.testing.assert_close(iterated.values, exact.values, rtol=1e-3, atol=0)
     assert shapes.similarity(iterated, exact) == pytest.approx(8, abs=0.01)
     assert iterated.remainder == pytest.approx(exact.remainder, rel=1e-3)
+
+
+def test_guidance_adds_the_cross_entropy_of_the_real_logits():
+    torch.manual_seed(0)
+    head, fake, y = Adc().head(5, 3), Judged(torch.randn(4), torch.randn(4, 5)), torch.tensor([0, 1, 2, 1])
+    added = Adc(guidance=0.3).generator_losses(head, fake, y) - Adc().generator_losses(head, fake, y)
+    torch.testing.assert_close(added, -0.3 * head(fake.features)[:, ::2].log_softmax(1)[range(4), y])
