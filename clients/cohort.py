@@ -13,19 +13,19 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, HonestMean, admission_of, admit, as_sent, check_update
+from fedgen.basics.leaves import Held
+from fedgen.basics.own_code import check_return_type, format_exception
+from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.clients.compressing import upload
 from fedgen.contracts import Block, Broadcast, Context, Rows, Update, View
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import Held
 from fedgen.machine.device import HOST, gpu_errors, on_host
-from fedgen.own_code import check_return_type, format_exception
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.fixed_point import on_grid
 from fedgen.privacy.release import Release
 from fedgen.rows import AddedRows, LocalRows, columns_of
-from fedgen.wire import Malformed, decode, encode
 
 FLOAT32_COLUMNS = 1 << 20
 """The row size from which the reduction tree adds in float32, which halves the traffic."""

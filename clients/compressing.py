@@ -11,12 +11,12 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from fedgen.basics.wire import decode, encode, unseal
 from fedgen.compression.channel import PREFIX, Channel, Received
 from fedgen.contracts import Block, Columns, Rows
 from fedgen.federation.agreement import Agreement
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import Select
-from fedgen.wire import decode, encode, unseal
 
 ERROR = f"{PREFIX}error"
 """The client state [d] of error feedback: what earlier messages have left out."""

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
+from fedgen.basics.lazy_samples import LazySamples
 from fedgen.clients.cohort import Members
 from fedgen.contracts.method import Exam
 from fedgen.contracts.old_parts import values_of
-from fedgen.data.lazy_samples import LazySamples
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import BLOCK, declared_traits, finish_metric, finished_each, is_mean, tally_of
 from fedgen.evaluation.metric_names import MetricName

@@ -12,17 +12,17 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import Held
+from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import Members, Trained, Training, sum_dtype, train_block
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging
 from fedgen.contracts import Columns
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import Held
 from fedgen.machine.device import HOST, on_host
 from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
-from fedgen.tree_sum import Subtree, TreeSum
 
 
 def summand(agreement: Agreement, training: Training, trained: Trained) -> Tensor | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockReport, Members, Training
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, merge_block, merge_peers
 from fedgen.clients.peers import Models, train_peers
@@ -18,7 +19,6 @@ from fedgen.clients.remote import Fetch, Page
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, joined
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import with_leaves
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
 

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import Members
 from fedgen.clients.evaluate import Candidate, Measuring, PeersPart
 from fedgen.clients.merging import Delivery, Merge
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
-from fedgen.clients.replica import ReplicaCall
 from fedgen.contracts import Broadcast
-from fedgen.leaves import with_leaves
 from fedgen.machine.device import HOST
+from fedgen.spsa.replica_tasks import ReplicaCall
 
 Record = TypeVar("Record")
 

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from fedgen import registry
+from fedgen.basics.own_code import is_own, keep_place
 from fedgen.clients.placing import place_inputs
 from fedgen.clients.remote import resolve_remote
 from fedgen.errors import FedgenError
@@ -31,7 +32,6 @@ from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.memory import BLOCK_BYTES_MOST, free_heap
 from fedgen.machine.process import deterministic_if_possible, prepare_process
-from fedgen.own_code import is_own, keep_place
 from fedgen.settings.experiment import Experiment
 
 Shared = TypeVar("Shared")

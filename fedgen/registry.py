@@ -7,22 +7,23 @@ import inspect
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from importlib import import_module
+from importlib.resources import files
+from importlib.resources.abc import Traversable
 from pathlib import Path
-from pkgutil import ModuleInfo, walk_packages
 from types import ModuleType
 from typing import Any, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, create_model
 
 from fedgen import conformity
+from fedgen.basics.own_code import format_exception
+from fedgen.basics.published_names import ALIASES, advice_for, normalise
+from fedgen.basics.published_names import HUB as HUB
+from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.errors import SettingError, nearest, suggest
-from fedgen.own_code import format_exception
-from fedgen.published_names import ALIASES, advice_for, normalise
-from fedgen.published_names import HUB as HUB
-from fedgen.published_names import is_pretrained as is_pretrained
 
 Maker = Callable[..., Any]
 """A registered class, or a function that is a component."""
@@ -30,7 +31,7 @@ Maker = Callable[..., Any]
 T = TypeVar("T", bound=Maker)
 
 HOMES = {
-    "dataset": ("data",),
+    "dataset": ("data", "tables", "sites"),
     "partition": ("data",),
     "feature_skew": ("data",),
     "text_encoder": ("models",),
@@ -40,12 +41,12 @@ HOMES = {
     "subset": ("models",),
     "loss": ("evaluation",),
     "metric": ("evaluation",),
-    "method": ("methods",),
-    "wrapper": ("methods",),
+    "method": ("methods", "fedsyn", "spsa", "tables"),
+    "wrapper": ("methods", "ggeur"),
     "optimizer": ("training",),
     "schedule": ("training",),
     "server_optimizer": ("training",),
-    "engine": ("training",),
+    "engine": ("engines",),
     "compression": ("compression",),
     "rule": ("aggregation",),
     "rule_wrapper": ("aggregation",),
@@ -59,7 +60,7 @@ HOMES = {
     "objective": ("generative",),
     "augmentation": ("generative",),
 }
-"""Kind -> the packages of the core whose modules register its components."""
+"""Kind -> the packages whose modules register its components."""
 
 FUNCTIONS = {
     "loss": "",
@@ -101,28 +102,22 @@ def register(kind: str, name: str) -> Callable[[T], T]:
 
 
 @cache
-def _load(home: str) -> None:
-    package = import_module(f"fedgen.{home}")
-    for module in walk_packages(package.__path__, f"{package.__name__}."):
-        import_module(module.name)
-
-
-@cache
 def _places(home: str) -> Mapping[tuple[str, str], str]:
     """Map (kind, name) to its module by scanning the sources, so that only that module has to be imported."""
-    modules = {}
-    package = import_module(f"fedgen.{home}")
-    for module in walk_packages(package.__path__, f"{package.__name__}."):
-        for kind, name in REGISTERED.findall(_written(module)):
-            modules[kind.decode(), name.decode()] = module.name
-    return modules
+    return {
+        (kind.decode(), name.decode()): module
+        for module, source in _read_sources(files("fedgen") / home, f"fedgen.{home}")
+        for kind, name in REGISTERED.findall(source)
+    }
 
 
-def _written(module: ModuleInfo) -> bytes:
-    """Return the source of a module that `walk_packages` found, as bytes; decoding would take twice as long."""
-    spec = module.module_finder.find_spec(module.name, None)
-    read: Callable[[str], bytes] | None = getattr(spec and spec.loader, "get_data", None)
-    return read(spec.origin) if spec and spec.origin and read else b""
+def _read_sources(folder: Traversable, package: str) -> Iterator[tuple[str, bytes]]:
+    """Yield (module, source) for a package and its subpackages, as bytes; decoding would take twice as long."""
+    for entry in folder.iterdir():
+        if entry.name.endswith(".py"):
+            yield f"{package}.{entry.name.removesuffix('.py')}", entry.read_bytes()
+        elif entry.name != "__pycache__" and entry.is_dir():
+            yield from _read_sources(entry, f"{package}.{entry.name}")
 
 
 def places(kind: str) -> Mapping[str, str]:
@@ -159,13 +154,13 @@ def _member(kind: str, name: str) -> Maker | None:
     for home in HOMES[kind]:
         if name not in _MEMBERS[kind] and (module := _places(home).get((kind, name))):
             import_module(module)
-    return _MEMBERS[kind].get(name) or members(kind).get(name)
+    return _MEMBERS[kind].get(name)
 
 
 def members(kind: str) -> Mapping[str, Maker]:
     """Return all registered components of a kind, sorted by name."""
-    for home in HOMES[kind]:
-        _load(home)
+    for module in places(kind).values():
+        import_module(module)
     return dict(sorted(_MEMBERS[kind].items()))
 
 

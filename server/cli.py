@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedgen.files.toml_json import argument
 from fedgen.server.commands import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
-from fedgen.server.site_commands import add_site_commands
 from fedgen.server.starters import STARTERS, list_components, written_for
 from fedgen.server.stress_command import add_stress
 from fedgen.server.study_commands import add_cost_options, add_study_commands
+from fedgen.sites.commands import add_site_commands
 
 if TYPE_CHECKING:
     from fedgen.server.run.guard import Lost
@@ -282,7 +282,7 @@ def _check(experiment: Experiment) -> int:
         if is_pretrained(experiment.model):  # whose plan is of use on a machine without a GPU, too
             make = partial(Federation, on_host=True)
         if experiment.runtime.sites is not None:
-            from fedgen.server.sites.participation import planned
+            from fedgen.sites.server.participation import planned
 
             experiment, make = planned(experiment)
         with view_for(sys.stdout, json=True) as view, show_progress([view]):  # stdout is for what is printed next
@@ -415,7 +415,7 @@ def _list(parsed: argparse.Namespace) -> int:
 
 
 def _schema(parsed: argparse.Namespace) -> int:
-    from fedgen.server.schema import experiment_schema, key_table
+    from fedgen.server.reference import experiment_schema, key_table
 
     print(key_table() if parsed.markdown else json.dumps(experiment_schema(), indent=2))
     return 0

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from fedgen.files.toml_json import Table
+    from fedgen.basics.json_types import Table
     from fedgen.server.compare.choose import Choice
     from fedgen.server.compare.runs import Run
     from fedgen.server.compare.scales import Axis, Sides

@@ -8,8 +8,8 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from fedgen.basics.scaling import Scaling, channel_axis
 from fedgen.data.token_format import TokenFormat, lengths_of
-from fedgen.scaling import Scaling, channel_axis
 from fedgen.tables.schema import Column
 
 

@@ -11,10 +11,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.wire import Malformed
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams
-from fedgen.wire import Malformed
 
 Feedback = Annotated[bool, Field(description="add what compression has left out to the client's next update")]
 

@@ -9,13 +9,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.own_code import check_return_type, format_exception
+from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Dense
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
-from fedgen.own_code import check_return_type, format_exception
 from fedgen.parameters import Layout, Tensors, canonical
 from fedgen.streams import Streams
-from fedgen.wire import Malformed
 
 PREFIX = "compression."
 """The prefix of the client state that compression keeps."""

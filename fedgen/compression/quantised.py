@@ -10,9 +10,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Feedback, as_floats, floats, pack, packed_bytes, split, unpack
 from fedgen.registry import register
-from fedgen.wire import Malformed
 
 
 @register("compression", "qsgd")

@@ -10,10 +10,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Feedback, as_floats, floats, pack, packed_bytes, split, unpack
 from fedgen.parameters import Array
 from fedgen.registry import register
-from fedgen.wire import Malformed
 
 Fraction = Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates that are sent")]
 

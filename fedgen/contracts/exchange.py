@@ -9,7 +9,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from fedgen.data.dataset import Dataset, Samples
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.samples import Samples
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 

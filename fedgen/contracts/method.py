@@ -9,16 +9,16 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
+from fedgen.basics.scaling import Scaling
 from fedgen.contracts.exchange import Added, Block, Broadcast, Occasion, Update
+from fedgen.contracts.generators import Learned
 from fedgen.contracts.old_parts import OldMethod
 from fedgen.contracts.rule import Inbox
-from fedgen.data.targets import ORDINARY, TargetKind, Targets
+from fedgen.contracts.targets import ORDINARY, TargetKind, Targets
 from fedgen.data.token_format import TokenFormat
 from fedgen.exhibits import Exhibit
-from fedgen.generative.learned import Learned
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Layout, Tensors
-from fedgen.scaling import Scaling
 from fedgen.settings.idle import Idle
 from fedgen.streams import Streams
 from fedgen.tables.schema import Schema

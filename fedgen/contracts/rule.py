@@ -12,10 +12,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.exchange import Occasion
 from fedgen.contracts.old_parts import ReadAsTable, diagnostics_of
 from fedgen.exhibits import Exhibit
-from fedgen.lazy import lazy_property
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams

@@ -19,10 +19,10 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from fedgen import registry
-from fedgen.amounts import human_bytes
+from fedgen.basics.amounts import human_bytes
+from fedgen.basics.json_types import Json
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
-from fedgen.files.toml_json import Json
 
 FILES = ("*.json", "*.txt", "*.model", "*.safetensors", "*.jinja", "README.md")
 """The files of a local model that its hash covers."""

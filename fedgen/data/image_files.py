@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 from torch import Tensor
 
-from fedgen.arrays import Array
+from fedgen.basics.arrays import Array
+from fedgen.basics.lazy_samples import Reader
 from fedgen.data.images import as_stored, open_image, pixels_of
-from fedgen.data.lazy_samples import Reader
 from fedgen.data.scan import scan, store
 
 

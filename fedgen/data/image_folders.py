@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedgen.amounts import note_unused
+from fedgen.basics.amounts import note_unused
 from fedgen.data.images import visible
 from fedgen.errors import SettingError
 

@@ -12,24 +12,23 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.lazy_samples import samples_of
+from fedgen.basics.scaling import CHANNELS
+from fedgen.contracts.intake import Intake, RawSamples
 from fedgen.data.archive import real
 from fedgen.data.intake import (
     ARRAYS,
     TABLES,
     TOGETHER,
-    Intake,
     Labels,
-    RawSamples,
     as_array,
     blocks_in,
     existing,
     incomplete_samples,
     row_numbers,
 )
-from fedgen.data.lazy_samples import samples_of
 from fedgen.errors import SettingError
 from fedgen.parameters import Array
-from fedgen.scaling import CHANNELS
 
 if TYPE_CHECKING:
     from PIL.Image import Image

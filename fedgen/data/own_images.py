@@ -12,12 +12,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.lazy_samples import samples_of
+from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import note_unused_arrays, read_own
-from fedgen.data.dataset import Dataset, Places, Source
+from fedgen.data.dataset import Source
 from fedgen.data.image_files import ImageFiles
 from fedgen.data.image_folders import list_images, remarks_on_images
 from fedgen.data.images import LITTER, ImageIntake, size_of, stored_images
-from fedgen.data.lazy_samples import samples_of
 from fedgen.data.targets import ThirdReading, classified, labels_as_read, owners, owners_as_read
 from fedgen.data.test_part import ShareOfFile, drawn, places_of, with_test_part
 from fedgen.files.folders import OwnFile, files_below, locate

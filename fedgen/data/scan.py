@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.arrays import Array
-from fedgen.data.lazy_samples import SMALL_BYTES
+from fedgen.basics.arrays import Array
+from fedgen.basics.lazy_samples import SMALL_BYTES
 from fedgen.errors import SettingError
 from fedgen.files.progress import tell
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from fedgen.data.dataset import Dataset
+from fedgen.contracts.dataset import Dataset
 from fedgen.data.texts import Tokens, filling
 
 INSPECTED = 1000

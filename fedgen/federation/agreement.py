@@ -14,11 +14,12 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.aggregation.admission import Limits, Quorum, quorum
 from fedgen.aggregation.delta_sum import with_delta
+from fedgen.basics.lazy import lazy_property
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
 from fedgen.contracts import Attack, Context, Facts, Method, Rule
+from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import with_learner
-from fedgen.data.dataset import Dataset
 from fedgen.data.embeddings import EncodedIntake
 from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
@@ -29,7 +30,6 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.probing import Findings
 from fedgen.federation.resolve import noisy, release_of, resolve_auto, with_noise
 from fedgen.files.folders import data_folder
-from fedgen.lazy import lazy_property
 from fedgen.models.goals import AlternatingModel
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample

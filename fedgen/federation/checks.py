@@ -8,9 +8,9 @@ from torch import Tensor
 
 from fedgen import conformity, registry
 from fedgen.contracts import Attack, Method
-from fedgen.data.dataset import Dataset
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.data.partition import Partition
-from fedgen.data.targets import TargetKind, Targets
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.evaluation.measure import declared_traits
 from fedgen.models.model import Model

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.data.dataset import Dataset
+from fedgen.basics.own_code import format_exception
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
 from fedgen.data.partition import Ownership, Partition, Shard, sample_means
-from fedgen.data.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.federation.checks import check_takes
 from fedgen.files.folders import data_folder
-from fedgen.own_code import format_exception
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 

@@ -9,8 +9,9 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from fedgen import registry
+from fedgen.basics import lazy_samples
+from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples
-from fedgen.data import lazy_samples
 from fedgen.data.embeddings import EncodedIntake, is_fitted
 from fedgen.data.feature_skew import FeatureSkew
 from fedgen.errors import ErrorCollector
@@ -23,7 +24,6 @@ from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, on
 from fedgen.federation.samples import Evaluation, Loaded, held_out, load_dataset
 from fedgen.federation.scheduling import local_steps
 from fedgen.federation.unlearning import trusted_of
-from fedgen.lazy import lazy_property
 from fedgen.machine.process import prepare_process
 from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices

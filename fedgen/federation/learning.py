@@ -11,12 +11,22 @@ import torch
 from torch import nn
 
 from fedgen import registry
+from fedgen.basics.lazy_samples import is_random
+from fedgen.basics.own_code import format_exception
+from fedgen.contracts.dataset import Dataset
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import load_adapters, load_weights
-from fedgen.data.dataset import Dataset
 from fedgen.data.hub import HUGE, LARGE, is_planning
-from fedgen.data.lazy_samples import is_random
 from fedgen.data.prompts import Prompts
+from fedgen.engines.choose import (
+    LOCKSTEP_SIZE,
+    LOCKSTEP_SIZE_ON_GPU,
+    TRIED,
+    choose_engine,
+    vmap_fails,
+    without_gradients,
+)
+from fedgen.engines.native import descent_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced, cross_entropy
 from fedgen.evaluation.measure import declared_traits
@@ -40,23 +50,13 @@ from fedgen.models.saved import SavedModel, SingleModel
 from fedgen.models.subsets import Subset, freeze_statistics, keep_evaluation_mode, reinitialised_parameters
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.models.weight_files import fit_weights
-from fedgen.own_code import format_exception
 from fedgen.parameters import Tensors
+from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 from fedgen.streams import Streams
 from fedgen.training.augment import Augmenter
-from fedgen.training.choose import (
-    LOCKSTEP_SIZE,
-    LOCKSTEP_SIZE_ON_GPU,
-    TRIED,
-    choose_engine,
-    vmap_fails,
-    without_gradients,
-)
-from fedgen.training.dp_sgd import unfused_attention
 from fedgen.training.learner import Learner
-from fedgen.training.native import descent_of
 from fedgen.training.optimizers import Adjustment
 from fedgen.training.trainer import Trainer
 

@@ -8,13 +8,13 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fedgen.data.dataset import Dataset
+from fedgen.basics.own_code import format_exception
+from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
-from fedgen.own_code import format_exception
 from fedgen.settings.sections import ModelSection
 
 

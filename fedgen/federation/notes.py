@@ -8,10 +8,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.amounts import human_bytes
-from fedgen.data.dataset import Dataset, twins
+from fedgen.basics.amounts import human_bytes
+from fedgen.basics.lazy_samples import is_random
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.dataset import twins
 from fedgen.data.hub import display_name, has_weights
-from fedgen.data.lazy_samples import is_random
+from fedgen.engines.trial import parameters_without_gradient
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
 from fedgen.federation.finetuning_notes import finetuning_notes
@@ -24,7 +26,6 @@ from fedgen.settings.idle import Idle, without_effect
 from fedgen.topology.file import File
 from fedgen.topology.graph import Matrix, by_row
 from fedgen.training.schedules import standstill
-from fedgen.training.trial import parameters_without_gradient
 
 
 def notes(federation: Federation, of_data: bool = True) -> list[str]:

@@ -9,7 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from fedgen.data.dataset import Dataset
+from fedgen.contracts.dataset import Dataset
+from fedgen.engines.choose import TRIED
+from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.federation.model_checks import check_goals, check_measures, check_outputs, outputs_of
 from fedgen.files.progress import say
@@ -24,8 +26,6 @@ from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import needs_values
 from fedgen.models.task_modules import LanguageModel
 from fedgen.settings.sections import ModelSection
-from fedgen.training.choose import TRIED
-from fedgen.training.trial import measure_model, smallest_batch, takes_channels_last
 
 MANY = 10_000_000
 """Parameters of a model from which memory of the modules that were tried is given back at once."""

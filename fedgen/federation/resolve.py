@@ -19,13 +19,13 @@ from fedgen.federation.pretrained import with_lora_settings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
 from fedgen.privacy.accountant import composed, multiplier_for
+from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.noise import PerParticipant, PerSample
 from fedgen.privacy.release import Release
 from fedgen.settings.choice import unset
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.gaps import asks_for_epsilon
 from fedgen.tables.undeclared import check_declared
-from fedgen.training.dp_sgd import PrivateSteps
 from fedgen.training.learner import Learner
 
 

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, cat, nn
 from torch.nn.functional import conv2d, linear, normalize
 
+from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
 from fedgen.generative.base import Augmentation, HasFeatures, Judged, Objective, Shape, one_hot
 from fedgen.generative.gaussian import GaussianGenerator
-from fedgen.scaling import Scaling
 
 Output = Literal["unit", "symmetric", "linear"]
 

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.baselines import sample_gaussians
 from fedgen.judging.classifiers import Classifier, Fitted, LogisticRegression, NearestNeighbours, Network, Scores
@@ -25,11 +26,10 @@ from fedgen.judging.distances import (
     within,
 )
 from fedgen.judging.embedding import ImageEmbedding
-from fedgen.judging.tables import check_columns, learned, likeness
 from fedgen.machine.cores import on_all_cores
 from fedgen.parameters import Array
-from fedgen.scaling import Scaling
 from fedgen.settings.choice import Choice
+from fedgen.tables.synthetic.similarity import check_columns, learned, likeness
 
 Pair = tuple[Any, Any]
 """x[s, ...] and their labels y[s], integers from 0; numpy or torch."""
@@ -50,7 +50,7 @@ def judge(
     """Evaluate synthetic samples or a synthetic table against real data, with the metrics that a run reports.
 
     Samples are pairs (x, y). Tables are {column: cells} or pandas frames; they are compared by columns and by pairs of
-    columns (fedgen/judging/tables.py).
+    columns (fedgen/tables/synthetic/similarity.py).
 
     Args:
         synthetic: The synthetic data.

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from fedgen.basics.lazy import lazy_property
 from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
-from fedgen.lazy import lazy_property
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.frozen import Frozen

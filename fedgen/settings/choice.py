@@ -23,8 +23,8 @@ from pydantic import (
 from pydantic_core import PydanticCustomError, core_schema
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.files.toml_json import Table
 from fedgen.settings.explain import WrongParameters, also_wrong
 
 Share = Annotated[float, Field(gt=0, le=1)]

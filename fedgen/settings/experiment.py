@@ -13,11 +13,12 @@ from typing import Annotated, Any, ClassVar, Self
 from pydantic import Field, ValidationError, model_validator
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.basics.own_code import by_path
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get
-from fedgen.files.toml_json import Table, number_in_toml, read_toml
+from fedgen.files.toml_json import number_in_toml, read_toml
 from fedgen.old_names import with_old_members
-from fedgen.own_code import by_path
 from fedgen.settings.attack_schedule import schedule_conflicts
 from fedgen.settings.choice import (
     Kind,

@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.arrays import Array
+from fedgen.basics.arrays import Array
 from fedgen.errors import SettingError, suggest
+from fedgen.files.table import are_numbers, number
 from fedgen.tables.column_kind import named
 from fedgen.tables.columns import kind_of
 from fedgen.tables.hours import hours_of
 from fedgen.tables.rules import SIGNS, Condition
 from fedgen.tables.schema import Column, Derivation, Schema
-from fedgen.tables.table import are_numbers, number
 
 
 def cells_of(schema: Schema, x: Array, y: Array) -> dict[str, Array]:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.arrays import Array
+from fedgen.basics.arrays import Array
+from fedgen.files.categories import reading
+from fedgen.files.numerals import Mark
+from fedgen.files.table import Table, are_numbers
 from fedgen.files.toml_json import toml_key
-from fedgen.tables.categories import reading
-from fedgen.tables.numerals import Mark
 from fedgen.tables.reader import TODAY, Reader
 from fedgen.tables.same import Same
-from fedgen.tables.table import Table, are_numbers
 
 if TYPE_CHECKING:
     from fedgen.tables.schema import Column

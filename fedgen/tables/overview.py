@@ -8,7 +8,7 @@ from itertools import zip_longest
 
 import numpy as np
 
-from fedgen.arrays import Array
+from fedgen.basics.arrays import Array
 from fedgen.tables.columns import kind_of
 from fedgen.tables.hours import HOURS
 from fedgen.tables.schema import MISSING, Column, Schema

@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.arrays import Array
+from fedgen.basics.arrays import Array
+from fedgen.basics.file_form import PLAIN, FileForm
+from fedgen.basics.json_types import Json
 from fedgen.errors import SettingError
-from fedgen.files.table_form import PLAIN, FileForm
-from fedgen.files.toml_json import Json, toml_value
+from fedgen.files.toml_json import toml_value
 from fedgen.tables.formulas import Formula
 from fedgen.tables.rules import Rule, read_rule
 
 if TYPE_CHECKING:
-    from fedgen.scaling import Scaling
+    from fedgen.basics.scaling import Scaling
 
 
 ColumnRole = Literal["feature", "target", "client", "part", "left out", "derived"]

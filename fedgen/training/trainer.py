@@ -9,8 +9,8 @@ from typing import Protocol, cast, runtime_checkable
 import torch
 from torch import Tensor
 
+from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Added, Block, Samples
-from fedgen.lazy import lazy_property
 from fedgen.machine.device import HOST, Stack, computing_in, gpu_errors
 from fedgen.machine.generator import seed_generator
 from fedgen.models.goals import Draws, Goal
@@ -191,7 +191,7 @@ class Adds(Protocol):
 
 
 class Noisy(Protocol):
-    """Local DP-SGD steps, which replace those of an engine (fedgen/training/dp_sgd.py)."""
+    """Local DP-SGD steps, which replace those of an engine (fedgen/privacy/dp_sgd.py)."""
 
     @property
     def repeatable(self) -> bool: ...

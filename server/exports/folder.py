@@ -15,23 +15,17 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from fedgen.clients.sites.joined import START
-from fedgen.clients.sites.offer import RunManifest, parse_offer
-from fedgen.clients.sites.peer import PeerState
-from fedgen.clients.sites.site import Site
-from fedgen.clients.sites.states import round_of
+from fedgen.basics.json_types import Json
 from fedgen.contracts import Block, Samples
+from fedgen.contracts.intake import Intake
 from fedgen.data.images import ImageIntake
-from fedgen.data.intake import Intake
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
-from fedgen.data.table_intake import TableIntake
 from fedgen.errors import SettingError
 from fedgen.federation.agreement import Agreement
 from fedgen.federation.learning import module_with
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
-from fedgen.files.toml_json import Json
 from fedgen.models.pretrained import text_generator
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.parameters import Tensors
@@ -65,6 +59,12 @@ from fedgen.server.store.guarantee import OWN as OWN_MODELS
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
+from fedgen.sites.client.joined import START
+from fedgen.sites.client.offer import RunManifest, parse_offer
+from fedgen.sites.client.peer import PeerState
+from fedgen.sites.client.site import Site
+from fedgen.sites.client.states import round_of
+from fedgen.tables.table_intake import TableIntake
 from fedgen.tracking.predictions import Predictions
 from fedgen.version import __version__
 

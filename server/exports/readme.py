@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from fedgen.contracts.intake import Intake
 from fedgen.data.embeddings import EncodedIntake
 from fedgen.data.images import ImageIntake
-from fedgen.data.intake import ArrayIntake, Intake
+from fedgen.data.intake import ArrayIntake
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
-from fedgen.data.table_intake import TableIntake
 from fedgen.data.text_pairs import TokenPairs
 from fedgen.data.texts import Embedded, Tokens
 from fedgen.evaluation.metric_names import in_words
@@ -26,6 +26,7 @@ from fedgen.settings.sections import ModelSection
 from fedgen.tables.columns import kind_of
 from fedgen.tables.schema import Column
 from fedgen.tables.schema_file import DeclaredColumn
+from fedgen.tables.table_intake import TableIntake
 
 UNMEASURED = "None were measured."
 LIMIT = "Metrics are those of held-out samples of the same data; other data may be harder."

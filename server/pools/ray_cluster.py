@@ -19,8 +19,8 @@ import grpc
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
-from fedgen.leaves import with_leaves
 from fedgen.machine.device import HOST, device_of, gpus, on_host
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt

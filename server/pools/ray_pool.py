@@ -8,9 +8,9 @@ from dataclasses import replace
 from time import monotonic, sleep
 from typing import Literal
 
+from fedgen.basics.leaves import Held, Leaf, put_together, taken_apart, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.federation import Federation
-from fedgen.leaves import Held, Leaf, put_together, taken_apart, with_leaves
 from fedgen.machine.device import GpuLost, OutOfMemory
 from fedgen.server.pools.pool import (
     BlockFailure,

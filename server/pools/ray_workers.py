@@ -11,13 +11,13 @@ from time import monotonic, process_time
 from types import ModuleType
 from typing import Any
 
+from fedgen.basics.leaves import Held, put_together, taken_apart, with_leaves
 from fedgen.clients.cohort import surviving
 from fedgen.clients.worker import Greeting, Setup, Worker, divided_data
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.division import Division
 from fedgen.federation.samples import Loaded
-from fedgen.leaves import Held, put_together, taken_apart, with_leaves
 from fedgen.machine.device import OutOfMemory, gpu_bytes, gpu_errors, gpu_marker, gpus, peak_gpu_bytes
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import share_heap

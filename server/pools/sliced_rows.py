@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import Held
 from fedgen.clients.placing import upload
 from fedgen.contracts import Columns, SlabFunction
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import Held
 from fedgen.rows import apply, columns_of, slab_gram, slab_squares
 from fedgen.server.pools.placement import round_robin, stripe_width
 from fedgen.server.pools.pool import Placed, Pool, results_of

@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
+from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.worker import OwnModules, Setup, pack_user_modules
-from fedgen.data.lazy_samples import reads_on_demand
 from fedgen.errors import SettingError
 from fedgen.federation.probing import Findings
 from fedgen.federation.samples import Loaded, load_dataset

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
-from fedgen.lazy import lazy_property
 from fedgen.server.report.exhibits import Shown, read_exhibits
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION

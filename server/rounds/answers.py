@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import Held
+from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockReport, Trained, Training, train_block
 from fedgen.clients.groups import (
     Group,
@@ -29,7 +31,6 @@ from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, joined
 from fedgen.contracts import Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.leaves import Held
 from fedgen.parameters import Array
 from fedgen.rows import SLICE, LocalRows, columns_of
 from fedgen.server.pools.placement import groups_of, in_ranges, most_common, round_robin, stripe_width
@@ -38,7 +39,6 @@ from fedgen.server.pools.sliced_rows import SlicedRows, width_for
 from fedgen.server.rounds.loop import Session
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.server.words import round_name
-from fedgen.tree_sum import Subtree, TreeSum
 
 NOBODY = torch.empty(0, dtype=torch.int64)
 """The clients of a round in which all are away."""

@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import Members, Sent, Training, admit_block, answer, train_block, train_root
 from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
-from fedgen.leaves import with_leaves
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors, canonical
 from fedgen.server.pools.pool import BlockFailure, Interrupt, Item, Placed, PoolWrapper, Result, SerialPool, Shared

@@ -9,6 +9,7 @@ from functools import partial
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
+from fedgen.basics.own_code import format_exception
 from fedgen.clients.cohort import (
     BlockReport,
     Members,
@@ -24,7 +25,6 @@ from fedgen.contracts import Aggregation, Broadcast, Inbox
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST
-from fedgen.own_code import format_exception
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
 from fedgen.server.pools.pool import BlockFailure, results_of

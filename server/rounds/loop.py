@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.lazy import lazy_property
+from fedgen.basics.own_code import format_exception
 from fedgen.clients.cohort import BlockReport, Members, Sent
 from fedgen.clients.sharded import Sharded, place, pruned, selected, sharded
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.lazy import lazy_property
 from fedgen.machine.device import on_host
-from fedgen.own_code import format_exception
 from fedgen.parameters import Tensors
 from fedgen.server.pools.placement import most_common
 from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_of

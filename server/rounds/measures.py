@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.variance_correction import FACTOR, VARIANCE, variances
+from fedgen.basics.json_types import Json
 from fedgen.clients.evaluate import Candidate, Part, PeersPart, assess_state, evaluate_peers, evaluate_state
 from fedgen.clients.merging import trust_in
 from fedgen.clients.remote import Remote
@@ -22,7 +23,6 @@ from fedgen.evaluation.metric_names import in_words
 from fedgen.federation.agreement import Agreement
 from fedgen.federation.notes import at_stake, byzantine_exposure
 from fedgen.federation.samples import with_domain_means
-from fedgen.files.toml_json import Json
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import columns_of, inside

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
+from fedgen.basics.leaves import Held, with_leaves
 from fedgen.clients.cohort import BlockReport, Members, Training, apply_attack, view_of
 from fedgen.clients.compressing import PUBLIC, advanced, public_or
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, Refused, merge_peers
@@ -30,7 +31,6 @@ from fedgen.compression.channel import Received
 from fedgen.contracts import Aggregation, Broadcast, Diagnostics, Inbox
 from fedgen.errors import FedgenError
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import Held, with_leaves
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.server.pools.pool import BlockFailure, Placed

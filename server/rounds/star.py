@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from fedgen.basics.own_code import check_return_type
 from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
 from fedgen.machine.device import HOST
-from fedgen.own_code import check_return_type
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import results_of
 from fedgen.server.rounds.buffer import BufferedRound
@@ -29,11 +29,11 @@ from fedgen.server.rounds.measures import (
     note_trust,
     own_metrics,
 )
-from fedgen.server.rounds.replicas import ReplicaPool, Replicated, state_without_model
 from fedgen.server.rounds.spending import ledger_after
 from fedgen.server.store.checkpoint import digest
 from fedgen.server.words import round_name
 from fedgen.settings.choice import within
+from fedgen.spsa.replica_pool import ReplicaPool, Replicated, state_without_model
 from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
 from fedgen.training.unlearning import unlearned
 

@@ -13,12 +13,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.leaves import Held
 from fedgen.clients.peer_tasks import MODEL, RowFunction, compute_rows, measure_rows
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging, Sharded, concatenated, joined, selected, sharded
 from fedgen.contracts import Columns, Rows
 from fedgen.federation.agreement import Agreement
-from fedgen.leaves import Held
 from fedgen.machine.libraries import sparse
 from fedgen.machine.memory import BLOCK_BYTES_MOST
 from fedgen.parameters import Tensors

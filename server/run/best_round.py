@@ -9,11 +9,11 @@ from pathlib import Path
 import torch
 
 from fedgen.clients.evaluate import state_of
+from fedgen.contracts.generators import Learned
 from fedgen.contracts.method import CLIENT
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
-from fedgen.generative.learned import Learned
 from fedgen.server.directions import directions, reported
 from fedgen.server.rounds.loop import Loop, Session
 from fedgen.server.rounds.measures import honest_participants

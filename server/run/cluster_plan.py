@@ -10,7 +10,7 @@ from math import ceil
 import numpy as np
 import torch
 
-from fedgen.amounts import human_bytes
+from fedgen.basics.amounts import human_bytes
 from fedgen.clients.cohort import sum_dtype
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Broadcast

@@ -6,13 +6,13 @@ from dataclasses import replace
 from math import ceil
 from time import perf_counter
 
+from fedgen.engines.choose import ALONE
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel
 from fedgen.server.pools.pool import default_workers
 from fedgen.server.run.backend import Backend, blocks_a_round
-from fedgen.training.choose import ALONE
 
 STEPS_LEAST = 500
 """Of a run: in fewer, the trial would take more than a hundredth of the time."""

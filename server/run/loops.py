@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedgen.amounts import human_bytes
+from fedgen.basics.amounts import human_bytes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.causality import check_causal
@@ -17,7 +17,6 @@ from fedgen.federation.pretrained import check_has_no_adapter
 from fedgen.federation.resolve import check_nothing_read_off
 from fedgen.federation.standardising import check_normalised_once
 from fedgen.server.pools.limits import free_bytes
-from fedgen.server.rounds.flooding import Flooding
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import Star
@@ -29,9 +28,10 @@ from fedgen.settings.choice import replicated
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
+from fedgen.spsa.flooding_loop import Flooding
 
 if TYPE_CHECKING:
-    from fedgen.server.sites.participation import Participation
+    from fedgen.sites.server.participation import Participation
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ def loop_of(experiment: Experiment) -> Loop:
     if experiment.federation.mode == "star":
         return Star()
     if experiment.apart:
-        from fedgen.server.sites.gossip import EncryptedGossip
+        from fedgen.sites.server.gossip import EncryptedGossip
 
         return EncryptedGossip()
     if replicated(experiment.training.method):
@@ -137,7 +137,7 @@ def gather_sites(experiment: Experiment) -> tuple[Experiment, Participation | No
     """
     if experiment.runtime.sites is None:
         return experiment, None, coordinator_of
-    from fedgen.server.sites.participation import Proposal
+    from fedgen.sites.server.participation import Proposal
 
     proposal = Proposal.of(experiment)
     check_federation(
@@ -153,7 +153,7 @@ def found_again(folder: Path, experiment: Experiment) -> tuple[Participation | N
     Raises SettingError as `participation_of`.
     """
     if experiment.apart:
-        from fedgen.server.sites.participation import participation_of
+        from fedgen.sites.server.participation import participation_of
 
         participation = participation_of(folder, experiment)
         return participation, participation.federation
@@ -166,7 +166,7 @@ def federation_of(folder: Path, experiment: Experiment) -> Federation:
     Raises SettingError where it is not there any more.
     """
     if experiment.apart:
-        from fedgen.server.sites.participation import server_half
+        from fedgen.sites.server.participation import server_half
 
         return server_half(folder, experiment)
     return Federation(experiment)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from fedgen.basics.json_types import Json
+from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.files.atomic import write_json
-from fedgen.files.toml_json import Json
-from fedgen.lazy import lazy_property
 from fedgen.server.directions import directions
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.forecast import round_s

@@ -19,6 +19,8 @@ from typing import Any
 from uuid import uuid4
 
 from fedgen import registry
+from fedgen.basics.json_types import Json, Table
+from fedgen.basics.own_code import HOME
 from fedgen.clients.worker import processor
 from fedgen.data.targets import reading_of
 from fedgen.errors import SettingError
@@ -27,9 +29,7 @@ from fedgen.federation.agreement import Agreement
 from fedgen.federation.pretrained import named_in, pretrained_record
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
-from fedgen.files.toml_json import Json, Table
 from fedgen.machine.device import gpu_model
-from fedgen.own_code import HOME
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import Release
 from fedgen.server import experiment_file

@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
+from fedgen.basics.lazy import lazy_property
 from fedgen.clients.remote import move_tensor
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.lazy import lazy_property
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.backend import backend_of
 from fedgen.server.run.best_round import BestModel, stopping_of

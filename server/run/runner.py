@@ -9,20 +9,19 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedgen.basics.json_types import Json
+from fedgen.basics.own_code import format_exception, place_of
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.files.toml_json import Json
 from fedgen.machine.device import gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
-from fedgen.own_code import format_exception, place_of
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, Usage, WorkLost, default_workers
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.replicas import ReplicaPool
 from fedgen.server.rounds.spending import draws_noise, overspent
 from fedgen.server.run import guard
 from fedgen.server.run.backend import Backend, backend_of
@@ -40,10 +39,11 @@ from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.guarantee import with_epsilon
 from fedgen.server.store.journal import Journal, read_lines, read_rounds
 from fedgen.server.words import counted, members_of, round_name
+from fedgen.spsa.replica_pool import ReplicaPool
 from fedgen.tracking.record import Event, RoundRecord, final_metrics
 
 if TYPE_CHECKING:
-    from fedgen.server.sites.participation import Participation
+    from fedgen.sites.server.participation import Participation
 
 
 REPLAYS = 5

@@ -8,12 +8,12 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from fedgen import registry
+from fedgen.basics.json_types import Json
 from fedgen.data.index_lists import packed_lists
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable, whole, write_json, write_text
-from fedgen.files.toml_json import Json
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import process_kept
 from fedgen.old_names import with_old_names
@@ -36,7 +36,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
 
 if TYPE_CHECKING:
-    from fedgen.server.sites.participation import Participation
+    from fedgen.sites.server.participation import Participation
 
 
 @with_old_names

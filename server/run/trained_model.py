@@ -19,10 +19,11 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedgen import registry
+from fedgen.basics.own_code import format_exception
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts import Block, Samples
-from fedgen.data.dataset import Dataset
-from fedgen.data.intake import RawSamples
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.intake import RawSamples
 from fedgen.data.preparation import Preparation
 from fedgen.data.texts import TextIntake
 from fedgen.errors import SettingError, suggest
@@ -34,7 +35,6 @@ from fedgen.files.folders import data_folder
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.machine.process import process_kept
 from fedgen.models.in_parts import TOKENS
-from fedgen.own_code import format_exception
 from fedgen.parameters import Tensors
 from fedgen.server.run.generated import TextGenerator
 from fedgen.server.run.loops import loop_of

@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from fedgen.amounts import counted
+from fedgen.basics.amounts import counted
+from fedgen.basics.file_form import PLAIN, Format
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
 from fedgen.files.atomic import check_new
 from fedgen.files.table_file import LIBRARIES as TABLES
 from fedgen.files.table_file import Cells, TableFile, check_library
-from fedgen.files.table_form import PLAIN, Format
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Labels
 from fedgen.server.drawing.canvas import mosaic, png

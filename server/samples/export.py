@@ -10,12 +10,11 @@ from typing import Any
 import torch
 from safetensors.torch import save
 
+from fedgen.basics.json_types import Json
+from fedgen.contracts.generators import Ready
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
-from fedgen.files.toml_json import Json
-from fedgen.generative.learned import Ready
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
-from fedgen.marginals.row_sampler import Rows
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
@@ -29,6 +28,7 @@ from fedgen.server.samples.trained import RunGenerators, generators_of_run
 from fedgen.server.store.file_names import README
 from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.tables.synthetic.row_sampler import Rows
 from fedgen.version import __version__
 
 LIMIT = "Metrics compare samples with the data of this run; for other uses evaluate them again."

@@ -17,24 +17,24 @@ from safetensors.torch import load
 from torch import Tensor, nn
 
 from fedgen import registry
+from fedgen.basics.json_types import Json
+from fedgen.basics.own_code import format_exception
+from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
-from fedgen.files.toml_json import Json
 from fedgen.generative.base import GanNetworks, Objective
 from fedgen.generative.gan import Design, Form, Gan, Output
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Jury, Sampler, Selection, hold
 from fedgen.machine.generator import own_generator
-from fedgen.marginals.drawn_schema import grids_of
-from fedgen.marginals.row_sampler import Rows
 from fedgen.models.tensor_kinds import travelling
-from fedgen.own_code import format_exception
 from fedgen.parameters import Layout, Tensors
-from fedgen.scaling import Scaling
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows
 from fedgen.server.store.file_names import RESOLVED
 from fedgen.settings.choice import Choice, Kind
 from fedgen.tables.schema import Schema
+from fedgen.tables.synthetic.drawn_schema import grids_of
+from fedgen.tables.synthetic.row_sampler import Rows
 
 CARD, GENERATOR = "card.json", "generator.safetensors"
 FIRST_OF_ROWS, FORMAT = 3, 4

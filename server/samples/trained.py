@@ -16,15 +16,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.json_types import Json
+from fedgen.basics.lazy import lazy_property
+from fedgen.contracts.generators import Learned, Ready
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.files.toml_json import Json
 from fedgen.generative.gan import is_image, range_of
-from fedgen.generative.learned import Learned, Ready
 from fedgen.generative.sampling import LIKE_DATA, Labels, asked_labels, drawn_labels
-from fedgen.lazy import lazy_property
 from fedgen.machine.process import one_thread, process_kept
-from fedgen.marginals.row_sampler import Rows
 from fedgen.parameters import Array, Tensors
 from fedgen.server.run.best_round import generators_of
 from fedgen.server.run.recorded import Recorded
@@ -35,6 +34,7 @@ from fedgen.server.store.stored_run import StoredRun
 from fedgen.tables.cells import Where, cells_of, conditions_of
 from fedgen.tables.rules import Condition
 from fedgen.tables.schema import Schema
+from fedgen.tables.synthetic.row_sampler import Rows
 from fedgen.tracking.predictions import frame_of
 
 if TYPE_CHECKING:

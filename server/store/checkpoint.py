@@ -15,12 +15,12 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from fedgen.basics.leaves import taken_apart, with_leaves
 from fedgen.clients.merging import Memories
 from fedgen.clients.remote import Remote, move_tensor
 from fedgen.clients.sharded import Sharded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.atomic import writing
-from fedgen.leaves import taken_apart, with_leaves
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.store.client_store import PIECE_BYTES, ClientStore, Unreadable

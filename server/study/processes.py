@@ -19,11 +19,11 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Self
 
+from fedgen.basics.own_code import format_exception
 from fedgen.clients.worker import install_main
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import data_kept
-from fedgen.own_code import format_exception
 from fedgen.server.pools.forks import Process, fork, how_ended, may_copy, spawn
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
 from fedgen.server.pools.ray_workers import workers_kept

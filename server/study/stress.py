@@ -11,10 +11,10 @@ from statistics import fmean
 from typing import Any, Literal
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.basics.own_code import notebook
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
-from fedgen.files.toml_json import Table
-from fedgen.own_code import notebook
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_result import (
     ATTACK_FREE,

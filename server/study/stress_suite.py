@@ -9,13 +9,13 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.attacks.backdoor import Backdoor
+from fedgen.basics.json_types import Table
+from fedgen.basics.own_code import by_path
 from fedgen.data.hub import planning
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_targets
-from fedgen.files.toml_json import Table
 from fedgen.machine.process import process_kept
-from fedgen.own_code import by_path
 from fedgen.server.compare.stress_result import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.study.table import flat
 from fedgen.settings.conflicts import check_combinations

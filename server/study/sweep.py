@@ -14,12 +14,12 @@ from threading import Thread
 from typing import Any, Literal
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.basics.own_code import by_path, notebook
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
-from fedgen.files.toml_json import Table
 from fedgen.machine.device import device_name
-from fedgen.own_code import by_path, notebook
 from fedgen.server.compare.differences import decisive, is_within
 from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 from paths import ROOT
 from sklearn.metrics import roc_auc_score
 
-from fedgen.auditing.attribute_inference import Secret, reconstruct
-from fedgen.auditing.findings import Guessed, caught, copies, measured, of_membership, of_secret, told_apart
-from fedgen.auditing.membership_inference import Coded, Density, Surprise, nearness, of_pairs, which_world
 from fedgen.federation import Federation
-from fedgen.marginals.bins import Pairs
-from fedgen.marginals.row_sampler import Mixture
-from fedgen.methods.marginals import Marginals
-from fedgen.server.audit.counts import Noise, planted_record
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
+from fedgen.tables.audit.attribute_inference import Secret, reconstruct
+from fedgen.tables.audit.counts import Noise, planted_record
+from fedgen.tables.audit.findings import Guessed, caught, copies, measured, of_membership, of_secret, told_apart
+from fedgen.tables.audit.membership_inference import Coded, Density, Surprise, nearness, of_pairs, which_world
+from fedgen.tables.synthetic.bins import Pairs
+from fedgen.tables.synthetic.method import Marginals
+from fedgen.tables.synthetic.row_sampler import Mixture
 
 PATIENTS = str(ROOT / "examples" / "patients.csv")
 SEEDS = pytest.mark.parametrize("seed", range(5))

@@ -21,19 +21,19 @@ from fedgen import registry
 from fedgen.aggregation.admission import WEIGHT_LIMIT, AsSent, check_update
 from fedgen.aggregation.mean import Mean
 from fedgen.attacks.garbage import Garbage
+from fedgen.basics.leaves import Held
 from fedgen.contracts import Aggregation, Attack, Block, Context, Derived, Inbox, Method, Rule, Samples, View
+from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.method import Exam
-from fedgen.data.dataset import Dataset
-from fedgen.data.targets import IGNORED, KINDS, Targets
+from fedgen.contracts.targets import IGNORED, KINDS, Targets
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.federation import Federation
-from fedgen.leaves import Held
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows, columns_of
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.pools.sliced_rows import SlicedRows
-from fedgen.server.schema import listing
+from fedgen.server.reference import listing
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 

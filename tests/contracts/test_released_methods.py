@@ -13,7 +13,7 @@ import torch
 from fedgen import registry
 from fedgen.contracts import Assessment, Generators, Method, Traits
 from fedgen.federation import Federation
-from fedgen.methods.fedsyn import FedSyn
+from fedgen.fedsyn.method import FedSyn
 from fedgen.methods.momentum import WorkerMomentum
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Layout, Tensors

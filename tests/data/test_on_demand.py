@@ -18,8 +18,9 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset, random_split
 
 import fedgen
-from fedgen.data import imported, lazy_samples, scan
-from fedgen.data.lazy_samples import is_random, reads_on_demand
+from fedgen.basics import lazy_samples
+from fedgen.basics.lazy_samples import is_random, reads_on_demand
+from fedgen.data import imported, scan
 from fedgen.data.user_generators import Generators
 from fedgen.errors import SettingError
 from fedgen.federation import Federation

@@ -6,10 +6,10 @@ from itertools import count
 
 from torch import Tensor
 
+from fedgen.basics.leaves import Held, taken_apart, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
-from fedgen.leaves import Held, taken_apart, with_leaves
 from fedgen.machine.device import on_host
 from fedgen.parameters import canonical
 from fedgen.server.pools.pool import Placed, WorkLost

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgen.marginals.balancing import balanced, marks_of
+from fedgen.tables.synthetic.balancing import balanced, marks_of
 
 SIZES, NAMED = (4, 9, 3, 20), (True, False, False, True)
 

@@ -6,15 +6,15 @@ import numpy as np
 import pytest
 from scipy.stats import spearmanr
 
-from fedgen.marginals.bins import Pairs
-from fedgen.marginals.counts import PAIRS, ROWS, SKETCH, Budget, Counting
-from fedgen.marginals.fit import Fit
-from fedgen.marginals.grid import Grid
-from fedgen.marginals.row_sampler import Rows
-from fedgen.marginals.shrinking import shrunk
-from fedgen.marginals.sketch import Intervals, Sketch
 from fedgen.privacy.accountant import multiplier_for
 from fedgen.tables.schema import Column, Schema
+from fedgen.tables.synthetic.bins import Pairs
+from fedgen.tables.synthetic.counts import PAIRS, ROWS, SKETCH, Budget, Counting
+from fedgen.tables.synthetic.fit import Fit
+from fedgen.tables.synthetic.grid import Grid
+from fedgen.tables.synthetic.row_sampler import Rows
+from fedgen.tables.synthetic.shrinking import shrunk
+from fedgen.tables.synthetic.sketch import Intervals, Sketch
 
 
 def counted(x: np.ndarray, y: np.ndarray, epsilon: float, seed: int, groups: int = 2) -> tuple[Counting, Sketch, Rows]:

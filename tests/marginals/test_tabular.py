@@ -9,22 +9,22 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgen.marginals.bins import Bins, Pairs
-from fedgen.marginals.counts import PAIRS, ROWS, SKETCH, Budget, Counting
-from fedgen.marginals.digits import undeclared, with_digits
-from fedgen.marginals.drawn_schema import drawn_schema, grids_of
-from fedgen.marginals.fit import ALIKE, ALONE, Fit, Task
-from fedgen.marginals.grid import Grid
-from fedgen.marginals.parts import Parts
-from fedgen.marginals.pooling import pooled
-from fedgen.marginals.ranks import WEIGHT, Products
-from fedgen.marginals.row_sampler import Drawer, narrowed, spread
-from fedgen.marginals.sketch import Intervals, Sketch, sound
 from fedgen.tables.dates import SINCE
 from fedgen.tables.formulas import Formula
 from fedgen.tables.hours import HOURS
 from fedgen.tables.rules import Condition
 from fedgen.tables.schema import Column, Schema
+from fedgen.tables.synthetic.bins import Bins, Pairs
+from fedgen.tables.synthetic.counts import PAIRS, ROWS, SKETCH, Budget, Counting
+from fedgen.tables.synthetic.digits import undeclared, with_digits
+from fedgen.tables.synthetic.drawn_schema import drawn_schema, grids_of
+from fedgen.tables.synthetic.fit import ALIKE, ALONE, Fit, Task
+from fedgen.tables.synthetic.grid import Grid
+from fedgen.tables.synthetic.parts import Parts
+from fedgen.tables.synthetic.pooling import pooled
+from fedgen.tables.synthetic.ranks import WEIGHT, Products
+from fedgen.tables.synthetic.row_sampler import Drawer, narrowed, spread
+from fedgen.tables.synthetic.sketch import Intervals, Sketch, sound
 
 COLOURS = ("blue", "green", "red")
 

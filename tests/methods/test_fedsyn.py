@@ -23,10 +23,10 @@ from fedgen.aggregation.median import Median
 from fedgen.contracts import Aggregation, Context, Derived, Inbox, Rows
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.fedsyn.base import EMA, GENERATOR, LABEL_DISTRIBUTION
+from fedgen.fedsyn.method import FedSyn
+from fedgen.fedsyn.servergen import ServerGen
 from fedgen.generative.sampling import Generators, valid_distribution
-from fedgen.methods.fedsyn import FedSyn
-from fedgen.methods.generative import EMA, GENERATOR, LABEL_DISTRIBUTION
-from fedgen.methods.servergen import ServerGen
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.release import Leaving, Release
 from fedgen.rows import LocalRows

@@ -15,6 +15,7 @@ from fedgen.attacks.base import BaseAttack
 from fedgen.contracts import Samples
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.fedsyn.gaussian_setup import MINIMUM_COUNT, SAMPLES_PER_AXIS
 from fedgen.generative.base import Judged
 from fedgen.generative.model import GanModel
 from fedgen.generative.networks.gaussian_residual import ResizeConv2d, WhitenedConv2d
@@ -22,7 +23,6 @@ from fedgen.generative.objectives.adc import Adc
 from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
-from fedgen.methods.gaussian_setup import MINIMUM_COUNT, SAMPLES_PER_AXIS
 from fedgen.server.samples import alone
 from fedgen.server.samples.trained import generators_of_run
 

@@ -24,7 +24,7 @@ from fedgen.geometry.heads import ridge
 from fedgen.geometry.sampler import Recall
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
-from fedgen.methods.ggeur import COUNTS, MEANS, PROTOTYPES, ROOTS, TRUSTED, Ggeur
+from fedgen.ggeur.method import COUNTS, MEANS, PROTOTYPES, ROOTS, TRUSTED, Ggeur
 from fedgen.server.report.page import write_report
 from fedgen.server.run.loops import check_federation
 from fedgen.server.store.checkpoint import load_newest
@@ -534,7 +534,7 @@ def test_the_tiny_benchmark_prints_a_table(data_dir: Path) -> None:
 
 
 def test_many_clients_are_not_all_generated_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.methods.ggeur.MOST_CLIENTS", 3)
+    monkeypatch.setattr("fedgen.ggeur.method.MOST_CLIENTS", 3)
     folder = run(experiment(federation={"rounds": 1}, tracking={"report": True}), tmp_path / "run").folder
     assert len(exhibits(folder)["augmentation-table"]["rows"]) == 3
     assert "Of the first 3 of 8 clients, " in (folder / "report.html").read_text()

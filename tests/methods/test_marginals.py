@@ -15,12 +15,12 @@ from paths import ROOT
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.exhibits import Curves
-from fedgen.methods.marginals_exhibits import exhibits_of
 from fedgen.server.samples.exported import load_generator
 from fedgen.server.samples.trained import generators_of_run
 from fedgen.server.store.journal import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.tables.draft import draft_schema
+from fedgen.tables.synthetic.exhibits import exhibits_of
 from fedgen.tracking.result import Result
 
 PATIENTS = str(ROOT / "examples" / "patients.csv")

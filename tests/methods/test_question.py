@@ -14,8 +14,8 @@ from paths import ROOT
 
 import fedgen
 from fedgen import Experiment
+from fedgen.basics.wire import bundle
 from fedgen.errors import SettingError
-from fedgen.wire import bundle
 
 PATIENTS = ROOT / "examples" / "patients.csv"
 SCHEMA = """

@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 import fedgen
 from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
-from fedgen.methods.spsa_exhibits import last_step
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store.journal import read_lines, read_rounds
+from fedgen.spsa.exhibits import last_step
 from fedgen.spsa.log import Form, Record, records
 from fedgen.spsa.replica import Received
 

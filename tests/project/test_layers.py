@@ -182,7 +182,7 @@ def test_no_package_of_the_core_leads_back_to_itself() -> None:
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("fedgen.tables.table", "from fedgen.models.model import Model"),
+        ("fedgen.files.table", "from fedgen.models.model import Model"),
         ("fedgen.contracts.method", "from fedgen.methods import sgd"),
         ("fedgen.parameters", "def late():\n    from fedgen.data.dataset import Dataset"),
         ("fedgen.privacy.central", "from ..federation import Federation"),

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import pytest
 
 from fedgen import Experiment
-from fedgen.data.targets import TargetKind
+from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes

@@ -10,8 +10,8 @@ import pytest
 
 import fedgen
 from fedgen.errors import SettingError
-from fedgen.judging.lost_relations import lost_relations
-from fedgen.judging.tables import likeness
+from fedgen.tables.synthetic.lost_relations import lost_relations
+from fedgen.tables.synthetic.similarity import likeness
 
 Table = dict[str, Any]
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from fedgen.engines import vmap_on_gpu as graphs
+from fedgen.engines.vmap_on_gpu import Captured, Recordings
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
-from fedgen.training import vmap_on_gpu as graphs
-from fedgen.training.vmap_on_gpu import Captured, Recordings
 
 Work = Callable[[], Tensor]
 

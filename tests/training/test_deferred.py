@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from training_tasks import COUNTS, TOLERANCE, assert_close, task_of
 
 from fedgen import Experiment
+from fedgen.engines import deferred
+from fedgen.engines.deferred import Deferred
+from fedgen.engines.reference import Reference
+from fedgen.engines.stacked import Stacked
 from fedgen.federation import Federation
-from fedgen.training import deferred
-from fedgen.training.deferred import Deferred
 from fedgen.training.optimizers import Adam, Sgd
-from fedgen.training.reference import Reference
-from fedgen.training.stacked import Stacked
 from fedgen.training.trainer import Task
 
 FEW = st.tuples(st.none(), st.integers(1, 5)) | st.tuples(st.integers(1, 3), st.none())

@@ -11,10 +11,10 @@ import torch
 
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.methods.ggeur import Ggeur
+from fedgen.ggeur.method import Ggeur
+from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.result import Result
-from fedgen.training.dp_sgd import PrivateSteps
 
 PRIVATE = {"epsilon": 8.0, "unit": "sample", "noise": "repeatable"}
 

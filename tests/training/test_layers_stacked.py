@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from fedgen.engines.objectives import OBJECTIVES
 from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy
 from fedgen.models.model import PerSample
 from fedgen.training.layers import LAYERS, Draws
-from fedgen.training.objectives import OBJECTIVES
 
 IMAGE, VECTOR = (3, 6, 7), (5,)
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from fedgen.errors import SettingError
+from fedgen.generative.backward.layers import Chain, chain_of
+from fedgen.generative.backward.products import WRITTEN
 from fedgen.generative.gan import SpectralConv2d, SpectralLinear
-from fedgen.training.written import Chain, chain_of
-from fedgen.training.written_products import WRITTEN
 
 IMAGE, VECTOR = (4, 6, 7), (5,)
 

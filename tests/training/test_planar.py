@@ -11,9 +11,9 @@ from training_tasks import task_of
 
 from benchmarks.networks import LeNet5, ResNet8
 from fedgen import registry
+from fedgen.engines.choose import choose_engine, normalises_planes
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
-from fedgen.training.choose import choose_engine, normalises_planes
 from fedgen.training.optimizers import Sgd
 
 IMAGES = torch.randn(4, 3, 32, 32, generator=torch.Generator().manual_seed(0))

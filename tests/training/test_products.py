@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fedgen.training.vmap_on_gpu import AsProducts, convolving_on
+from fedgen.engines.vmap_on_gpu import AsProducts, convolving_on
 
 
 class NoConvolutions(TorchDispatchMode):

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 from training_tasks import task_of
 
+from fedgen.engines.sequential import Sequential
 from fedgen.training.optimizers import Sgd
-from fedgen.training.sequential import Sequential
 
 
 def test_the_gradients_of_a_client_that_failed_do_not_reach_the_next_one() -> None:

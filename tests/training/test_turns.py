@@ -12,6 +12,9 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.contracts import Block, Samples
+from fedgen.engines import stacked
+from fedgen.engines.choose import choose_engine
+from fedgen.engines.trial import measure_model
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.generative.base import Judged, Objective
@@ -20,12 +23,9 @@ from fedgen.generative.networks.mlp import MlpGenerator
 from fedgen.models.goals import Draws, Goal, goals_of
 from fedgen.models.model import Model
 from fedgen.streams import Streams
-from fedgen.training import stacked
 from fedgen.training.batches import draw_batches
-from fedgen.training.choose import choose_engine
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd, fused
 from fedgen.training.trainer import Task, Trained, Trainer, turns_of
-from fedgen.training.trial import measure_model
 
 SHAPE, CLASSES = (1, 4, 4), 3
 GAN: Mapping[str, object] = {"networks": {"name": "mlp", "hidden": (6,)}, "latent": 5, "augment": ["translate"]}

@@ -8,8 +8,8 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 from torch import Tensor, nn
 
+from fedgen.contracts.targets import Targets
 from fedgen.data.hub import Revision, Snapshot
-from fedgen.data.targets import Targets
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.hub.prompt import load_prompted_model

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import sites
 
-from fedgen.clients.sites.check import try_offer
-from fedgen.clients.sites.consent import describe_offer
-from fedgen.clients.sites.site import Site
+from fedgen.sites.client.check import try_offer
+from fedgen.sites.client.consent import describe_offer
+from fedgen.sites.client.site import Site
 
 Explained = Callable[..., dict[str, str]]
 

@@ -34,23 +34,23 @@ from malicious import (
 from site_runs import joined  # noqa: F401
 
 import fedgen
-from fedgen.clients.sites import check, samples
-from fedgen.clients.sites.keys import public_key, write_keys, wrong_keys
-from fedgen.clients.sites.ledger import STOPPED
-from fedgen.clients.sites.outlet import Outlet
-from fedgen.clients.sites.request import CONSISTENCY_CHECK, SHARE_KEYS, UNMASKING, Answer, model_request, sum_request
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.marginals.sketch import Intervals, Sketch
-from fedgen.methods.marginals import PREFIX
-from fedgen.methods.question import Frequencies
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.server.experiment_file import dump
 from fedgen.server.exports.folder import export_own_model
 from fedgen.settings.experiment import parse_experiment
+from fedgen.sites.client import check, samples
+from fedgen.sites.client.keys import public_key, write_keys, wrong_keys
+from fedgen.sites.client.ledger import STOPPED
+from fedgen.sites.client.outlet import Outlet
+from fedgen.sites.client.request import CONSISTENCY_CHECK, SHARE_KEYS, UNMASKING, Answer, model_request, sum_request
+from fedgen.tables.question import Frequencies
 from fedgen.tables.schema import Column, Missing
+from fedgen.tables.synthetic.method import PREFIX
+from fedgen.tables.synthetic.sketch import Intervals, Sketch
 from fedgen.version import PROTOCOL, PROTOCOLS, __version__
 
 SECURE = {"sums": "secure"}

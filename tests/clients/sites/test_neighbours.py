@@ -27,16 +27,20 @@ from hypothesis import strategies as st
 from malicious import SCHEMA, Patient, charged, hospital, offer_of, once, patients, with_column
 from sites import NAMES, write
 
+from fedgen.basics.wire import bundle, encode, unbundle
 from fedgen.clients.cohort import Training
 from fedgen.clients.evaluate import Measuring
-from fedgen.clients.sites.encryption import encrypt_and_sign, verify_and_decrypt
-from fedgen.clients.sites.gate import Gate
-from fedgen.clients.sites.keys import private_key, write_keys
-from fedgen.clients.sites.ledger import STOPPED
-from fedgen.clients.sites.masks import Participant, PublicKeys, unmask_sum
-from fedgen.clients.sites.offer import Offer, RunManifest, shares_noise
-from fedgen.clients.sites.peer import BODY, Peer
-from fedgen.clients.sites.request import (
+from fedgen.contracts import Broadcast, Method
+from fedgen.privacy import dp_sgd, local, noise
+from fedgen.settings.experiment import parse_experiment
+from fedgen.sites.client.encryption import encrypt_and_sign, verify_and_decrypt
+from fedgen.sites.client.gate import Gate
+from fedgen.sites.client.keys import private_key, write_keys
+from fedgen.sites.client.ledger import STOPPED
+from fedgen.sites.client.masks import Participant, PublicKeys, unmask_sum
+from fedgen.sites.client.offer import Offer, RunManifest, shares_noise
+from fedgen.sites.client.peer import BODY, Peer
+from fedgen.sites.client.request import (
     SUM_STEPS,
     Answer,
     evaluation_request,
@@ -44,16 +48,12 @@ from fedgen.clients.sites.request import (
     sum_request,
     training_request,
 )
-from fedgen.clients.sites.secure_aggregation import MASKED, sum_parameters
-from fedgen.clients.sites.site import Site
-from fedgen.clients.sites.states import SECRET
-from fedgen.contracts import Broadcast, Method
-from fedgen.marginals.sketch import Intervals, Sketch
-from fedgen.methods import marginals, question
-from fedgen.privacy import local, noise
-from fedgen.settings.experiment import parse_experiment
-from fedgen.training import dp_sgd
-from fedgen.wire import bundle, encode, unbundle
+from fedgen.sites.client.secure_aggregation import MASKED, sum_parameters
+from fedgen.sites.client.site import Site
+from fedgen.sites.client.states import SECRET
+from fedgen.tables import question
+from fedgen.tables.synthetic import method as marginals
+from fedgen.tables.synthetic.sketch import Intervals, Sketch
 
 ROWS = patients(30)
 ALLOWED = 4.0

@@ -19,19 +19,19 @@ from hypothesis import strategies as st
 from paths import ROOT
 
 from fedgen import Experiment
+from fedgen.basics.wire import Malformed, bundle, unbundle
 from fedgen.clients.cohort import Training
 from fedgen.clients.evaluate import Measuring
-from fedgen.clients.sites.check import check
-from fedgen.clients.sites.offer import Offer, RunManifest
-from fedgen.clients.sites.request import evaluation_request, training_request
-from fedgen.clients.sites.samples import on_site_device
-from fedgen.clients.sites.site import Site
-from fedgen.clients.sites.site_file import SiteFile
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
-from fedgen.server.sites.agreement import for_sites, offer_of, own_samples
-from fedgen.server.sites.sites_file import SitesFile, begin_study
-from fedgen.wire import Malformed, bundle, unbundle
+from fedgen.sites.client.check import check
+from fedgen.sites.client.offer import Offer, RunManifest
+from fedgen.sites.client.request import evaluation_request, training_request
+from fedgen.sites.client.samples import on_site_device
+from fedgen.sites.client.site import Site
+from fedgen.sites.client.site_file import SiteFile
+from fedgen.sites.server.agreement import for_sites, offer_of, own_samples
+from fedgen.sites.server.sites_file import SitesFile, begin_study
 
 
 @cache
@@ -46,7 +46,7 @@ def digits(**tables: str) -> Offer:
 
 
 def keys(**given: Any) -> Any:
-    from fedgen.server.sites.sites_file import SitesKeys
+    from fedgen.sites.server.sites_file import SitesKeys
 
     return SitesKeys.model_validate({"names": [*sites.NAMES], "test": "digits", **given})
 

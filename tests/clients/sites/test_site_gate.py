@@ -23,16 +23,16 @@ from sites import Asking, offer_to
 
 from fedgen import Experiment
 from fedgen import run as play
+from fedgen.basics.wire import bundle
 from fedgen.clients.cohort import Training
 from fedgen.clients.evaluate import Measuring
-from fedgen.clients.sites.offer import Offer
-from fedgen.clients.sites.request import evaluation_request, training_request
-from fedgen.clients.sites.site import Site
 from fedgen.contracts import Spent
 from fedgen.errors import SettingError
 from fedgen.parameters import Layout
 from fedgen.privacy.accountant import composed, multiplier_for
-from fedgen.wire import bundle
+from fedgen.sites.client.offer import Offer
+from fedgen.sites.client.request import evaluation_request, training_request
+from fedgen.sites.client.site import Site
 
 NAMES = ("basel", "bern", "chur")
 PRIVATE: dict[str, Any] = {"privacy": {"epsilon": 1.0, "unit": "sample"}, "training": {"steps": 1}}

@@ -12,13 +12,13 @@ from malicious import hospital, offer_of, offered, once, patients
 from pydantic import BaseModel
 
 from fedgen import Experiment, registry
-from fedgen.clients.sites import policy
-from fedgen.clients.sites.policy import UNUSED, Policy
 from fedgen.server.experiment_file import dump
 from fedgen.settings.choice import Kind, Named, Section
 from fedgen.settings.classification import TABLE
 from fedgen.settings.experiment import parse_experiment
 from fedgen.settings.idle import SIMULATED
+from fedgen.sites.client import policy
+from fedgen.sites.client.policy import UNUSED, Policy
 
 
 def kind_in(*annotations: Any) -> str:

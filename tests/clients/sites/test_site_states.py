@@ -13,10 +13,10 @@ from sites import MemoryTransport, offer_to
 from stored_runs import STORED
 
 from fedgen import resume
-from fedgen.clients.sites.keys import write_keys
-from fedgen.clients.sites.request import Answer, Request
+from fedgen.basics.wire import bundle, unbundle
 from fedgen.server.exports.folder import export_own_model
-from fedgen.wire import bundle, unbundle
+from fedgen.sites.client.keys import write_keys
+from fedgen.sites.client.request import Answer, Request
 
 
 @pytest.fixture

@@ -17,12 +17,12 @@ from paths import ROOT
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.server.audit.audit import refitted
-from fedgen.server.audit.counts import NoiseLevels, Release
-from fedgen.server.audit.record import Groups
 from fedgen.server.cli import main
 from fedgen.server.samples.trained import Samples
 from fedgen.settings.experiment import Experiment
+from fedgen.tables.audit.audit import refitted
+from fedgen.tables.audit.counts import NoiseLevels, Release
+from fedgen.tables.audit.record import Groups
 from fedgen.tracking.result import Result
 
 PATIENTS = ROOT / "examples" / "patients.csv"
@@ -151,7 +151,7 @@ RELEASES: dict[str, tuple[str, dict[str, Any]]] = {
     "updates": ("fedgen.privacy.local", {"privacy": {"release": {"name": "local", "multiplier": 2.0}}}),
     "sum of the updates": ("fedgen.privacy.noise", {"privacy": {"epsilon": 20.0}}),
     "steps of the participants' training": (
-        "fedgen.training.dp_sgd",
+        "fedgen.privacy.dp_sgd",
         {"privacy": {"epsilon": 20.0, "unit": "sample"}},
     ),
     "statistics of embeddings": ("fedgen.privacy.noise", {"training": {"wrappers": [GGEUR], "steps": 1}}),

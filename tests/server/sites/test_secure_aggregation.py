@@ -23,16 +23,16 @@ from site_samples import write_samples
 from sites import Asking, offer_to, site
 
 from fedgen import Experiment, Observer, RoundRecord, resume, run
-from fedgen.clients.sites.encryption import derive_key
-from fedgen.clients.sites.masks import AT_ONCE, Participant, PublicKeys, SumParameters, add_mask, unmask_sum
-from fedgen.clients.sites.offer import Refused
-from fedgen.clients.sites.request import Answer, Request, parse_request
-from fedgen.clients.sites.secure_aggregation import NUMBERS
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import off_grid, on_grid
-from fedgen.server.sites import site_pool
+from fedgen.sites.client.encryption import derive_key
+from fedgen.sites.client.masks import AT_ONCE, Participant, PublicKeys, SumParameters, add_mask, unmask_sum
+from fedgen.sites.client.offer import Refused
+from fedgen.sites.client.request import Answer, Request, parse_request
+from fedgen.sites.client.secure_aggregation import NUMBERS
+from fedgen.sites.server import site_pool
 
 KEYS = [ec.generate_private_key(ec.SECP384R1()) for _ in range(7)]
 PUBLICS = {number: key.public_key() for number, key in enumerate(KEYS)}

@@ -16,9 +16,9 @@ from site_runs import experiment, joined, played  # noqa: F401
 from sites import NAMES, MemoryTransport, common_of
 
 from fedgen import Experiment, Result, resume
-from fedgen.clients.sites.request import Answer, Request, parse_request
+from fedgen.basics.wire import bundle
 from fedgen.privacy.fixed_point import on_grid
-from fedgen.wire import bundle
+from fedgen.sites.client.request import Answer, Request, parse_request
 
 ROUNDS = 3
 

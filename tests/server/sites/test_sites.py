@@ -26,7 +26,7 @@ from site_runs import (
 from sites import MemoryTransport
 
 from fedgen import Experiment, Observer, Result, audit, export, replay, resume, run, sample
-from fedgen.clients.sites.request import Answer, Request
+from fedgen.basics.wire import encode, unbundle
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
@@ -34,12 +34,12 @@ from fedgen.parameters import Layout
 from fedgen.server.exports.folder import export_own_model, predict
 from fedgen.server.run.loops import check_federation
 from fedgen.server.run.result import RunFailed
-from fedgen.server.sites import answers as waits
-from fedgen.server.sites import participation
 from fedgen.server.store import checkpoint
 from fedgen.server.study.processes import Job, run_job
 from fedgen.server.study.sweep import _at_once
-from fedgen.wire import encode, unbundle
+from fedgen.sites.client.request import Answer, Request
+from fedgen.sites.server import answers as waits
+from fedgen.sites.server import participation
 
 
 @pytest.mark.extra

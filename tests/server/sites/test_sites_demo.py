@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from fedgen.errors import SettingError
-from fedgen.server.sites import demo
 from fedgen.server.starters import PATIENTS, TEMPLATES
+from fedgen.sites.server import demo
 
 ROWS = "hospital,age,ill\nBasel,61,yes\nGenf,47,no\nBern,52,no\nBasel,70,yes\n"
 

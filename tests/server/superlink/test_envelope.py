@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from fedgen.server.superlink import envelope
-from fedgen.server.superlink.envelope import PART_BYTES, SMALL_BYTES, Body, unpack
+from fedgen.sites.superlink import envelope
+from fedgen.sites.superlink.envelope import PART_BYTES, SMALL_BYTES, Body, unpack
 
 
 class Carried:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedgen.server.superlink import link
+from fedgen.sites.superlink import link
 
 
 @pytest.mark.parametrize(

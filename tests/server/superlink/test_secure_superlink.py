@@ -12,15 +12,15 @@ from superlink_runs import experiment, studies  # noqa: F401
 
 from benchmarks.superlink import Study, wait
 from fedgen import run
-from fedgen.clients.sites.secure_aggregation import NUMBERS
-from fedgen.clients.sites.states import States
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.sites.client.secure_aggregation import NUMBERS
+from fedgen.sites.client.states import States
 
 MORTAL = """
 import os, sys
 from pathlib import Path
 from benchmarks.crowd import Site, join
-from fedgen.clients.sites.request import parse_request
+from fedgen.sites.client.request import parse_request
 
 file, usual = Path(sys.argv[1]), Site.answer
 
