@@ -22,6 +22,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
 from fedgen.machine.device import HOST, gpu_errors, on_host
+from fedgen.machine.faults import check_machine
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.fixed_point import on_grid
 from fedgen.privacy.release import Release
@@ -364,6 +365,7 @@ def _one_by_one(federation: Federation, broadcast: Broadcast, block: Block) -> t
         except FedgenError:
             raise
         except Exception as error:
+            check_machine(error)
             failed[client] = format_exception(error)
     expects = broadcast.expects
     none = torch.empty(0, expects.size, dtype=expects.dtype, device=block.start.device)

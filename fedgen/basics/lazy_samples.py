@@ -61,12 +61,14 @@ class Rows:
         numbers: int64[s], the rows of the source, or PADDING. They are where the source is.
         scalings: These are applied in order, after bytes have become 0 .. 1.
         device: Where the samples are delivered.
+        content: A hash of the source, if one is known. Passes over the samples are then made only once.
     """
 
     source: Tensor | Reader
     numbers: Tensor
     scalings: tuple[Scaling, ...] = ()
     device: torch.device = HOST
+    content: str = ""
 
     def fetch(self, numbers: Array, seeds: Array | None = None) -> Array:
         """Read rows of the source without using torch, so that another thread can do it."""
@@ -176,14 +178,14 @@ def memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def samples_of(source: Tensor | Reader, numbers: Tensor | None = None) -> Tensor:
+def samples_of(source: Tensor | Reader, numbers: Tensor | None = None, content: str = "") -> Tensor:
     """Return the rows `numbers` of a source, by default all. Bytes become 0 .. 1.
 
     >>> samples_of(torch.tensor([[0, 255]], dtype=torch.uint8))
     tensor([[0., 1.]])
     """
     count = len(source if isinstance(source, Tensor) else source.fingerprints)
-    x = LazySamples(Rows(source, torch.arange(count) if numbers is None else numbers))
+    x = LazySamples(Rows(source, torch.arange(count) if numbers is None else numbers, content=content))
     return x[:] if x.nbytes <= SMALL_BYTES and not is_random(x) else x
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from io import BytesIO
@@ -149,11 +150,17 @@ def pixels(images: Array, where: str) -> Tensor:
 
 def visible(path: Path) -> list[Path]:
     """What a folder holds, in alphabetical order, without what systems leave in it."""
-    names = sorted(each.name for each in path.iterdir())
-    return [path / name for name in names if not name.startswith(".") and name.lower() not in LITTER]
+    return [path / name for name in visible_names(path)]
 
 
-def size_of(file: Path) -> tuple[int, int] | None:
+def visible_names(path: Path, only_folders: bool = False) -> list[str]:
+    """Return the names of `visible`. For many files they are much faster to make than paths."""
+    with os.scandir(path) as entries:
+        names = sorted(each.name for each in entries if not only_folders or each.is_dir())
+    return [name for name in names if not name.startswith(".") and name.lower() not in LITTER]
+
+
+def size_of(file: Path | str) -> tuple[int, int] | None:
     """Height and width as the head of the file says; None where it is no image."""
     import PIL.Image
 

@@ -167,13 +167,21 @@ class Federation(Agreement):
 
         In a simulation these are all training samples; with sites, they are the server's own.
         """
-        if self.experiment.apart:
-            numbers = self.division.held_out
-            if not len(numbers):
-                return self.dataset.test_x[:], self.dataset.test_y
-        else:
-            numbers = self.training[torch.isin(self.training, torch.cat(self.shards))]
+        numbers = self._real_numbers
+        if not len(numbers):
+            return self.dataset.test_x[:], self.dataset.test_y
         return self.dataset.x[numbers], self.dataset.y[numbers]
+
+    @property
+    def real_count(self) -> int:
+        """The number of `real` samples, without reading them."""
+        return len(self._real_numbers) or len(self.dataset.test_y)
+
+    @lazy_property
+    def _real_numbers(self) -> Tensor:
+        if self.experiment.apart:
+            return self.division.held_out
+        return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property
     def holdings(self) -> Holdings:

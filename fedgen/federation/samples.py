@@ -28,6 +28,7 @@ from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.standardising import normalises_itself, standardised
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
+from fedgen.files.measurements import TAKEN
 from fedgen.parameters import Tensors
 from fedgen.settings.experiment import Experiment
 
@@ -95,6 +96,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
         return _KEPT[key]
     if _KEPT is not None:
         _KEPT.clear()  # before the next one needs memory
+    TAKEN.clear()
     with encoding_for(*device):
         dataset = _read(source, data.dataset.name, folder, column)
     dataset = standardised(experiment, dataset)

@@ -213,9 +213,14 @@ class SerialPool:
 
 @dataclass
 class Share:
-    """The number of CPU cores for the workers of this process; None for all."""
+    """The number of CPU cores for the workers of this process; None for all.
+
+    On a cluster, it is number `rank` among the `runs` concurrent runs that divide the workers.
+    """
 
     cores: int | None = None
+    rank: int = 0
+    runs: int = 1
 
 
 SHARE = Share()

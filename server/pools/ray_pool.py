@@ -12,6 +12,7 @@ from fedgen.basics.leaves import Held, Leaf, put_together, taken_apart, with_lea
 from fedgen.clients.remote import portable
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
+from fedgen.machine.faults import MachineFault
 from fedgen.server.pools.pool import (
     BlockFailure,
     Interrupt,
@@ -52,7 +53,7 @@ class RayPool(RaySupervisor):
     compute for runtime.block_timeout_s is given up. A lost worker is replaced as soon as the cluster has a free CPU;
     the others continue.
 
-    Raises FedgenError if Ray or all workers fail to start, or if a machine of the cluster has different data.
+    Raises FedgenError if Ray or all workers fail to start, or if no node of the cluster is usable.
     """
 
     remote = True
@@ -76,7 +77,7 @@ class RayPool(RaySupervisor):
             if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
                 self._share_gpus()
             fills_the_room = self._grows or (self._per_gpu and workers == "auto")
-            self._start(max(1, self._room.places(0)) if fills_the_room else self._local_workers)
+            self._start(max(1, self._places()) if fills_the_room else self._local_workers)
         except BaseException:
             self.close()
             raise
@@ -209,6 +210,9 @@ class RayPool(RaySupervisor):
             if isinstance(error.cause, OutOfMemory):
                 flight.job.waiting.appendleft(flight.number)
                 self._make_room(error.cause)
+            elif isinstance(error.cause, MachineFault):
+                flight.job.waiting.appendleft(flight.number)
+                self._handle_fault(slot, error.cause)
             elif flight.job is job:
                 raise cause_of(error, exceptions.RayError) from error
         except exceptions.ObjectLostError:  # the result was lost with a machine; the worker may still be alive

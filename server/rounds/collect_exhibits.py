@@ -34,7 +34,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         honest=honest_participants(federation, record.round),
         members="peers" if federation.experiment.federation.mode == "gossip" else "clients",
         dataset=federation.dataset,
-        samples=len(federation.real[1]),
+        samples=federation.real_count,
         block=lambda clients: _block(session, clients),
         names=federation.owners,
         metrics=record.metrics,

@@ -173,7 +173,7 @@ def _receive(connection: Connection, jobs: SimpleQueue[Job | None]) -> None:
         except (EOFError, OSError):
             os.kill(os.getpid(), signal.SIGKILL)
         if isinstance(message, Share):
-            SHARE.cores = message.cores
+            vars(SHARE).update(vars(message))
         else:
             jobs.put(message)
 
@@ -229,7 +229,7 @@ class Member:
         with theirs:
             self.process = start_process(theirs, log, threads)
 
-    def tell(self, message: Job | Share) -> None:
+    def tell(self, message: Job | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
@@ -276,8 +276,11 @@ class RunPool:
     def run(self, interrupt: Interrupt) -> None:
         """Return when the last run has ended or, after a request to stop, those that were in progress."""
         stopped = False
+        for member in self.members:  # all have a run before the first learns its share
+            member.job = self.waiting.popleft()
+        self._share_cores()
         for member in self.members:
-            self._give(member, self.waiting.popleft())
+            member.tell(member.job)
         while busy := [member for member in self.members if member.job is not None]:
             if interrupt.requested and not stopped:
                 stopped = True
@@ -308,6 +311,7 @@ class RunPool:
             if self.waiting:
                 self._give(member, self.waiting.popleft())
             else:
+                member.tell(None)  # it ends, and leaves its Ray workers to the others
                 self._share_cores()
         self.listener(report)
 
@@ -320,7 +324,7 @@ class RunPool:
         """Among the runs in progress: the last ones have more workers each."""
         busy = [member for member in self.members if member.job is not None]
         for number, member in enumerate(busy):
-            share = Share(max(1, (cores() + number) // len(busy)))
+            share = Share(max(1, (cores() + number) // len(busy)), number, len(busy))
             if member.share != share:
                 member.share = share
                 member.tell(share)
