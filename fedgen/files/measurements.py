@@ -61,8 +61,8 @@ def cached(key: str, measure: Callable[[], Measurement], not_before_ns: int = 0)
     with suppress(Unwritable, OSError):
         if not is_read_only(path):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with whole(path) as scratch, scratch.open("wb") as file:
-                np.savez(file, allow_pickle=False, key=key, names=[*made], **made)
+            with whole(path) as scratch, scratch.open("wb") as output:
+                np.savez(output, allow_pickle=False, key=key, names=[*made], **made)
             _evict(folder)
     return made
 

@@ -29,7 +29,7 @@ def blame_machine_for_files(absent: Container[str]) -> None:
 
 def check_machine(error: BaseException) -> None:
     """Raise MachineFault if the error, or its cause, shows that this machine lacks a package or a file."""
-    for cause in (error, error.__cause__):
+    for cause in (error, error.__cause__ or error):
         if isinstance(cause, MachineFault):
             raise cause
         if isinstance(cause, ImportError):

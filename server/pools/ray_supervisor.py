@@ -30,6 +30,7 @@ from fedgen.server.pools.ray_workers import (
     Machines,
     RayWorker,
     WorkerPlaces,
+    address_of,
     disconnect,
     end_idle_workers,
     failed_node,
@@ -216,8 +217,9 @@ class RaySupervisor:
             self._slots.append(self._start_worker(slot.failed + 1))
             return
         tries = f"a Ray worker did not start in {DEATHS + 1} tries ({in_short(error)})"
-        if node := failed_node(self._ray, error):
-            self._avoid(node, tries)
+        node = slot.node or failed_node(self._ray, error)
+        if node and node not in self.nodes and not self._connection.own:
+            self._avoid(node, f"on node {address_of(self._ray, node)}, {tries}")
             self._slots.append(self._start_worker())
         elif not self._slots:
             raise FedgenError(tries) from error

@@ -138,6 +138,10 @@ def failed_node(ray: ModuleType, error: Exception) -> str:
     return str(found[0]["NodeID"]) if len(found) == 1 else ""
 
 
+def address_of(ray: ModuleType, node: str) -> str:
+    return next(str(each["NodeManagerAddress"]) for each in ray.nodes() if each["NodeID"] == node)
+
+
 def cause_of(error: Any, by_ray: type[Exception]) -> Exception:
     """The exception of a task; one of Ray's own means that an input of the task was lost."""
     cause: Exception = error.cause

@@ -373,6 +373,15 @@ def test_worker_that_cannot_even_be_made_is_named_with_its_node(monkeypatch: pyt
         RayPool(Federation(experiment(1)), 1, Interrupt())
 
 
+@pytest.mark.extra
+def test_a_node_whose_workers_keep_dying_as_they_start_is_avoided(
+    foreign: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ray_supervisor, "DEATHS", 0)
+    with pytest.raises(FedgenError, match=r"no usable node is left; on node [\d.:a-f]+, a Ray worker did not start"):
+        RayPool(Federation(in_first_worker(tmp_path, "os._exit(2)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
+
+
 def test_what_keeps_a_worker_from_starting_is_said_in_a_sentence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
