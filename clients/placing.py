@@ -20,7 +20,6 @@ from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Broadcast
 from fedgen.machine.device import HOST
-from fedgen.spsa.replica_tasks import ReplicaCall
 
 Record = TypeVar("Record")
 
@@ -33,9 +32,8 @@ ON_DEVICE: dict[type, tuple[str, ...]] = {
     Merge: ("own", "others", "messages"),
     Messages: ("models",),
     Delivery: ("stacked", "memories"),
-    ReplicaCall: (),  # a replica copies its snapshot itself
 }
-"""Record -> its fields whose tensors belong on the device."""
+"""Record -> its fields whose tensors belong on the device. A method's own records add themselves."""
 
 _COPIES: Any = WeakTensorKeyDictionary()
 """Host tensor -> its copy, for as long as the worker keeps the original: a shared tensor is copied once."""

@@ -13,8 +13,9 @@ from importlib import import_module
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
-from typing import Any, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, create_model
 
@@ -24,6 +25,9 @@ from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.errors import SettingError, nearest, suggest
+
+if TYPE_CHECKING:
+    from fedgen.contracts.table import Tables
 
 Maker = Callable[..., Any]
 """A registered class, or a function that is a component."""
@@ -74,6 +78,16 @@ FUNCTIONS = {
 ADAPTED = {"dataset": "fedgen.data.imported:source_of", "model": "fedgen.models.factory:factory_of"}
 """Kinds for which a user may name another type of object -> the function that adapts it."""
 
+PLUGINS = {
+    "cross_silo": "fedgen.sites.server.deployment:CrossSilo",
+    "tables": "fedgen.tables.interface:INTERFACE",
+    "table_intake": "fedgen.tables.table_intake:TableIntake",
+}
+"""Name -> the object through which all other packages use a plug-in. It is imported on first use."""
+
+LOOPS = {"replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStar", "gossip": "fedgen.spsa.flooding_loop:Flooding"}}
+"""Trait of a method -> mode -> the loop that runs such a method in place of the usual one."""
+
 TABLES = (".csv", ".tsv", ".xlsx", ".parquet")
 """Suffixes of files that the data set "table" reads."""
 
@@ -87,6 +101,22 @@ REGISTERED = re.compile(rb"""\n@register\("(\w+)", "(\w+)"\)(?=\s)""")
 
 _MEMBERS: dict[str, dict[str, Maker]] = {kind: {} for kind in HOMES}
 _SEARCHED: list[str] = []
+
+
+def plugin(name: str) -> Any:
+    """Import a plug-in, and return its interface."""
+    return resolve_name(PLUGINS[name])
+
+
+def tables() -> Tables:
+    """Import the table plug-in, and return its functions."""
+    interface: Tables = plugin("tables")
+    return interface
+
+
+def loop_for(traits: object, mode: str) -> Any:
+    """Return the class of the loop that a method's traits ask for in a mode, or None for the usual one."""
+    return next((resolve_name(loops[mode]) for trait, loops in LOOPS.items() if getattr(traits, trait)), None)
 
 
 def register(kind: str, name: str) -> Callable[[T], T]:
@@ -198,8 +228,7 @@ def declared(kind: str, name: str) -> Any:
     """Return a component's class, whose declared attributes can be read before the component is built."""
     member = find(kind, name)
     if not inspect.isclass(member):
-        module, _, own = FUNCTIONS[kind].partition(":")
-        member = getattr(import_module(module), own)
+        member = resolve_name(FUNCTIONS[kind])
     return conformity.of_kind(kind, name, member)
 
 
@@ -250,8 +279,7 @@ def imported(kind: str, path: str) -> Any:
 def _import_custom(kind: str, path: str) -> Maker:
     member = imported(kind, path)
     if kind in ADAPTED:
-        home, _, adapter = ADAPTED[kind].partition(":")
-        member = getattr(import_module(home), adapter)(member)
+        member = resolve_name(ADAPTED[kind])(member)
     if not (inspect.isclass(member) or (kind in FUNCTIONS and callable(member))):
         raise SettingError(
             f"{kind} {path!r} is not a class{' or function' if kind in FUNCTIONS else ''}: it is {member!r}"
@@ -341,8 +369,7 @@ def _wanted(member: type) -> set[str]:
 
 def of_function(kind: str, function: Maker) -> Any:
     """Wrap a user's function as a component of that kind."""
-    module, _, name = FUNCTIONS[kind].partition(":")
-    return getattr(import_module(module), name)(function) if module else function
+    return resolve_name(FUNCTIONS[kind])(function) if FUNCTIONS[kind] else function
 
 
 def summary(member: Maker) -> str:

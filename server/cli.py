@@ -267,12 +267,11 @@ def _check(experiment: Experiment) -> int:
     from fedgen.federation import Federation
     from fedgen.federation.learning import is_pretrained
     from fedgen.federation.memory_plan import memory_plan
-    from fedgen.federation.notes import notes
     from fedgen.federation.resolve import coordinates_on_host
     from fedgen.machine.device import device_of
     from fedgen.machine.process import process_kept
     from fedgen.server.experiment_file import dump
-    from fedgen.server.run.loops import check_federation
+    from fedgen.server.run.loops import check_federation, deployment_of
     from fedgen.server.screen.run_view import view_for
     from fedgen.server.screen.view_base import show_progress
 
@@ -281,16 +280,14 @@ def _check(experiment: Experiment) -> int:
         make: Callable[[Experiment], Federation] = Federation
         if is_pretrained(experiment.model):  # whose plan is of use on a machine without a GPU, too
             make = partial(Federation, on_host=True)
-        if experiment.runtime.sites is not None:
-            from fedgen.sites.server.participation import planned
-
-            experiment, make = planned(experiment)
+        deployment = deployment_of(experiment, begins=True)
+        experiment, make = deployment.plan(experiment, make)
         with view_for(sys.stdout, json=True) as view, show_progress([view]):  # stdout is for what is printed next
             federation = check_federation(experiment, begins=True, make=make)
         print(dump(federation.experiment), end="")
         if plan := memory_plan(federation):
             print("", *(f"# {line}" for line in plan.lines()), sep="\n", flush=True)
-        remarks = [federation.engine_reason, *notes(federation)]
+        remarks = [federation.engine_reason, *deployment.notes(federation)]
     for note in filter(None, remarks):
         print(f"note: {note}", file=sys.stderr)
     if not coordinates_on_host(federation.experiment):

@@ -18,7 +18,7 @@ from fedgen.basics.scaling import channel_axis
 from fedgen.contracts import Block, Facts, Rows, View
 from fedgen.contracts.samples import Change, Making
 from fedgen.contracts.targets import TargetKind
-from fedgen.data.token_format import TokenFormat
+from fedgen.contracts.token_format import TokenFormat
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.registry import register

@@ -5,8 +5,6 @@ all clients, and m for the padded samples of a client; `...` stands for one stat
 are frozen: each stage takes values and returns new ones. Components can import every type they need from this package.
 """
 
-from typing import TYPE_CHECKING, Any
-
 from fedgen.basics.lazy import lazy_property as lazy_property
 from fedgen.contracts.attack import Attack, View
 from fedgen.contracts.dataset import Dataset as Dataset
@@ -37,16 +35,7 @@ from fedgen.parameters import Layout as Layout
 from fedgen.parameters import Tensors as Tensors
 from fedgen.streams import Streams as Streams
 
-if TYPE_CHECKING:
-    from fedgen.generative.sampling import Generators as Generators
-
-
-def __getattr__(name: str) -> Any:  # which loads the networks of GANs
-    if name == "Generators":
-        from fedgen.generative.sampling import Generators
-
-        return Generators
-    return old_functions(__name__)(name)
+__getattr__ = old_functions(__name__)
 
 
 __all__ = [

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array, coarse
+from fedgen.basics.column_summary import ColumnSummary
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import LazySamples, chunk_slices, chunks, reader_of, scaled
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import Intake
+from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import TargetKind, Targets, complaint, fitting
 from fedgen.errors import SettingError
-from fedgen.tables.overview import ColumnSummary
-from fedgen.tables.schema import Schema
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Dataset:
     columns: Mapping[str, Array] = field(default_factory=dict)
     lost_owners: tuple[str, ...] = ()
     scaling: Scaling | None = None
-    schema: Schema | None = None
+    schema: TableSchema | None = None
     overview: tuple[ColumnSummary, ...] = ()
     draft: Callable[[], str] | None = None
     remarks: tuple[str, ...] = ()

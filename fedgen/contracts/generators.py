@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Any, Literal, Self
 
 from torch import Tensor
 
+from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
+from fedgen.contracts.table import RowCondition, TableSchema
 from fedgen.parameters import Tensors
-from fedgen.tables.rules import Condition
-from fedgen.tables.schema import Schema
-
-if TYPE_CHECKING:
-    from fedgen.models.model import Model
 
 
 class Ready(ABC):
@@ -38,7 +35,7 @@ class Ready(ABC):
         """x[n, ...] on the host in the data's own units, with exactly these labels int64[n]; the same for the same
         seed."""
 
-    def given(self, conditions: Sequence[Condition]) -> Ready:
+    def given(self, conditions: Sequence[RowCondition]) -> Ready:
         """What draws rows for which these hold more often, up to always; the label distribution is theirs, too."""
         return self
 
@@ -47,6 +44,10 @@ class Learned(ABC):
     """The generators of a state. `law`[classes]: how often the data of all clients have each label, in any unit."""
 
     law: Tensor
+
+    def describe_counts(self) -> dict[str, Json] | None:
+        """Return the card entries of a generator that was fitted to counts; None for networks."""
+        return None
 
     @property
     @abstractmethod
@@ -62,14 +63,14 @@ class Learned(ABC):
         """Generators of the same form with the `tensors` of others."""
 
     @abstractmethod
-    def sampler(self, model: Model) -> Ready:
+    def sampler(self, model: Any) -> Ready:
         """These generators, ready to draw; model: that of the experiment."""
 
     def beside(self, others: Sequence[Self]) -> Self:
         """These and those of other holders as one; by itself it takes all for the same."""
         return self
 
-    def output_schema(self, schema: Schema) -> Schema:
+    def output_schema(self, schema: TableSchema) -> TableSchema:
         """Return the part of the data's schema that may be released with the samples."""
         return schema
 

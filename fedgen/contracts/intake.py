@@ -41,16 +41,22 @@ class Intake(ABC):
     """A way to read samples; its fields are what `preparation.json` keeps of it.
 
     name: in that file.  what: it reads, for errors.  has_answers: samples are prompts with answers.
+    exported_code: the module and function with which an exported folder reads samples, and the packages that it needs.
     """
 
     name: ClassVar[str]
     what: ClassVar[str]
     has_answers: ClassVar[bool] = False
+    exported_code: ClassVar[tuple[str, str, tuple[str, ...]] | None] = None
 
     @property
     def target(self) -> str:
         """The column of what is predicted, if samples have columns."""
         return ""
+
+    def example_row(self, schema: Mapping[str, Any]) -> dict[str, str | float]:
+        """Return a plausible sample as {column: cell}, given the stored schema; {} if samples have no columns."""
+        return {}
 
     @abstractmethod
     def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:

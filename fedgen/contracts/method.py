@@ -9,19 +9,19 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
+from fedgen.basics.idle import Idle
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.exchange import Added, Block, Broadcast, Occasion, Update
 from fedgen.contracts.generators import Learned
 from fedgen.contracts.old_parts import OldMethod
 from fedgen.contracts.rule import Inbox
+from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import ORDINARY, TargetKind, Targets
-from fedgen.data.token_format import TokenFormat
+from fedgen.contracts.token_format import TokenFormat
 from fedgen.exhibits import Exhibit
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Layout, Tensors
-from fedgen.settings.idle import Idle
 from fedgen.streams import Streams
-from fedgen.tables.schema import Schema
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,11 @@ class Traits:
     running_mean: str = ""
     suggested: Mapping[str, object] = field(default_factory=dict)
     once: bool = False
+
+    @property
+    def predicts(self) -> bool:
+        """Whether the result is a model that predicts targets, rather than a generator or an answer."""
+        return not (self.in_turns or self.once)
 
 
 @dataclass(frozen=True)
@@ -452,8 +457,8 @@ class Facts:
     private: bool = False
     apart: bool = False
     fewest_summed: int = 0
-    schema: Schema | None = None
-    suggested: Callable[[], Schema] | None = None
+    schema: TableSchema | None = None
+    suggested: Callable[[], TableSchema] | None = None
     draft: Callable[[], str] | None = None
     token_format: Callable[[], TokenFormat] | None = None
     embedded: bool = False

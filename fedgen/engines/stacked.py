@@ -58,7 +58,7 @@ def _in_turns(model: Model) -> bool:
 
 
 def _train_together(task: Task) -> Trained:
-    from fedgen.generative.backward.turns import Game
+    from fedgen.engines.backward.turns import Game
 
     game = Game(task.model)
     return in_lockstep(task, [game.gradients_of(turn.goal) for turn in task.turns])
@@ -71,7 +71,7 @@ def gradients_of(model: Model, goal: Goal) -> StepGradients:
     """
     if not _in_turns(model):
         return network_of(model).gradients_of
-    from fedgen.generative.backward.turns import Game
+    from fedgen.engines.backward.turns import Game
 
     return Game(model).gradients_of(goal)
 

@@ -65,7 +65,7 @@ UNLEARNED_ROWS, UNLEARNED_SHARE = 10, 0.1
 def check_test_categories(experiment: Experiment, dataset: Dataset) -> None:
     """Raises SettingError where many test rows have a category that no training row has: the weights of its feature
     stay as they were drawn, so that the test metrics would depend on the seed."""
-    if dataset.schema is None or experiment.apart or not experiment.federation.rounds:
+    if dataset.schema is None or not experiment.federation.rounds:
         return
     for column in dataset.schema.columns:
         if column.role != "feature" or column.kind != "category":

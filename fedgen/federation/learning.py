@@ -38,7 +38,6 @@ from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.frozen import DiskCacheLocation, Frozen
-from fedgen.models.goals import AlternatingModel
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.low_rank import Lora
 from fedgen.models.model import Answers, Model
@@ -86,7 +85,7 @@ def tried_model(experiment: Experiment, dataset: Dataset, streams: Streams, find
     folder = data_folder(experiment.runtime.data_dir)
     frozen.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.equipped(frozen, experiment.training.checkpoint_activations)
-    return model.but(metrics={}) if isinstance(model.skeleton, AlternatingModel) else model
+    return model.but(metrics={}) if model.alternates else model
 
 
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:

@@ -70,10 +70,8 @@ def check_outputs(section: ModelSection, outputs: object, x: Tensor) -> Tensor:
 
 def check_goals(section: ModelSection, model: Model, dataset: Dataset) -> None:
     """A module that computes its own losses must give one a sample in every turn."""
-    from fedgen.generative.gan import Gan, check_range  # other runs need not import it
-
-    if isinstance(model.module, Gan):
-        check_range(model.module.design.form.output, dataset.x)
+    if check_samples := getattr(model.module, "check_samples", None):
+        check_samples(dataset.x)
     x, y = dataset.x[:2], dataset.y[:2]
     for goal in model.goals:
         tensors = model.layout.view(model.row_of(model.module))

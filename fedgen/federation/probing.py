@@ -19,7 +19,6 @@ from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
 from fedgen.models.frozen import Frozen
-from fedgen.models.goals import AlternatingModel
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.model import Model
 from fedgen.models.saved import SavedModel
@@ -106,8 +105,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     x, y = dataset.x[:TRIED], dataset.y[:TRIED]
     if isinstance(model, SavedModel):
         return _briefly_probed(model, section, x, y, still)
-    in_turns = isinstance(model.module, AlternatingModel)
-    if in_turns:
+    if model.alternates:
         check_goals(section, model, dataset)
     else:
         check_measures(section, model, outputs_of(section, model, x[:2]), y[:2])
@@ -115,7 +113,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     if weights_of(model) > MANY:
         gc.collect()
         free_heap()
-    return model, frozen_in(model.module, x, still) if model.settled and not in_turns else Frozen()
+    return model, frozen_in(model.module, x, still) if model.settled and not model.alternates else Frozen()
 
 
 def weights_of(model: Model) -> int:

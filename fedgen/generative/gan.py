@@ -105,6 +105,10 @@ class Gan(nn.Module):
         self.discriminator = discriminator
         self.head = design.objective.head(discriminator.features, design.classes)
 
+    def check_samples(self, x: Tensor) -> None:
+        """Raise SettingError if the generator's range of values does not cover the training samples."""
+        check_range(self.design.form.output, x)
+
     def forward(self, x: Tensor, y: Tensor, drawn: Tensor, turn: str) -> Tensor:
         """losses[b] of a turn.
 

@@ -8,12 +8,13 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
+from fedgen.basics.idle import Idle
 from fedgen.contracts import Facts
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.geometry.heads import linear_names
 from fedgen.methods.wrapper import MethodWrapper
-from fedgen.settings.idle import Idle, unless, without
+from fedgen.settings.idle import unless, without
 
 Number = Annotated[int, Field(ge=0)]
 

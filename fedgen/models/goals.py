@@ -62,6 +62,7 @@ class AlternatingModel(Protocol):
     """A module that computes its own losses: forward(x, y, drawn, turn) -> losses[b].
 
     turns: name of a turn -> what the names of the parameters that it trains begin with; see `Goal` for the others.
+    An optional method check_samples(x) raises SettingError for training samples that it cannot learn.
     """
 
     turns: Mapping[str, tuple[str, ...]]

@@ -252,6 +252,11 @@ class Model:
         """Names of the parameters of the layer whose output the module returns."""
         return self.find_last_layer(self.skeleton)
 
+    @property
+    def alternates(self) -> bool:
+        """Whether the module computes its own losses, for networks that are trained in alternation."""
+        return isinstance(self.skeleton, AlternatingModel)
+
     @lazy_property
     def goals(self) -> tuple[Goal, ...]:
         """What a step of training minimises, one optimiser step each: the loss, or the turns of the module."""

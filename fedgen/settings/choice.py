@@ -290,10 +290,14 @@ def name_of(method: object) -> object:
     return method.name if isinstance(method, Choice) else method.get("name") if isinstance(method, Mapping) else method
 
 
+def traits_of(method: object) -> Any:
+    """Return the traits that a method declares, or None if there is no such method."""
+    return getattr(_declared(method), "traits", None)
+
+
 def replicated(method: object) -> bool:
     """Return whether every client receives all messages; False if there is no such method."""
-    declared = _declared(method)
-    return declared is not None and bool(declared.traits.replicated)
+    return bool(getattr(traits_of(method), "replicated", False))
 
 
 def _of(method: object) -> Mapping[str, Any]:

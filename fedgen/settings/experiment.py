@@ -13,6 +13,7 @@ from typing import Annotated, Any, ClassVar, Self
 from pydantic import Field, ValidationError, model_validator
 
 from fedgen import registry
+from fedgen.basics.idle import Idle
 from fedgen.basics.json_types import Table
 from fedgen.basics.own_code import by_path
 from fedgen.errors import SettingError
@@ -33,7 +34,7 @@ from fedgen.settings.choice import (
 )
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import find_conflicts
-from fedgen.settings.idle import DEVICES, Idle, SettingsInUse
+from fedgen.settings.idle import DEVICES, SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explained
 from fedgen.settings.old_keys import HOMES, Old, beside, check_agreement, place_in, relocated, renewed
 from fedgen.settings.presets import preset_of

@@ -213,8 +213,8 @@ def _site_accept(parsed: argparse.Namespace) -> int:
 
 def _site_model(parsed: argparse.Namespace) -> int:
     from fedgen.files.toml_json import read_json
-    from fedgen.server.exports.folder import export_own_model
     from fedgen.server.store.file_names import CARD
+    from fedgen.sites.export import export_own_model
 
     site = _site(parsed)
     folder = export_own_model(site, Path(parsed.out))

@@ -20,20 +20,18 @@ from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.client_tests import measured_clients
-from fedgen.server.rounds.exchange import exchange
-from fedgen.server.rounds.gossip import Gossip, present
+from fedgen.server.rounds.exchange import NOBODY, exchange
+from fedgen.server.rounds.finish import RoundResult, finish_round
+from fedgen.server.rounds.gossip import Gossip, present, summarise_peers
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
-    consensus_distance,
     measured_peers,
-    note_not_finite,
     own_metrics,
-    summary,
 )
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.star import note_redrawn
+from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import LINKS
 from fedgen.spsa.commutative import add_units, units_of
 from fedgen.spsa.exhibits import SECTION
@@ -42,7 +40,7 @@ from fedgen.spsa.method import Spsa
 from fedgen.spsa.recipe import Grid
 from fedgen.spsa.replica import Received
 from fedgen.topology.graph import Graph, by_row
-from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
+from fedgen.tracking.record import RoundRecord, Traffic
 
 DRAIN_HOPS = 1000
 """The number of hops per peer after which a drain gives up."""
@@ -88,7 +86,7 @@ class Flooding(Gossip):
         outcome = exchange(session, broadcast, blocks)
         clock.lap("train")
         # 2. The messages travel, and every peer applies those that are new to it.
-        before = Flood.restore(run_state.virtual_time) or Flood.empty(len(gone), method.samples)
+        before = Flood.restore(run_state.loop_state) or Flood.empty(len(gone), method.samples)
         flood, valid = _with_messages(
             federation, before, Grid(float(state["unit"])), round, method.received(outcome.inbox)
         )
@@ -98,33 +96,32 @@ class Flooding(Gossip):
         state = _apply(session, method.with_record(state, round, valid), flood, applied)
         client_metrics = own_metrics(session, outcome.reports, weighted=True)
         clock.lap("aggregate")
-        # 3. Evaluation; the last round first delivers all messages. Early stopping is known only afterwards.
+        # 3. The last round first delivers all messages. Early stopping is known only after an evaluation.
         planned = round + 1 == federation.experiment.federation.rounds
-        held_out, values = _evaluate(session, state) if evaluate and not planned else ({}, {})
-        if last := planned or session.is_last(round, held_out | client_metrics):
+        measured = _evaluate(session, state) if evaluate and not planned else ({}, {})
+        if last := planned or session.is_last(round, measured[0] | client_metrics):
             applied, flood = flood.counted, _drain(federation, flood, round, time)
             state = _apply(session, state, flood, applied)
-            held_out, values = _evaluate(session, state)
+            measured = _evaluate(session, state)
             _note_end(session, state, flood)
-        note_not_finite(session, held_out)
-        clock.lap("evaluate")
-        # 4. Commit.
-        header, entry = method.log().added(state)
         if len(valid.clients):
-            session.journal.update(header, entry)
-        outcome.commit(run_state)
-        run_state.state, run_state.round = state, round + 1
-        run_state.virtual_time = run_state.virtual_time | flood.without_finished(_served(federation)).tensors()
-        record = RoundRecord(
-            round=round,
-            evaluated=evaluate or last,
-            metrics=held_out | client_metrics,
-            clients=Outcomes(**outcome.counts),
-            skipped=False,
+            session.journal.update(*method.log().added(state))
+
+        def commit(run_state: RunState) -> None:
+            outcome.commit(run_state)
+            run_state.loop_state = run_state.loop_state | flood.without_finished(_served(federation)).tensors()
+
+        asked = torch.cat([NOBODY, *blocks])
+        result = RoundResult(
+            state, broadcast, outcome.inbox, asked, outcome.reports, outcome.counts, client_metrics, commit
+        )
+        record = finish_round(
+            session,
+            result,
+            (lambda: measured) if evaluate or last else None,
+            clock,
             bytes=Traffic(int(flood.sent.sum() - before.sent.sum()), int(flood.arrived - before.arrived)),
-            seconds=clock.laps,
             messages=int(flood.known.sum() - before.known.sum()),
-            peers={name: value.tolist() for name, value in values.items()} if last else {},
         )
         return time.commit(record)
 
@@ -242,8 +239,7 @@ def _step_peers(
 def _evaluate(session: Session, state: Tensors) -> tuple[Metrics, Tensors]:
     """Return the metrics over the honest peers, and {metric: float64[N]} of every peer."""
     values = measured_peers(session, state)
-    distance = consensus_distance(session.tables, state["model"], session.run_state.round)
-    return summary(session, values) | measured_clients(session, state, []) | {"consensus_distance": distance}, values
+    return summarise_peers(session, state, values, []), values
 
 
 def _note_end(session: Session, state: Tensors, flood: Flood) -> None:

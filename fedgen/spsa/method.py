@@ -12,6 +12,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.idle import Idle
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Update
 from fedgen.contracts.method import Log, Traits
@@ -22,7 +23,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Kind, built
-from fedgen.settings.idle import Idle, in_star
+from fedgen.settings.idle import in_star
 from fedgen.spsa.exhibits import SECTION, bounded, last_step, traffic, trusted
 from fedgen.spsa.log import Form, Record, records
 from fedgen.spsa.probe import OneByOne, Probe, Together

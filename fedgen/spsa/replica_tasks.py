@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
+from fedgen.clients.placing import ON_DEVICE
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
 from fedgen.parameters import Array, Tensors, canonical
@@ -60,6 +61,9 @@ class ReplicaCall:
     version: int
     steps: tuple[Step, ...]
     snapshot: Snapshot | None = None
+
+
+ON_DEVICE[ReplicaCall] = ()  # a replica copies its snapshot itself
 
 
 @dataclass

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
+from fedgen.contracts.table import Where
 from fedgen.errors import SettingError, suggest
 from fedgen.files.table import are_numbers, number
 from fedgen.tables.column_kind import named
@@ -150,10 +151,6 @@ def _text(cell: object) -> str:
     if isinstance(cell, float):
         return "" if cell != cell else f"{cell:.15g}"
     return str(cell)
-
-
-Where = str | Sequence[str] | Mapping[str, object] | None
-"""One condition as text, several of which all hold, or {column: value}."""
 
 
 def conditions_of(where: Where, schema: Schema) -> tuple[Condition, ...]:

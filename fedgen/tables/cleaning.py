@@ -12,12 +12,11 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError
-from fedgen.files.categories import FEW, reading, spellings
+from fedgen.files.categories import FEW, answers, reading, spellings
 from fedgen.files.folders import locate
 from fedgen.files.numerals import DIGIT, MANY
 from fedgen.files.table import Table, are_numbers, joined, number
 from fedgen.files.toml_json import toml_value
-from fedgen.tables.column_kind import answers
 from fedgen.tables.roles import ENTRY, Roles, TableSettings
 from fedgen.tables.schema import FILLED, OWN_CATEGORY, Missing, empty_line
 

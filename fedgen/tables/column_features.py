@@ -14,11 +14,10 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array, coarse
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, nearest, suggest
-from fedgen.files.categories import reading
+from fedgen.files.categories import reading, says_yes
 from fedgen.files.progress import tell
 from fedgen.files.table import Table, are_numbers, number
 from fedgen.files.toml_json import toml_key, toml_value
-from fedgen.tables.column_kind import says_yes
 from fedgen.tables.columns import MINUTES, kind_of
 from fedgen.tables.dates import YEAR
 from fedgen.tables.schema import FILLED, Column, Schema, to_fill

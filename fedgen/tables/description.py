@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fedgen.basics.column_summary import ColumnSummary
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, read_table
 from fedgen.tables.draft import Draft, draft_of
-from fedgen.tables.overview import ColumnSummary
 from fedgen.tables.own_table import OwnTable
 from fedgen.tables.reader import TODAY
 from fedgen.tables.schema import MISSING

@@ -32,7 +32,7 @@ from fedgen.privacy.small_groups import isolates_few_rows
 from fedgen.registry import register
 from fedgen.tables.cells import cells_of, conditions_of
 from fedgen.tables.rules import Condition
-from fedgen.tables.schema import Column, Schema
+from fedgen.tables.schema import Column, Schema, schema_of
 from fedgen.tables.schema_keys import place_of_table
 from fedgen.tables.undeclared import check_declared
 
@@ -267,9 +267,7 @@ class Question(Method):
 
     def check_new_run(self) -> None:
         if self.private:
-            check_declared(
-                self.schema, self.facts.draft, self.facts.apart, "training.method 'question'", "leave its epsilon out"
-            )
+            check_declared(self.facts, "training.method 'question'", "leave its epsilon out")
 
     @property
     def private(self) -> bool:
@@ -277,8 +275,7 @@ class Question(Method):
 
     @property
     def schema(self) -> Schema:
-        assert self.facts.schema is not None
-        return self.facts.schema
+        return schema_of(self.facts)
 
     @lazy_property
     def summary(self) -> Summary:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ from fedgen.errors import ErrorCollector
 from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, are_numbers, read_table, table_blocks
 from fedgen.tables.column_features import CodedColumn, Rows
+from fedgen.tables.columns import kind_of
 from fedgen.tables.draft_columns import around
 from fedgen.tables.new_rows import TableForm
 from fedgen.tables.reader import READERS
@@ -33,6 +34,11 @@ class TableIntake(TableForm, Intake):
 
     name: ClassVar[str] = "table"
     what: ClassVar[str] = "a table: a .csv, .tsv, .xlsx or .parquet file"
+    exported_code = "fedgen.tables.new_rows", "new_features", ()
+
+    def example_row(self, schema: Mapping[str, Any]) -> dict[str, str | float]:
+        stored = {column["name"]: column for column in schema.get("columns", [])}
+        return {column.name: _cell(column, stored.get(column.name, {})) for column in self.columns}
 
     @property
     def target(self) -> str:
@@ -171,3 +177,15 @@ def _intake(table: Table, roles: Roles, columns: Iterable[DeclaredColumn], setti
         reading=settings.reading,
         every_row=settings.every_row,
     )
+
+
+def _cell(column: DeclaredColumn, stored: Mapping[str, Any]) -> str | float:
+    """A value from the middle of a column; stored: what the run has kept of it."""
+    if column.categories:
+        return column.categories[-1]
+    low, high = (float(stored.get(end, 0)) for end in ("low", "high"))
+    if column.kind == "number":
+        middle = (low + high) / 2
+        return round(middle, column.decimals) if column.decimals else round(middle)
+    described = Column(column.name, "feature", column.kind, unit=column.unit, decimals=column.decimals)
+    return str(kind_of(column.kind, column.name).cells(described, np.array([[(low + high) / 2]]))[0])

@@ -142,7 +142,7 @@ class Stopwatch:
 
 
 class Loop(ABC):
-    """One class for each mode and clock. A loop has no state; all state is in the session.
+    """One class for each mode and clock. Between rounds, its own state is `RunState.loop_state`.
 
     end_to_end_encrypted: whether models stay with their participants, so that a run writes none.
     """
@@ -166,6 +166,14 @@ class Loop(ABC):
     def adopted(self, federation: Federation, state: Tensors) -> Tensors:
         """A stored state for a run on a cluster, whose large tables are sent to the nodes block by block."""
         return state
+
+    def saves_every_round(self, session: Session) -> bool:
+        """Return whether a round cannot be repeated, so that a checkpoint must follow each."""
+        return False
+
+    def wrap_pool(self, pool: Pool) -> Pool:
+        """Return the pool on which the rounds run, given that of the backend."""
+        return pool
 
     @abstractmethod
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:

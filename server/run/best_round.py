@@ -69,9 +69,6 @@ def stopping_of(federation: Federation) -> Stopping:
         return Stopping()
     known = directions(federation)
     if on not in known:
-        splits = {MetricName.of(name).split for name in known}
-        if federation.experiment.apart and MetricName.of(on).split == "validation" and "validation" not in splits:
-            raise SettingError(f"federation.stop.on = {on!r} needs samples: name validation in the file of --sites")
         able = [name for name in known if MetricName.of(name).split != "test"]
         missing = "declares no `lower_is_better`" if on in reported(federation) else "is not measured in this run"
         raise SettingError(f"federation.stop.on = {on!r} {missing}; {suggest(on, able)}")

@@ -32,8 +32,8 @@ def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
     """
     experiment = federation.experiment
     traits = federation.declared.traits
-    trains = traits.gradients and not (traits.in_turns or traits.once or experiment.privacy.per_sample)
-    if experiment.apart or experiment.federation.mode == "gossip" or not trains:
+    trains = traits.gradients and traits.predicts and not experiment.privacy.per_sample
+    if experiment.federation.mode == "gossip" or not trains:
         return 0.0
     if isinstance(federation.learner.model.skeleton, LanguageModel):
         return 0.0  # the trial's steps would delay the first round by many seconds

@@ -34,7 +34,7 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import Release
 from fedgen.server import experiment_file
 from fedgen.server.directions import directions
-from fedgen.server.run.loops import federation_of
+from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
@@ -209,7 +209,7 @@ class Recorded:
         Raises SettingError if a file of the user's has changed, or the data are not there any more.
         """
         self.check_code(experiment)
-        return federation_of(self.folder, experiment)
+        return deployment_of(experiment).rebuild(self.folder, experiment)
 
     def check(self, federation: Federation) -> None:
         """Raises SettingError if data or graph have changed since the run began."""

@@ -307,7 +307,7 @@ def trains_generator(folder: Path) -> bool:
 
 def _makes_samples(experiment: Experiment) -> bool:
     traits = registry.declared("method", experiment.training.method.name).traits
-    return bool(traits.in_turns or traits.once)
+    return not traits.predicts
 
 
 def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:

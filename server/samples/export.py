@@ -22,13 +22,21 @@ from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
 from fedgen.server.samples import alone, networks
-from fedgen.server.samples.exported import CARD, DISCRIMINATOR, FORMAT, GENERATOR, JURY, SCALING, load_generator
+from fedgen.server.samples.exported import (
+    CARD,
+    DISCRIMINATOR,
+    FIRST_OF_ROWS,
+    FORMAT,
+    GENERATOR,
+    JURY,
+    SCALING,
+    load_generator,
+)
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
 from fedgen.server.samples.trained import RunGenerators, generators_of_run
 from fedgen.server.store.file_names import README
 from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.tables.synthetic.row_sampler import Rows
 from fedgen.version import __version__
 
 LIMIT = "Metrics compare samples with the data of this run; for other uses evaluate them again."
@@ -217,9 +225,9 @@ def _alone(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dic
 def _parts(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json]]:
     """(files, what the card says of them) of either form of generators."""
     generators = source.generators
-    if isinstance(generators, Rows):
+    if described := generators.describe_counts():
         tensors = {name: value.contiguous().clone() for name, value in generators.tensors().items()}
-        return {GENERATOR: save(tensors)}, {"format": FORMAT, "features": generators.features}
+        return {GENERATOR: save(tensors)}, {"format": FORMAT if sampler.even else FIRST_OF_ROWS, **described}
     assert isinstance(generators, Generators)
     assert isinstance(sampler, Sampler)
     return networks.files_of(source, generators, sampler), networks.described(source, sampler)
@@ -230,17 +238,15 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
     experiment = source.federation.experiment
     trained = source.trained
     privacy = model_guarantee(StoredRun(source.recorded.folder).privacy)
-    schema = trained.schema
+    table = None if trained.schema is None else trained.schema.record() | ({"rows_left_out": 0} if privacy else {})
     kept_back = privacy or experiment.apart  # it would confirm a guess of the rows
-    if schema is not None and privacy:
-        schema = replace(schema, dropped=0)
     return {
         **described,
         "fedgen": __version__,
         "privacy": privacy or "none",
         "notice": _notice(source, bool(privacy)),
         "classes": list(trained.classes),
-        "table": None if schema is None else schema.record(),
+        "table": table,
         "label_law": valid_distribution(trained.law).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,
@@ -252,6 +258,6 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
 
 
 def _notice(source: RunGenerators, noisy: bool) -> str:
-    if isinstance(source.generators, Rows) and noisy:
+    if source.generators.describe_counts() and noisy:
         return source.trained.notice
     return NOTICE_OF_NOISE if noisy else NOTICE

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 import fedgen
 from fedgen import Experiment, run
+from fedgen.basics.column_summary import TITLES
 from fedgen.errors import SettingError
 from fedgen.files.delimited import as_csv
 from fedgen.server.cli import main
@@ -25,7 +26,6 @@ from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import column_rows
 from fedgen.server.samples.draw import sample_into
 from fedgen.tables.cells import cells_of
-from fedgen.tables.overview import TITLES
 from fedgen.tables.schema import Schema
 
 HEAD = "id,age,weight,city,smoker,admitted,seen,at,sick"

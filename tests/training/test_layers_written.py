@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
+from fedgen.engines.backward.layers import Chain, chain_of
+from fedgen.engines.backward.products import WRITTEN
 from fedgen.errors import SettingError
-from fedgen.generative.backward.layers import Chain, chain_of
-from fedgen.generative.backward.products import WRITTEN
 from fedgen.generative.gan import SpectralConv2d, SpectralLinear
 
 IMAGE, VECTOR = (4, 6, 7), (5,)

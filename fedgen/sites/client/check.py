@@ -12,6 +12,7 @@ import torch
 
 from fedgen import registry
 from fedgen.basics.arrays import Array
+from fedgen.basics.column_summary import lines
 from fedgen.clients.cohort import Members, Training, answer
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
@@ -22,8 +23,8 @@ from fedgen.sites.client.gate import Gate
 from fedgen.sites.client.offer import SHOWN, Offer, Refused, parse_offer, pretrained_in, validate_offer
 from fedgen.sites.client.samples import on_site_device
 from fedgen.sites.client.site import Site
-from fedgen.tables.overview import lines, summaries
-from fedgen.tables.schema import Schema
+from fedgen.tables.overview import summaries
+from fedgen.tables.schema import Schema, schema_of
 
 NEAR_THE_END = 0.02
 """If all values lie within this fraction of the declared range from its lower end, the unit may be wrong."""
@@ -107,9 +108,10 @@ def try_offer(site: Site, offer: Offer) -> Trial:
     remarks = [*dataset.remarks]
     if dataset.schema is not None:
         x = (dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)).numpy()
-        unbounded = tuple(replace(column, low=None, high=None) for column in dataset.schema.columns)  # the server's
-        remarks += lines(summaries(replace(dataset.schema, columns=unbounded), x, dataset.y.numpy()))
-        remarks += unit_warnings(dataset.schema, x)
+        schema = schema_of(dataset)
+        unbounded = tuple(replace(column, low=None, high=None) for column in schema.columns)  # the server's
+        remarks += lines(summaries(replace(schema, columns=unbounded), x, dataset.y.numpy()))
+        remarks += unit_warnings(schema, x)
     client = offer.names.index(site.file.name)
     counts = torch.full((len(offer.names),), len(samples.training))
     division = Division.of_client(client, samples.training, samples.test, counts, None)

@@ -17,16 +17,16 @@ from fedgen.federation.agreement import Agreement
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import measured_clients
 from fedgen.server.rounds.exchange import note_failures
+from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Kept, Session, Stopwatch, commit_clients
-from fedgen.server.rounds.measures import note_not_finite, own_metrics
+from fedgen.server.rounds.measures import own_metrics
 from fedgen.server.rounds.peers import inbox_of_all
-from fedgen.server.rounds.spending import ledger_after
 from fedgen.sites.client.peer import BODY
 from fedgen.sites.client.request import Answer
 from fedgen.sites.server.agreement import number_explained
 from fedgen.sites.server.answers import Direct, RowDetails, ask_directly, reason_of
-from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
+from fedgen.tracking.record import RoundRecord, Traffic
 
 
 @dataclass(frozen=True)
@@ -80,26 +80,24 @@ class EncryptedGossip(Gossip):
         # 3. Peers evaluate their own models. Only then is the round committed.
         state = {"model": digests}
         kept = [Kept.of(report, report.clients) for report in merged if report.client_state]
-        test_metrics = measured_clients(session, state, kept) if evaluate else {}
-        note_not_finite(session, test_metrics)
-        trained_metrics = own_metrics(session, reports, weighted=False)
-        broadcast = Broadcast(torch.empty(0), federation.method.layout)
-        ledger = ledger_after(session, broadcast, inbox_of_all(trained), trained, reports)
-        clock.lap("evaluate")
-        commit_clients(run_state, merged)
-        run_state.ledger = ledger
-        run_state.state = state
-        run_state.round = round + 1
         failed = sum(len(report.failed) for report in (*reports, *merged))
+        result = RoundResult(
+            state,
+            Broadcast(torch.empty(0), federation.method.layout),
+            inbox_of_all(trained),
+            trained,
+            reports,
+            {"admitted": federation.experiment.data.clients - failed, "rejected": 0, "failed": failed},
+            own_metrics(session, reports, weighted=False, trusted=False),
+            lambda run_state: commit_clients(run_state, merged),
+        )
         size = sum(model.body.numel() * len(model.keys) for model in models.values())
-        return RoundRecord(
-            round=round,
-            evaluated=evaluate,
-            metrics={**test_metrics, **trained_metrics},
-            clients=Outcomes(admitted=federation.experiment.data.clients - failed, rejected=0, failed=failed),
-            skipped=False,
+        return finish_round(
+            session,
+            result,
+            (lambda: (measured_clients(session, state, kept, may_be_undefined=True), {})) if evaluate else None,
+            clock,
             bytes=Traffic(up=sum(model.body.numel() for model in models.values()), down=size),
-            seconds=clock.laps,
             messages=sum(len(model.keys) for model in models.values()),
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -64,7 +64,7 @@ class Participation:
     def hand_on(self, pool: Pool, federation: Federation, model: Tensor, facts: Mapping[str, Json]) -> Iterator[str]:
         """Distribute the final model if the server's file says so. Yield a message for each site that missed it."""
         traits = federation.declared.traits
-        has_network = not (traits.once or traits.in_turns or federation.method.personal)
+        has_network = traits.predicts and not federation.method.personal
         if not self.file.keys.hand_on or not has_network:
             return
         row = model[:0] if traits.replicated else model  # replicas have the model already
@@ -110,16 +110,6 @@ class Proposal:
         with closing(connected(self.file)) as transport:
             roster = gather_sites(self.offer, transport, self.file, uuid4().hex, say)
         return Participation(self.file, self.dataset, roster)
-
-
-def planned(experiment: Experiment) -> tuple[Experiment, Callable[[Experiment], Federation]]:
-    """Return the experiment as sites would run it and a builder of its federation, without asking any site.
-
-    Raises:
-        SettingError: The experiment cannot run on sites.
-    """
-    proposal = Proposal.of(experiment)
-    return proposal.experiment, proposal.federation
 
 
 def _file_of(experiment: Experiment) -> SitesFile:

@@ -29,8 +29,7 @@ from fedgen.tables.audit.membership_inference import nearness
 from fedgen.tables.audit.page import render
 from fedgen.tables.audit.record import FEW, Attacked, Audit, Groups, People, Released
 from fedgen.tables.audit.releases import measured_noise
-from fedgen.tables.cells import cells_of
-from fedgen.tables.schema import Schema
+from fedgen.tables.schema import Schema, schema_of
 from fedgen.tables.synthetic.counts import Budget, Counting
 from fedgen.tables.synthetic.drawn_schema import grids_of
 from fedgen.tables.synthetic.fit import Fit
@@ -157,7 +156,7 @@ def by_samples(run: RunGenerators, groups: Groups, columns: Sequence[str]) -> At
             raise SettingError(f"--column {columns[0]!r}: these samples are no rows of a table with a label")
         return Attacked((near,), remarks=(NOT_TESTED, NO_TABLE))
     classes = run.federation.facts.targets.classes
-    generator = refitted(run.trained.sample(DRAWN, seed=1), schema, classes)
+    generator = refitted(run.trained.sample(DRAWN, seed=1), schema_of(run.federation.dataset), classes)
     release = Release.of(generator, groups, classes, np.zeros, NoiseLevels(0.0, inf), seen=f"{DRAWN:,} rows")
     secrets, remarks = secrets_of(run, release, columns)
     findings = (near, release.membership(), *map(release.inference, secrets))
@@ -214,7 +213,7 @@ def copies_among(generator: TrainedGenerator, groups: Groups) -> Copies:
     def rows(x: Array, y: Array) -> list[Hashable]:
         if generator.schema is None:  # no cells: numbers are equal by three digits
             return [row.tobytes() for row in np.asarray(x, np.float32).reshape(len(x), -1).round(3)]
-        return [*zip(*(cells.astype(str).tolist() for cells in cells_of(generator.schema, x, y).values()), strict=True)]
+        return [*zip(*(cells.astype(str).tolist() for cells in generator.table(Samples(x, y)).values()), strict=True)]
 
     people = (rows(each.x.numpy(), each.y.numpy()) for each in (groups.members, groups.others))
     return copies(rows(drawn.x, drawn.y), *people)

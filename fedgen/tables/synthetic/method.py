@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from math import ceil, isnan, sqrt
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, cast
 
 import numpy as np
 import torch
@@ -26,7 +26,7 @@ from fedgen.parameters import Array, Layout, Tensors
 from fedgen.privacy.accountant import multiplier_for
 from fedgen.privacy.noise import words_of
 from fedgen.registry import register
-from fedgen.tables.schema import Schema
+from fedgen.tables.schema import Schema, schema_of
 from fedgen.tables.schema_keys import place_of_table
 from fedgen.tables.synthetic.counts import PAIRS as PAIRS
 from fedgen.tables.synthetic.counts import ROWS, SKETCHES, Budget, Counting, Deviations, Sums
@@ -105,7 +105,7 @@ class Marginals(Method):
     def check_new_run(self) -> None:
         if self.private:
             guarantee = "training.method 'marginals'"
-            check_declared(self.schema, self.facts.draft, self.facts.apart, guarantee, 'set its epsilon = "none"')
+            check_declared(self.facts, guarantee, 'set its epsilon = "none"')
 
     def notes(self) -> Sequence[str]:
         rows = 0 if self.facts.held is None else int(self.facts.held.sum())
@@ -140,8 +140,7 @@ class Marginals(Method):
 
     @property
     def schema(self) -> Schema:
-        assert self.facts.schema is not None
-        return self.facts.schema
+        return schema_of(self.facts)
 
     @lazy_property
     def drawn_schema(self) -> Schema:
@@ -203,7 +202,7 @@ class Marginals(Method):
         """The columns as the generator has them, if they may be inferred from the rows."""
         if self.private or self.facts.suggested is None:
             return None
-        return drawn_schema(self.facts.suggested(), private=False)
+        return drawn_schema(cast(Schema, self.facts.suggested()), private=False)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         counting, sketch = self.known(state)

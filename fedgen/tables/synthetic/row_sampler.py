@@ -11,8 +11,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.json_types import Json
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.generators import Learned, Ready
+from fedgen.contracts.table import TableSchema
 from fedgen.parameters import Tensors
 from fedgen.tables.cells import fill_in
 from fedgen.tables.rules import Condition
@@ -52,13 +54,16 @@ class Rows(Learned):
     def count(self) -> int:
         return 1
 
+    def describe_counts(self) -> dict[str, Json]:
+        return {"features": self.features}
+
     @property
     def _distributions(self) -> tuple[Tensor, ...]:
         """[groups, K, bins] of each column; a stored mixture may have room for further bins behind them."""
         sizes = [own.size for own in self.bins]
         return tuple(self.mixture.laws[..., : sum(sizes)].split(sizes, 2))
 
-    def output_schema(self, schema: Schema) -> Schema:
+    def output_schema(self, schema: TableSchema) -> Schema:
         return self.schema
 
     def tensors(self) -> Tensors:

@@ -364,3 +364,40 @@ def some_of(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """At most `MOST_EVALUATED` of the samples, evenly from all."""
     step = -(-len(y) // MOST_EVALUATED)
     return x[::step], y[::step]
+
+
+def judge_tables(synthetic: object, real: object, test: object, label: str | None) -> dict[str, float]:
+    """Compute the metrics of `fedgen.judge` for tables."""
+    known, drawn = table_of("real", real), table_of("synthetic", synthetic)
+    metrics = likeness(known, drawn, label).metrics
+    if test is None:
+        return metrics
+    if label is None:
+        raise SettingError("test rows need a label: the column that is predicted")
+    rows = table_of("test", test)
+    check_columns(known, rows)
+    return {**metrics, "tstr_auc": learned(drawn, rows, label), "trtr_auc": learned(known, rows, label)}
+
+
+def table_of(name: str, data: object) -> dict[str, Array]:
+    """{column: cells} of a table or a pandas frame.
+
+    Raises SettingError where it is none.
+    """
+    if not isinstance(data, Iterable) or not hasattr(data, "keys") or not hasattr(data, "__getitem__"):
+        raise SettingError(f"{name} must be a table {{column: cells}} or a pandas frame; got {type(data).__name__}")
+    table = {str(column): _cells(np.asarray(data[column])) for column in data}
+    if len({len(cells) for cells in table.values()}) > 1:
+        raise SettingError(f"{name}: every column must have as many cells as the others")
+    return table
+
+
+def _cells(cells: Array) -> Array:
+    """With NaN or "" where pandas has a missing object."""
+    if cells.dtype.kind != "O":
+        return cells
+    missing = ("nan", "NaT", "<NA>")  # as pandas writes them
+    known = np.array([cell is not None and str(cell) not in missing for cell in cells.tolist()], np.bool_)
+    if known.any() and all(isinstance(cell, int | float) for cell in cells[known].tolist()):
+        return np.where(known, cells, np.nan).astype(np.float64)
+    return np.where(known, cells, "").astype(np.str_)

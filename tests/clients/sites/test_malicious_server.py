@@ -40,13 +40,13 @@ from fedgen.federation import Federation
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.server.experiment_file import dump
-from fedgen.server.exports.folder import export_own_model
 from fedgen.settings.experiment import parse_experiment
 from fedgen.sites.client import check, samples
 from fedgen.sites.client.keys import public_key, write_keys, wrong_keys
 from fedgen.sites.client.ledger import STOPPED
 from fedgen.sites.client.outlet import Outlet
 from fedgen.sites.client.request import CONSISTENCY_CHECK, SHARE_KEYS, UNMASKING, Answer, model_request, sum_request
+from fedgen.sites.export import export_own_model
 from fedgen.tables.question import Frequencies
 from fedgen.tables.schema import Column, Missing
 from fedgen.tables.synthetic.method import PREFIX

@@ -13,8 +13,8 @@ import torch
 from malicious import Run, given, hospital, offer_of, offered, page, patients
 
 from fedgen.data.texts import Tokens
-from fedgen.server.exports.folder import export_own_model
 from fedgen.sites.client.request import model_request
+from fedgen.sites.export import export_own_model
 
 PRIVATE: dict[str, Any] = {"federation": {"rounds": 1}, "training": {"steps": 1}}
 PER_SAMPLE = {"epsilon": 1.0, "unit": "sample"}

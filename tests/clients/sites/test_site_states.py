@@ -14,9 +14,9 @@ from stored_runs import STORED
 
 from fedgen import resume
 from fedgen.basics.wire import bundle, unbundle
-from fedgen.server.exports.folder import export_own_model
 from fedgen.sites.client.keys import write_keys
 from fedgen.sites.client.request import Answer, Request
+from fedgen.sites.export import export_own_model
 
 
 @pytest.fixture

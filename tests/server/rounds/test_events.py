@@ -244,7 +244,7 @@ def test_resumed_runs_have_the_hash_of_whole_ones(variant: str, aggregation: dic
     run(experiment.replace(federation={"rounds": 10}), tmp_path / "resumed")
     loaded = load_newest(tmp_path / "resumed")
     assert loaded is not None
-    assert len(loaded[0].virtual_time["deliveries"]) > 0, "deliveries are under way"
+    assert len(loaded[0].loop_state["deliveries"]) > 0, "deliveries are under way"
     assert hashes(resume(tmp_path / "resumed", rounds=TICKS)) == expected
 
 

@@ -19,13 +19,14 @@ from fedgen import resume, run
 from fedgen.basics.wire import Malformed, bundle, unbundle
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
-from fedgen.server.exports.folder import export_own_model, predict
+from fedgen.server.exports.folder import predict
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
 from fedgen.sites.client.encryption import encrypt_and_sign, verify_and_decrypt
 from fedgen.sites.client.keys import write_keys
 from fedgen.sites.client.offer import Offer
 from fedgen.sites.client.request import Answer, Request, step_request
+from fedgen.sites.export import export_own_model
 
 RING: dict[str, Any] = {
     "federation": {"mode": "gossip", "rounds": 3},

@@ -31,15 +31,17 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.parameters import Layout
-from fedgen.server.exports.folder import export_own_model, predict
+from fedgen.server.exports.folder import predict
 from fedgen.server.run.loops import check_federation
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
 from fedgen.server.study.processes import Job, run_job
 from fedgen.server.study.sweep import _at_once
 from fedgen.sites.client.request import Answer, Request
+from fedgen.sites.export import export_own_model
 from fedgen.sites.server import answers as waits
 from fedgen.sites.server import participation
+from fedgen.sites.server.deployment import CrossSilo
 
 
 @pytest.mark.extra
@@ -493,8 +495,8 @@ def test_a_simulated_run_with_faults_goes_on_without_participants(tmp_path: Path
 
 def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> None:
     given = {"workers": 2, "block_timeout_s": 5.0, "sites": str(sites.sites_file(tmp_path))}
-    asked, made = participation.planned(experiment(runtime={"backend": "auto", **given}))
-    told = "\n".join(notes(made(asked)))
+    asked, made = CrossSilo().plan(experiment(runtime={"backend": "auto", **given}), Federation)
+    told = "\n".join(CrossSilo().notes(made(asked)))
     assert "runtime.workers = 2" in told
     assert "with --sites: participants train on their own machines; leave workers" in told
     assert "answer_timeout_s" in told

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from fedgen.engines.backward.layers import Chain, chain_of
 from fedgen.engines.lockstep import Step, StepGradients
 from fedgen.errors import SettingError
-from fedgen.generative.backward.layers import Chain, chain_of
 from fedgen.generative.base import Judged
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator, Gan, closeness
 from fedgen.models.goals import Goal

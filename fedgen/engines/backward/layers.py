@@ -10,8 +10,7 @@ from itertools import pairwise
 
 from torch import Tensor, nn
 
-from fedgen.errors import SettingError
-from fedgen.generative.backward.products import (
+from fedgen.engines.backward.products import (
     ATEN,
     WRITTEN,
     Conv2d,
@@ -23,6 +22,7 @@ from fedgen.generative.backward.products import (
     ordered_as,
     written_of,
 )
+from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 
 
