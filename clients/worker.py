@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from fedgen import registry
+from fedgen.basics.lazy_samples import Measurement
 from fedgen.basics.own_code import is_own, keep_place
 from fedgen.clients.placing import place_inputs
 from fedgen.clients.remote import resolve_remote
@@ -30,7 +31,7 @@ from fedgen.federation import Federation
 from fedgen.federation.division import Division, divide_dataset
 from fedgen.federation.probing import Findings
 from fedgen.federation.samples import Loaded, load_dataset
-from fedgen.files.measurements import GIVEN, Measurement
+from fedgen.files.measurements import GIVEN
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.faults import INSTALL
 from fedgen.machine.memory import BLOCK_BYTES_MOST, free_heap

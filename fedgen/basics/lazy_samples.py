@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from math import prod
@@ -52,6 +52,18 @@ class Reader(ABC):
         """Return the samples [k, ...] with numbers[k]. Without seeds[k], a sample is the same at every reading."""
 
 
+Measurement = Mapping[str, Array]
+"""The result of a pass over samples."""
+
+
+@dataclass(frozen=True)
+class Content:
+    """The hash of a source, and `measure_once(facts, measure)`, which remembers the passes over its samples."""
+
+    sha256: str
+    measure_once: Callable[[Iterable[object], Callable[[], Measurement]], Measurement]
+
+
 @dataclass(frozen=True)
 class Rows:
     """The contents of `LazySamples`.
@@ -61,14 +73,14 @@ class Rows:
         numbers: int64[s], the rows of the source, or PADDING. They are where the source is.
         scalings: These are applied in order, after bytes have become 0 .. 1.
         device: Where the samples are delivered.
-        content: A hash of the source, if one is known. Passes over the samples are then made only once.
+        content: That of the source, if it is known.
     """
 
     source: Tensor | Reader
     numbers: Tensor
     scalings: tuple[Scaling, ...] = ()
     device: torch.device = HOST
-    content: str = ""
+    content: Content | None = None
 
     def fetch(self, numbers: Array, seeds: Array | None = None) -> Array:
         """Read rows of the source without using torch, so that another thread can do it."""
@@ -178,7 +190,7 @@ def memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def samples_of(source: Tensor | Reader, numbers: Tensor | None = None, content: str = "") -> Tensor:
+def samples_of(source: Tensor | Reader, numbers: Tensor | None = None, content: Content | None = None) -> Tensor:
     """Return the rows `numbers` of a source, by default all. Bytes become 0 .. 1.
 
     >>> samples_of(torch.tensor([[0, 255]], dtype=torch.uint8))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.basics.arrays import Array, coarse
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import LazySamples, chunk_slices, chunks, reader_of, scaled
+from fedgen.basics.lazy_samples import LazySamples, Measurement, chunk_slices, chunks, reader_of, scaled
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import Intake
 from fedgen.contracts.table import TableSchema
@@ -158,11 +158,15 @@ class Dataset:
     @lazy_property
     def sha256(self) -> str:
         """A hash of every number, with which a run detects that its data has changed."""
+        key = self._digest(identity_of) if isinstance(self.x, LazySamples) and self.x.rows.content else ""
+        return str(measured_on(self.x, [key], lambda: {"sha256": np.array(self._digest(_hashed))})["sha256"])
+
+    def _digest(self, hashed: Callable[[Tensor], Iterator[Array]]) -> str:
         digest = hashlib.sha256(repr((self.classes, self.input_shape)).encode())
         if self.kind != "classes":
             digest.update(repr((self.kind, tuple(self.y.shape[1:]))).encode())
         for tensor in (self.x, self.y, self.test_x, self.test_y):
-            for numbers in _hashed(tensor):
+            for numbers in hashed(tensor):
                 digest.update(np.ascontiguousarray(numbers).data)
         if self.domain is not None and self.test_domain is not None:
             digest.update(repr(self.domains).encode())
@@ -183,8 +187,14 @@ class Dataset:
         if not self.x.is_floating_point():
             self._refuse(f"samples are {self.x.dtype}, which data.standardise cannot scale; leave it out")
         if per_channel and self.has_images:
-            measured = chunk_slices(self.x)[:: -(-self.x.numel() // MEASURED_NUMBERS)]
-            scaling = Scaling.of_channels(self.x[part] for part in measured)
+            parts = chunk_slices(self.x)[:: -(-self.x.numel() // MEASURED_NUMBERS)]
+
+            def measure() -> Measurement:
+                made = Scaling.of_channels(self.x[part] for part in parts)
+                return {"mean": made.mean.numpy(), "deviation": made.deviation.numpy()}
+
+            found = measured_on(self.x, ("channels", parts), measure)
+            scaling = Scaling(torch.tensor(found["mean"]), torch.tensor(found["deviation"]))
         else:
             scaling = self._own_scaling
         return replace(
@@ -248,3 +258,19 @@ def _hashed(x: Tensor) -> Iterator[Array]:
 
 FAR = 10.0
 """Between standard deviations, as a factor."""
+
+
+def identity_of(x: Tensor) -> Iterator[Array]:
+    """Yield arrays that determine the samples, without reading them if a hash of their source is known."""
+    if isinstance(x, LazySamples) and x.rows.content:
+        yield from (np.frombuffer(x.rows.content.sha256.encode(), np.uint8), x.rows.numbers.numpy())
+        yield from (each.numpy() for scaling in x.rows.scalings for each in (scaling.mean, scaling.deviation))
+    else:
+        yield from _hashed(x)
+
+
+def measured_on(x: Tensor, facts: Iterable[object], measure: Callable[[], Measurement]) -> Measurement:
+    """Make a measurement that depends on x and the facts, unless it is known from the coordinator or an earlier run."""
+    if isinstance(x, LazySamples) and x.rows.content:
+        return x.rows.content.measure_once([*identity_of(x), *facts], measure)
+    return measure()

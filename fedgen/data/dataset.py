@@ -11,8 +11,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.lazy_samples import LazySamples, chunks, reader_of
+from fedgen.basics.lazy_samples import LazySamples, Measurement, chunks, reader_of
 from fedgen.contracts.dataset import Dataset as Dataset
+from fedgen.contracts.dataset import identity_of, measured_on
 
 
 class Source(ABC):
@@ -48,8 +49,12 @@ def twins(x: Tensor, others: Tensor) -> int:
             return int(np.isin(_fingerprints(others), _fingerprints(x)).sum())
         if any(readers):  # comparing them would read all samples again
             return 0
-        known = {value for part in chunks(x) for value in _sums(part.flatten(1).numpy()).tolist()}
-        return sum(value in known for part in chunks(others) for value in _sums(part.flatten(1).numpy()).tolist())
+
+        def measure() -> Measurement:
+            known, wanted = ([_sums(part.flatten(1).numpy()) for part in chunks(each)] for each in (x, others))
+            return {"twins": np.array(np.isin(np.concatenate(wanted), np.concatenate(known)).sum())}
+
+        return int(measured_on(x, identity_of(others), measure)["twins"])
     first, second = (samples.reshape(len(samples), -1).numpy() for samples in (x, others))
     step = max(1, first.size // MOST)
     near, far = (_sums(samples[:, ::step]) for samples in (first, second))

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.lazy_samples import Reader
+from fedgen.basics.lazy_samples import Content, Measurement, Reader
 from fedgen.data import scan
 from fedgen.data.images import as_stored, open_image, pixels_of
 from fedgen.errors import SettingError
-from fedgen.files.measurements import GIVEN, TAKEN, Measurement, cached, key_of
+from fedgen.files.measurements import GIVEN, TAKEN, cached, key_of, measure_once
 from fedgen.files.progress import count_sample
 from fedgen.machine.faults import MachineFault
 
@@ -27,7 +27,7 @@ class ImageFiles(Reader):
     """Reads image files, resized to `size` (height and width) if that is given.
 
     Attributes:
-        content: A hash of all images, after `scanned`.
+        content: The hash of all images, after `scanned`.
     """
 
     is_hashed_whole = True
@@ -50,7 +50,8 @@ class ImageFiles(Reader):
         listing = key_of([file.removeprefix(prefix) for file in self.files], sizes, self.size, self.reading)
         key = key_of(listing, prefix, modified, changed, pillow, scan.KEPT_BYTES)
         found = GIVEN.get(listing) or cached(key, lambda: self._scan(folder.name), int(changed.max()) + STAMP_NS)
-        kept, self.fingerprints, self.content = found["kept"], found["fingerprints"], str(found["content"])
+        kept, self.fingerprints = found["kept"], found["fingerprints"]
+        self.content = Content(str(found["content"]), measure_once)
         self.shape, self.dtype = kept.shape[1:], kept.dtype
         if len(kept):
             return torch.from_numpy(kept)

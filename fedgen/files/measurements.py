@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from fedgen.basics.arrays import Array
+from fedgen.basics.lazy_samples import Measurement
 from fedgen.files.atomic import Unwritable, is_read_only, whole
 from fedgen.version import __version__
-
-Measurement = Mapping[str, Array]
 
 CACHE_BYTES = 4 << 30
 """The size of the cache beyond which the entries that were used longest ago are deleted."""
@@ -38,8 +36,9 @@ def key_of(*facts: object) -> str:
     return digest.hexdigest()
 
 
-def measure_once(key: str, measure: Callable[[], Measurement]) -> Measurement:
+def measure_once(facts: Iterable[object], measure: Callable[[], Measurement]) -> Measurement:
     """Return the coordinator's measurement, else the cached one, else a new one."""
+    key = key_of(*facts)
     TAKEN[key] = GIVEN.get(key) or cached(key, measure)
     return TAKEN[key]
 

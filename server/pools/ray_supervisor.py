@@ -27,6 +27,7 @@ from fedgen.server.pools.pool import (
 from fedgen.server.pools.ray_broadcast import PULSE, Ref, SharedInput, Token
 from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.pools.ray_workers import (
+    SLOW_START,
     Machines,
     RayWorker,
     WorkerPlaces,
@@ -299,9 +300,12 @@ class RaySupervisor:
             self._answered = now
         elif now - self._answered > self._worker_timeout_s:
             limit = f"runtime.worker_timeout_s = {self._worker_timeout_s:g}"
-            raise FedgenError(f"no Ray worker answered within {limit}: {self._room.shortage()}")
+            raise FedgenError(f"no Ray worker answered within {limit}: {self._why_missing()}")
         if running < len(self._slots) or running != self._said or self._grows:
             self._report_count(running, now)
+
+    def _why_missing(self) -> str:
+        return SLOW_START if all(slot.node for slot in self._slots) else self._room.shortage()
 
     def _waits_for_other_runs(self) -> bool:
         """Return whether no worker has a node because the concurrent runs of a study ask for more than there is."""
@@ -335,7 +339,7 @@ class RaySupervisor:
         if running == wanted:
             self._on_event("workers", f"all {counted(wanted, 'Ray worker')} run", running=running, wanted=wanted)
         elif running >= room or all(slot.greeted or now - slot.since > PATIENCE_S for slot in self._slots):
-            shortage = f"{running} of {counted(wanted, 'Ray worker')} run: {self._room.shortage()}"
+            shortage = f"{running} of {counted(wanted, 'Ray worker')} run: {self._why_missing()}"
             self._on_event("workers", shortage, running=running, wanted=wanted)
         else:
             return

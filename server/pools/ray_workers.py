@@ -152,6 +152,9 @@ def lost(error: Exception) -> WorkLost:
     return WorkLost(f"a result of a worker was lost with its machine ({type(error).__name__})")
 
 
+SLOW_START = "they are slow to start, or hang"
+
+
 @dataclass(frozen=True)
 class WorkerPlaces:
     """cpus: of the cluster that one worker takes; 0 in a Ray that was started for the run, which has room for all.
@@ -200,7 +203,7 @@ class WorkerPlaces:
         if self.per_gpu:
             wanted += [("GPU", "a GPU" if self.per_gpu == 1 else f"1/{self.per_gpu} of a GPU")]
         if not wanted:
-            return "they are slow to start, or hang"
+            return SLOW_START
         has = self.ray.cluster_resources()
         free = self.ray.available_resources()
         phrases = [f"{counted(int(has.get(name, 0)), name)}, {free.get(name, 0):g} of them free" for name, _ in wanted]
