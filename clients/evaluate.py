@@ -211,7 +211,7 @@ def _models(federation: Federation, measuring: Measuring, members: Members) -> T
     model = measuring.state["model"]
     start = model if model.dim() == 1 else canonical(rows_at(model, _places(members)))
     block = federation.block(members.clients, start, members.client_state, measuring.round)
-    models = method.own_models(block)
+    models = method.own_models(replace(block, server_state=measuring.state) if model.dim() == 1 else block)
     broadcast = method.broadcast(measuring.state, measuring.round)
     steps = federation.experiment.federation.finetune_steps
     if not steps or broadcast.phase != "train":

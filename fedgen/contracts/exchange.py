@@ -88,6 +88,7 @@ class Block:
         client_state: {name: [n, ...]}, as each client's last admitted update left it.
         round: The round number.
         streams: The random streams of the experiment.
+        server_state: The server's whole state, when `Method.own_models` is asked for evaluation or prediction.
     """
 
     clients: Tensor
@@ -97,6 +98,7 @@ class Block:
     client_state: Tensors
     round: int
     streams: Streams
+    server_state: Tensors = field(default_factory=dict)
 
     @property
     def x(self) -> Tensor:

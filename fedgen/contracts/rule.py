@@ -346,12 +346,17 @@ class Derived:
         layout: The layout of a derived row.
         reference: [d].
         root: [d], derived from the server's own row, if the rule uses one.
+        groups: int64[n]. If given, only the rows in `group` are aggregated, and the rule has a memory for each group.
+            A group with fewer rows than the rule needs has the aggregate 0.
+        group: The group to aggregate.
     """
 
     rows: Tensor
     layout: Layout
     reference: Tensor
     root: Tensor | None = None
+    groups: Tensor | None = None
+    group: int = 0
 
 
 @dataclass(frozen=True)

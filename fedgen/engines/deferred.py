@@ -34,7 +34,7 @@ class Deferred(Stacked):
     """Like `stacked`, but linear layers accumulate a few SGD steps before writing weights: fastest for wide layers."""
 
     def train(self, task: Task) -> Trained:
-        if not _defers(task):
+        if task.turns[0].goal.term or not _defers(task):
             return super().train(task)
         late = Late(task)
         trained = late.train()

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedgen.basics.lazy_samples import LazySamples
 from fedgen.contracts import Samples
-from fedgen.engines.stacked import leaves_of
+from fedgen.engines.stacked import Stacked, leaves_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
@@ -41,6 +41,8 @@ class Native:
         return bool(perceptron_of(model).dropouts)
 
     def train(self, task: Task) -> Trained:
+        if task.turns[0].goal.term:
+            return Stacked().train(task)
         count = _at_once(task)
         return _trained(task) if count >= len(task.start) else joined([_trained(part) for part in task.parts(count)])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from fedgen.engines.lockstep import Step, StepGradients, in_lockstep
 from fedgen.engines.objectives import Objective, objective_of
 from fedgen.errors import SettingError
-from fedgen.models.goals import AlternatingModel, Goal
+from fedgen.models.goals import AlternatingModel, Goal, LossTerm
 from fedgen.models.model import Model
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -70,7 +70,7 @@ def gradients_of(model: Model, goal: Goal) -> StepGradients:
     Raises SettingError where the model has no stacked form.
     """
     if not _in_turns(model):
-        return network_of(model).gradients_of
+        return partial(network_of(model).gradients_of, term=goal.term)
     from fedgen.engines.backward.turns import Game
 
     return Game(model).gradients_of(goal)
@@ -80,12 +80,13 @@ def gradients_of(model: Model, goal: Goal) -> StepGradients:
 class Network:
     """A sequence of stacked layers and the objective at its end.
 
-    first: the first layer with parameters, where backward ends; columns {name: (columns of a row, shape)} of each
+    first, last: the first and last layer with parameters; columns {name: (columns of a row, shape)} of each
     parameter.
     """
 
     layers: tuple[Layer, ...]
     first: int
+    last: int
     objective: Objective
     columns: dict[str, tuple[slice, tuple[int, ...]]]
 
@@ -93,7 +94,7 @@ class Network:
     def draws(self) -> bool:
         return any(isinstance(layer, Dropout) for layer in self.layers)
 
-    def gradients_of(self, step: Step) -> Tensor:
+    def gradients_of(self, step: Step, term: LossTerm | None = None) -> Tensor:
         """As `lockstep.StepGradients`."""
         parameters = self.views(step.rows[:1] if step.common else step.rows)
         targets = self.views(step.gradients)
@@ -101,16 +102,21 @@ class Network:
         real = step.real
         saved = []
         draws = Draws(step.generators, step.sizes)
-        for layer in self.layers:
-            x, kept = layer.forward(parameters, x, draws)
-            saved.append(kept)
-        losses, dy = self.objective(x, step.y.numpy())
         weights = real / step.sizes[:, None].astype(np.float32)
+        extra: Array | float = 0.0
+        added: dict[int, Array] = {}  # layer -> the term's gradient at its output
+        for place, layer in enumerate(self.layers):
+            inputs, (x, kept) = x, layer.forward(parameters, x, draws)
+            saved.append(kept)
+            if term and place == self.last:
+                extra, added[place - 1], added[place] = _differentiate(term, inputs, x, step.y, weights)
+        losses, dy = self.objective(x, step.y.numpy())
         dy *= weights.reshape(*weights.shape, *[1] * (dy.ndim - 2))
         for place in reversed(range(self.first, len(self.layers))):
+            dy = dy + added[place] if place in added else dy
             dx = self.layers[place].backward(parameters, saved[place], dy, targets, place > self.first)
             dy = dy if dx is None else dx
-        return torch.from_numpy((losses * real).sum(1))
+        return torch.from_numpy(((losses + extra) * real).sum(1))
 
     def losses(self, rows: Tensor, x: Array, y: Array, real: Array) -> Array:
         """float64[n]: mean losses of rows[n, d] over the real[n, b] samples of x[n, b, ...], as in evaluation."""
@@ -128,6 +134,15 @@ class Network:
         return {name: array[:, part].reshape(len(array), *shape) for name, (part, shape) in self.columns.items()}
 
 
+def _differentiate(term: LossTerm, features: Array, outputs: Array, y: Tensor, weights: Array) -> list[Array]:
+    """Return a term's values [n, b], and the gradients of their weighted sum in the features and the outputs."""
+    inputs = [torch.tensor(each, requires_grad=True) for each in (features, outputs)]
+    with torch.enable_grad():
+        values = term(inputs[0].flatten(0, 1), inputs[1].flatten(0, 1), y.flatten(0, 1)).view(weights.shape)
+        total = (values * torch.from_numpy(weights)).sum()
+    return [each.detach().numpy() for each in (values, *torch.autograd.grad(total, inputs, materialize_grads=True))]
+
+
 @lru_cache(maxsize=8)
 def network_of(model: Model) -> Network:
     """The stacked form of a model.
@@ -136,11 +151,11 @@ def network_of(model: Model) -> Network:
     """
     leaves = leaves_of(model.module, "")
     layers = tuple(_layer(leaf, prefix) for prefix, leaf in leaves)
-    first = next(place for place, (_, leaf) in enumerate(leaves) if list(leaf.parameters()))
+    trained = [place for place, (_, leaf) in enumerate(leaves) if list(leaf.parameters())]
     objective = objective_of(model.loss)
     if objective is None:
         raise SettingError("training.engine 'stacked' does not know this model.loss; use engine 'vmap'")
-    return Network(layers, first, objective, model.layout.columns)
+    return Network(layers, trained[0], trained[-1], objective, model.layout.columns)
 
 
 def leaves_of(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:

@@ -67,7 +67,8 @@ def gradients_of(model: Model, goal: Goal, recordings: Recordings | None = None)
         rows = step.rows[:1] if step.common else step.rows
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
         name = (model, goal.name, step.common)
-        losses = known(name, partial(compute, step.common), inputs, step.gradients)
+        direct = partial(compute, step.common)  # a recording would keep the tensors that a term has captured
+        losses = direct(*inputs, step.gradients) if goal.term else known(name, direct, inputs, step.gradients)
         sums: Tensor = losses * step.counts
         return sums
 

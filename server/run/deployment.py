@@ -18,10 +18,8 @@ from fedgen.federation.resolve import check_nothing_read_off
 from fedgen.files.atomic import whole
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
-from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import Star
-from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of
 from fedgen.server.run.cluster_plan import check_cluster
 from fedgen.server.run.ending import notes_after
@@ -47,7 +45,12 @@ class Deployment:
         if traits is not None and (own := registry.loop_for(traits, mode)):
             loop: Loop = own()
             return loop
-        return Star() if mode == "star" else Gossip() if experiment.gossip.clock == "rounds" else VirtualTime()
+        if mode == "star":
+            return Star()
+        from fedgen.server.rounds.gossip import Gossip
+        from fedgen.server.rounds.virtual_time import VirtualTime
+
+        return Gossip() if experiment.gossip.clock == "rounds" else VirtualTime()
 
     def plan(self, experiment: Experiment, build: Builder) -> tuple[Experiment, Builder]:
         """Return the effective experiment and its builder for `--check`, without contacting anybody."""

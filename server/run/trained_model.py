@@ -122,7 +122,16 @@ class Stored:
         start = agreement.shown(state)["model"][None]
         samples = Samples.of(self.alike.x[:1, None], self.alike.y[:1, None])
         kept = run_state.clients.take(chosen)
-        block = Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, agreement.streams)
+        block = Block(
+            chosen,
+            start,
+            samples,
+            self.counts[chosen],
+            kept,
+            run_state.round,
+            agreement.streams,
+            {} if gossip else state,
+        )
         return agreement.method.own_models(block)[0]
 
     def _number(self, client: str) -> int:
