@@ -35,5 +35,5 @@ def check_machine(error: BaseException) -> None:
         if isinstance(cause, ImportError):
             raise MachineFault(f"{format_exception(cause)}; {INSTALL}") from error
         file = str(cause.filename or "") if isinstance(cause, OSError) else ""
-        if cause is not None and file and _absent_files is not None and file not in _absent_files:
+        if file and _absent_files is not None and file not in _absent_files:
             raise MachineFault(format_exception(cause), file) from error
