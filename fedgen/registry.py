@@ -35,7 +35,7 @@ Maker = Callable[..., Any]
 T = TypeVar("T", bound=Maker)
 
 HOMES = {
-    "dataset": ("data", "tables", "sites"),
+    "dataset": ("data", "flower", "tables", "sites"),
     "partition": ("data",),
     "feature_skew": ("data",),
     "text_encoder": ("models",),
@@ -45,7 +45,7 @@ HOMES = {
     "subset": ("models",),
     "loss": ("evaluation",),
     "metric": ("evaluation",),
-    "method": ("methods", "fedsyn", "spsa", "tables"),
+    "method": ("methods", "flower", "fedsyn", "spsa", "tables"),
     "wrapper": ("methods", "ggeur"),
     "optimizer": ("training",),
     "schedule": ("training",),
@@ -79,13 +79,17 @@ ADAPTED = {"dataset": "fedgen.data.imported:source_of", "model": "fedgen.models.
 """Kinds for which a user may name another type of object -> the function that adapts it."""
 
 PLUGINS = {
+    "flower_app": "fedgen.flower.server.folder:tables_of_app",
     "cross_silo": "fedgen.sites.server.deployment:CrossSilo",
     "tables": "fedgen.tables.interface:INTERFACE",
     "table_intake": "fedgen.tables.table_intake:TableIntake",
 }
 """Name -> the object through which all other packages use a plug-in. It is imported on first use."""
 
-LOOPS = {"replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStar", "gossip": "fedgen.spsa.flooding_loop:Flooding"}}
+LOOPS = {
+    "own_server": dict.fromkeys(("star", "gossip"), "fedgen.flower.server.loop:AppLoop"),
+    "replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStar", "gossip": "fedgen.spsa.flooding_loop:Flooding"},
+}
 """Trait of a method -> mode -> the loop that runs such a method in place of the usual one."""
 
 TABLES = (".csv", ".tsv", ".xlsx", ".parquet")

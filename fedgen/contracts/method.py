@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from torch import Tensor
 
@@ -37,6 +37,9 @@ class Traits:
             first columns of the model.
         suggested: Defaults for keys of [training] that the experiment does not set.
         once: It finishes in the setup phase, so the run has no rounds.
+        own_data: Its clients load their own training data, so the partition is not used.
+        own_server: Its own code runs the rounds and holds the model, so a run cannot be resumed.
+        implied: implied(parameters) returns the values {table: {key: value}} that settings have with this method.
     """
 
     in_turns: bool = False
@@ -45,6 +48,9 @@ class Traits:
     running_mean: str = ""
     suggested: Mapping[str, object] = field(default_factory=dict)
     once: bool = False
+    own_data: bool = False
+    own_server: bool = False
+    implied: Callable[[Mapping[str, Any]], Mapping[str, Mapping[str, object]]] | None = None
 
     @property
     def predicts(self) -> bool:

@@ -41,10 +41,15 @@ def check_takes(setting: str, kind: str, name: str, part: Callable[..., object],
     )
 
 
+def has_own_data(experiment: Experiment) -> bool:
+    """Return whether the clients load their own training data instead of the partition's."""
+    return bool(registry.declared("method", experiment.training.method.name).traits.own_data)
+
+
 def check_targets(experiment: Experiment, targets: Targets) -> None:
     """Raises SettingError with all parts that are not made for the kind of targets that the data have."""
     chosen = [
-        ("data.partition", "partition", experiment.data.partition.name),
+        *([] if has_own_data(experiment) else [("data.partition", "partition", experiment.data.partition.name)]),
         ("training.method", "method", experiment.training.method.name),
         *(("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers),
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),

@@ -94,7 +94,7 @@ class Federation(Agreement):
         here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
         agreed = torch.nn.functional.pad(division.counts, (0, len(roots)))
         self.counts = torch.where(here > 0, here, agreed)
-        if self.declared.traits.gradients:
+        if self.declared.traits.gradients and not self.declared.traits.own_data:
             check_batches(experiment, self.learner.model, self.counts.tolist(), self.root)
         self._x = lazy_samples.on_device(data.x, self.learner.device)
         self._y = data.y.to(self.learner.device)
@@ -186,6 +186,9 @@ class Federation(Agreement):
     @property
     def holdings(self) -> Holdings:
         """The distribution of the samples over the clients, as far as this process knows it."""
+        if self.declared.traits.own_data:
+            unknown = torch.zeros(len(self.shards), 0, dtype=torch.int64)
+            return Holdings(self.dataset.kind, (), unknown, unknown.sum(1))
         if self.experiment.apart:
             counts = self.division.class_counts
             known = () if counts is None else self.dataset.classes

@@ -43,7 +43,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         ]
     checks = [_recipe, _unlearning, _undefended, _schedule, _untested, too_low, _kept, _without_weights, _edge_data]
     first = filter(None, [_scale(federation)] if of_training_samples else [])  # which spoils a run
-    if of_training_samples:
+    if of_training_samples and not federation.declared.traits.own_data:
         checks += [_lists, _single, _classes, _unjudged, _held, _large_targets, _drawn_once, _decayed]
         checks += [_twins] if of_data else []
     return [

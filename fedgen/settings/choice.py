@@ -247,6 +247,18 @@ def with_rounds(tables: Mapping[str, object]) -> Table:
     return {**tables, "federation": {"rounds": 0, **federation}, **held_out}
 
 
+def with_implied(tables: Mapping[str, object]) -> Table:
+    """Return the tables with the values that their method implies for keys that they do not set."""
+    training, filled = tables.get("training"), dict(tables)
+    method = training.get("method") if isinstance(training, Mapping) else None
+    if (declared := _declared(method)) and declared.traits.implied:
+        params = method.params if isinstance(method, Choice) else method if isinstance(method, Mapping) else {}
+        for name, keys in declared.traits.implied(params).items():
+            if isinstance(given := tables.get(name, {}), Mapping):
+                filled[name] = {**keys, **given}
+    return filled
+
+
 def with_language_defaults(tables: Mapping[str, object]) -> Table:
     """Return the tables with the loss, metrics and partition of a data set of next tokens, unless they name others.
 

@@ -28,6 +28,7 @@ from fedgen.settings.choice import (
     name_of,
     replicated,
     with_gan_defaults,
+    with_implied,
     with_language_defaults,
     with_optimizer,
     with_rounds,
@@ -268,7 +269,7 @@ class Experiment(SettingsInUse, Section):
         try:
             if isinstance(training := tables.get("training", {}), Mapping):
                 tables["training"] = with_optimizer(training, tables.get("model"))
-            super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(tables))))
+            super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(with_implied(tables)))))
         except ValidationError as error:
             raise SettingError("\n".join(map(old.named, explained(error, Experiment)))) from error
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):

@@ -223,7 +223,23 @@ def _has_plain_sgd(setup: Setup) -> bool:
     return any(not each.params.get("momentum") for each in setup.choices("training.optimizer", "sgd"))
 
 
-FLOWER, SPSA = method("flower"), method("spsa")
+def _contradicts_method(setup: Setup) -> Match | None:
+    implied = setup.declared("training.method").traits.implied
+    tables = implied(setup["training.method"].params) if implied else {}
+    values = {f"{table}.{key}": value for table, keys in tables.items() for key, value in keys.items()}
+    found = tuple(key for key, value in values.items() if getattr(setup[key], "name", setup[key]) != value)
+    return Match(", ".join(map(setup.phrase, found)), found) if found else None
+
+
+FLOWER, FLOWER_APP, SPSA = method("flower", "flower_app"), method("flower_app"), method("spsa")
+NO_FLOWER_APP = feature("another method than `flower_app`", lambda s: not FLOWER_APP.find(s), "training.method")
+NOT_IMPLIED = Feature(
+    "`data.dataset`, `data.validation`, `training.block`, `engine`, `federation.rounds`, `cohort`", _contradicts_method
+)
+RESUMING = feature("`fedgen resume`", lambda s: s.built("resumes"))
+MODEL_COMMANDS = feature("`fedgen predict`, `export`, `sample`, `audit` or `replay`", lambda s: s.built("uses_model"))
+MASKED_REPLIES = feature("securely aggregated replies", lambda s: s.built("masked_replies"))
+NO_MODEL_REPLIES = feature("training replies without floating-point arrays", lambda s: s.built("replies_without_model"))
 CUSTOM_LOOP = given("training.fit") | FLOWER
 NOT_SPSA = feature("a custom method", lambda s: not SPSA.find(s))
 NOT_SGD = feature("a method other than `sgd`", lambda s: s["training.method"].name != "sgd", "training.method")

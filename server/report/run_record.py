@@ -160,7 +160,7 @@ class RunFolder(StoredRun):
     @property
     def used_partition(self) -> Partition | None:
         """The partition, unless the clients did not train on it: a Flower app loads its own data."""
-        return None if self.setting("training", "method.name") == "flower" else self.partition
+        return None if self.setting("training", "method.name") in ("flower", "flower_app") else self.partition
 
     @property
     def num_clients(self) -> int | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from time import perf_counter
 from typing import ClassVar
 
@@ -28,6 +29,7 @@ from fedgen.server.rounds.tables import LocalTables, NodeTables
 from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
+from fedgen.server.store.model_file import write_model
 from fedgen.server.words import members_of, round_name
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
@@ -141,6 +143,21 @@ class Stopwatch:
         self._last = now
 
 
+@dataclass(frozen=True)
+class Control:
+    """What a runner offers its loop.
+
+    Attributes:
+        run_rounds: Calls `Loop.run_round` for each remaining round, and commits it.
+        commit: Logs and reports a round that the loop has run by itself.
+        note: Logs and shows a remark.
+    """
+
+    run_rounds: Callable[[], None]
+    commit: Callable[[RoundRecord], None]
+    note: Callable[[str], None]
+
+
 class Loop(ABC):
     """One class for each mode and clock. Between rounds, its own state is `RunState.loop_state`.
 
@@ -148,6 +165,7 @@ class Loop(ABC):
     """
 
     end_to_end_encrypted: ClassVar[bool] = False
+    resumable: ClassVar[bool] = True
 
     def check(self, federation: Federation) -> None:
         """Raises SettingError if the loop cannot run this federation; called before anything is written."""
@@ -175,6 +193,10 @@ class Loop(ABC):
         """Return the pool on which the rounds run, given that of the backend."""
         return pool
 
+    def run(self, session: Session, control: Control) -> None:
+        """Run all remaining rounds. A loop that decides itself when they begin and end overrides this."""
+        control.run_rounds()
+
     @abstractmethod
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
         """Run the next round. `session.run_state` changes at its end, when nothing can interrupt it, or not at all.
@@ -185,6 +207,12 @@ class Loop(ABC):
     @abstractmethod
     def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
         """[d]: the model that a run writes after that round."""
+
+    def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
+        """Write the final model. Raises Unwritable."""
+        if not self.end_to_end_encrypted:
+            row = self.final_model(federation, federation.shown(run_state.state), run_state.round - 1)
+            write_model(path, federation, row, metadata)
 
     def current_model(self, session: Session, round: int) -> Tensor:
         """The same of the state after the round that has just ended, while the workers are there to compute it."""

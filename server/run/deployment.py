@@ -72,7 +72,7 @@ class Deployment:
 
     def check(self, federation: Federation, begins: bool) -> None:
         """Raise SettingError if the data or the machines do not allow the run."""
-        if not begins:
+        if not begins or federation.declared.traits.own_server:  # whose data and model are unknown
             return
         experiment = federation.experiment
         check_nothing_read_off(experiment, federation.facts, federation.method)
@@ -85,6 +85,8 @@ class Deployment:
 
     def write_files(self, folder: Path, federation: Federation) -> None:
         """Record in a new run folder who the participants are."""
+        if federation.declared.traits.own_data:
+            return
         with whole(folder / file_names.SHARDS) as scratch:
             scratch.write_bytes(packed_lists(federation.division.whole, federation.owners, federation.dataset.places))
 

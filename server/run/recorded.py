@@ -41,6 +41,7 @@ from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import read_object
+from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
 from fedgen.version import __version__
 
@@ -208,6 +209,7 @@ class Recorded:
 
         Raises SettingError if a file of the user's has changed, or the data are not there any more.
         """
+        check_situation(experiment, uses_model=True)
         self.check_code(experiment)
         return deployment_of(experiment).rebuild(self.folder, experiment)
 

@@ -23,7 +23,7 @@ from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, Usage, WorkLost, default_workers
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.rounds.collect_exhibits import note_exhibits
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.spending import draws_noise, overspent
 from fedgen.server.run import guard
 from fedgen.server.run.backend import Backend
@@ -159,12 +159,14 @@ class Runner:
         pool = self.loop.wrap_pool(Counted(self._pool(journal, backend), self.observers.backlog))
         self.observers.doing("")
         try:
-            if self._nodes:
+            if self._nodes and not self.federation.declared.traits.own_server:
                 plan = checked_plan(self.federation, run_state.state, run_state.round, self._nodes, self._all_started)
                 self._note(journal, "note", plan)
             spare = Spare(common=backend.name == "processes")
             given_up, stopping = self.recovery.given_up, self.recovery.stopping
-            self._rounds(Session(self.federation, pool, run_state, journal, given_up, spare, stopping))
+            session = Session(self.federation, pool, run_state, journal, given_up, spare, stopping)
+            run_rounds, commit = partial(self._rounds, session), partial(self._commit, session)
+            self.loop.run(session, Control(run_rounds, commit, partial(self._note, journal, "note")))
             if not self._rounds_left(run_state):
                 for note in self.deployment.notes_after(self.federation, run_state.state):
                     self._note(journal, "note", note)
@@ -217,20 +219,25 @@ class Runner:
         before = run_state.ledger
         self._usage.split(0.0)  # what the workers did between the rounds
         record = deterministic_if_possible(lambda: self._attempt(session, due))
+        # A noisy result may be released only once, so it is saved before it is reported.
+        self._commit(session, record, run_state.ledger is not before and not self.federation.facts.repeatable_noise)
+        return True
+
+    def _commit(self, session: Session, record: RoundRecord, at_once: bool = False) -> None:
+        """Log a round, write a checkpoint if one is due or `at_once`, and report the round to the observers."""
+        run_state, journal, experiment = session.run_state, session.journal, self.federation.experiment
         for note in take_gpu_notes():
             self._note(journal, "note", note)
         if parts := self._usage.split(sum(record.seconds.values())):
             record = replace(record, worker_seconds=parts)
         with self.interrupt.postponed():
             run_state.clients.settle(sum(node.store_bytes for node in self._nodes) // 2 or None)
-            if due and experiment.tracking.report and not self.loop.end_to_end_encrypted:
+            if record.evaluated and experiment.tracking.report and not self.loop.end_to_end_encrypted:
                 note_exhibits(session, record, self.observers.note)
             self.recovery.stopping = session.stopping = self.recovery.stopping.after(record.round, record.metrics)
             note_end(journal, self.federation, record, self.recovery.stopping)
             journal.commit(record)
             self.recovery.best.see(record, session)
-            # A noisy result may be released only once, so it is saved before it is reported.
-            at_once = run_state.ledger is not before and not self.federation.facts.repeatable_noise
             if (
                 at_once
                 or self.loop.saves_every_round(session)
@@ -243,7 +250,6 @@ class Runner:
         if self._reported is None or record.round > self._reported:
             self._reported = record.round
             self.observers.round(record)
-        return True
 
     def _attempt(self, session: Session, evaluate: bool) -> RoundRecord:
         session.journal.drop_round()  # of an attempt with a GPU kernel that is not deterministic

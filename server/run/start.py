@@ -31,6 +31,7 @@ from fedgen.server.run.result import RunStopped as RunStopped
 from fedgen.server.run.runner import Runner
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.store import file_names, own_sources, run_folder
+from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
 
@@ -68,7 +69,7 @@ def run(
     interrupt = Interrupt()
     if not isinstance(experiment, Experiment):
         file = Path(experiment)
-        search_path = (str(file.resolve().parent), *search_path)
+        search_path = (experiment_file.home_of(file), *search_path)
         registry.search_in(search_path)
         text = experiment_file.read_text(file)
         experiment = experiment_file.load_experiment(file)
@@ -126,6 +127,7 @@ def resume(
     registry.search_in(recorded.search_path)
     changes = {**(overrides or {}), **({} if rounds is None else {"federation.rounds": rounds})}
     experiment = recorded.experiment(changes)
+    check_situation(experiment, resumes=True)
     observers = with_view(observers)
     watchers = watching(experiment, observers)
     code, changed = recorded.accept_code(experiment, accept_code)

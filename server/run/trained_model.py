@@ -42,6 +42,7 @@ from fedgen.server.run.recorded import Recorded
 from fedgen.server.store import checkpoint, file_names, own_sources
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.run_folder import read_object
+from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.predictions import BETWEEN, Predictions
 
@@ -269,6 +270,7 @@ def trained_model(folder: Path, client: str | int | None = None, best: bool = Fa
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
+    check_situation(experiment, uses_model=True)
     if own_sources.named_modules(experiment):
         recorded.check_code(experiment)
     if _makes_samples(experiment):

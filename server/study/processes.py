@@ -124,13 +124,14 @@ def leading(metrics: object, hides_test: bool = False) -> str:
 def run_job(job: Job, connection: Connection) -> Ended:
     """Execute a run to its end, from its checkpoint if it has one."""
     from fedgen.server.report.page import write_report
+    from fedgen.server.run.loops import loop_of
     from fedgen.server.run.result import RunFailed, RunStopped
     from fedgen.server.run.start import resume, run
 
     install_main(job.main)
     reporter = Reporter(job.name, connection, job.hides_test)
     try:
-        if (job.folder / RESOLVED).exists():
+        if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
             own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
             changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
             rounds = job.experiment.federation.rounds

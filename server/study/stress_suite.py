@@ -176,7 +176,8 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table]) -> dict[str, str
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {attack.name!r}").lstrip(": ")
             continue
-        if attack.name == "statistics" and not federation.method.layout.statistics:
+        has_statistics = federation.method.layout.statistics or federation.declared.traits.own_server  # which may
+        if attack.name == "statistics" and not has_statistics:
             reasons[name] = "the model has no running statistics"
         elif _is_backdoor(attack.name) and "accuracy" not in federation.learner.model.metrics:
             reasons[name] = 'the success of a backdoor needs "accuracy" among model.metrics'

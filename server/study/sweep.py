@@ -23,7 +23,7 @@ from fedgen.machine.device import device_name
 from fedgen.server.compare.differences import decisive, is_within
 from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings
-from fedgen.server.experiment_file import read_text
+from fedgen.server.experiment_file import home_of, read_text
 from fedgen.server.pools.pool import Interrupt, cores
 from fedgen.server.run import guard as signals
 from fedgen.server.screen.study_view import StudyView
@@ -102,7 +102,7 @@ def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[s
     if isinstance(experiment, Experiment):
         return _given(experiment), "experiment", []
     path = Path(experiment)
-    return tables_of(read_text(path), str(path)), str(path), [str(path.resolve().parent)]
+    return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
 
 
 def study_of(

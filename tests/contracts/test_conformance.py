@@ -618,7 +618,7 @@ def test_poison_does_not_depend_on_who_else_is_in_the_block(
 @pytest.fixture(params=wrapped("method", "wrapper"))
 def method_name(request: pytest.FixtureRequest) -> str:
     name: str = request.param
-    if name.split()[-1] == "flower":
+    if name.split()[-1].startswith("flower"):
         pytest.skip("it needs an app; tests/methods/test_flower_clients.py has some")
     if registry.find("method", name.split()[-1]).traits.once:
         pytest.skip("it has no rounds; tests/methods/test_marginals.py plays its exchanges")
@@ -947,7 +947,7 @@ def test_a_data_set_loads_alike_or_says_what_is_missing(
         with pytest.raises(SettingError, match="the data stays at the sites; start with `fedgen run"):
             source.load(tmp_path)
         return
-    if name != "digits":
+    if name not in ("digits", "app"):
         with pytest.raises(SettingError, match=re.escape(str(tmp_path))) as raised:
             source.load(tmp_path)
         assert "runtime.data_dir" in str(raised.value)

@@ -113,7 +113,9 @@ def fedgen_problem(arguments: list[str]) -> str:
         return said.getvalue() if end.code else ""
     try:
         given = [parse_values(text) for text in getattr(parsed, "set", [])]
-        parse_experiment(starter(), overrides={key: values[0] for key, values in given})
+        is_app = getattr(parsed, "file", "").endswith("/")
+        text = '[training]\nmethod = "flower_app"' if is_app else starter()
+        parse_experiment(text, overrides={key: values[0] for key, values in given})
     except SettingError as error:
         return str(error)
     file = Path(getattr(parsed, "file", ""))

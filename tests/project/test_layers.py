@@ -30,14 +30,15 @@ UPPER_PARTS = {
     "fedgen.sites.client": "fedgen.clients",
     "fedgen.sites": "fedgen.server",
     "fedgen.tables.audit": "fedgen.server",
+    "fedgen.flower.server": "fedgen.server",
     "fedgen.spsa.replica_tasks": "fedgen.clients",
     **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "flooding_loop", "replica_pool")},
 }
 # They read days that files name, and never the clock.
 DAYS = {("fedgen.tables.dates", "datetime"), ("fedgen.files.workbook", "datetime")}
 
-# It calls a ClientApp in the process, and is imported only by the method "flower".
-FLOWER = {("fedgen.flower_messages", "flwr")}
+# They call a ClientApp in the process, and are imported only when a Flower app runs.
+FLOWER = {(f"fedgen.flower.{name}", "flwr") for name in ("private", "messages", "loading")}
 
 # Observers tell others of a run, and no part that computes may import them.
 OUTWARD = "fedgen.tracking."
@@ -141,6 +142,7 @@ ROOMS: dict[str, set[str]] = {
         *("files", "machine", "settings", "data", "evaluation", "models", "topology"),
         *("training", "engines", "privacy", "aggregation", "compression", "scheduling"),
     },
+    "flower": {"data", "machine", "methods", "training"},
     "ggeur": {"geometry", "machine", "methods", "privacy", "settings"},
     "fedsyn": {
         *("evaluation", "generative", "geometry", "ggeur", "judging", "machine", "methods", "models", "settings"),
@@ -403,6 +405,7 @@ def test_only_the_registry_the_command_line_and_the_facade_name_a_plugin() -> No
     assert importers("sites") == ["fedgen.registry", "fedgen.server.cli"]
     assert set(importers("spsa")) == {"fedgen.registry"}
     assert importers("fedsyn") == []
+    assert set(importers("flower")) == {"fedgen.registry", "fedgen.server.flower"}
     assert set(importers("ggeur")) <= {"fedgen.fedsyn.gaussian_setup", "fedgen.server.store.old_formats"}
 
 
@@ -438,7 +441,8 @@ def test_the_core_stays_small() -> None:
     assert sum(sources[name].count("\n") for name in filter(CORE.match, sources)) <= 99_000
     assert len([*(ROOT / "fedgen").glob("*.py")]) <= 11
     assert sum(len(re.findall(r"(experiment|facts|planned)\.apart\b", text)) for text in sources.values()) <= 99
-    assert [name for name, text in sources.items() if " RoundRecord(" in text] == ["fedgen.server.rounds.finish"]
+    recording = {name for name, text in sources.items() if " RoundRecord(" in text}
+    assert recording == {"fedgen.server.rounds.finish", "fedgen.flower.server.loop"}  # a ServerApp ends its own rounds
 
 
 def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:
@@ -449,4 +453,4 @@ def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:
     ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     loaded = {room_of(name) for name in ended.stderr.split() if name.startswith("fedgen.")}
     assert "federation" in loaded
-    assert not loaded & {"tables", "sites", "spsa", "fedsyn", "ggeur"}
+    assert not loaded & {"tables", "sites", "spsa", "fedsyn", "ggeur", "flower"}
