@@ -294,7 +294,7 @@ class Agreement:
 
     def attacks_inboxes(self, phase: str) -> bool:
         """Whether Byzantine peers send each neighbour another model; flooded messages are attacked only once."""
-        return self.experiment.byzantine.per_neighbour and phase == "train" and not self.declared.traits.replicated
+        return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
 
 
 def _suggested(dataset: Dataset) -> Callable[[], TableSchema]:

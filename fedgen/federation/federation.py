@@ -167,7 +167,7 @@ class Federation(Agreement):
 
         In a simulation these are all training samples; with sites, they are the server's own.
         """
-        numbers = self._real_numbers
+        numbers = self.real_numbers
         if not len(numbers):
             return self.dataset.test_x[:], self.dataset.test_y
         return self.dataset.x[numbers], self.dataset.y[numbers]
@@ -175,12 +175,11 @@ class Federation(Agreement):
     @property
     def real_count(self) -> int:
         """The number of `real` samples, without reading them."""
-        return len(self._real_numbers) or len(self.dataset.test_y)
+        return len(self.real_numbers) or len(self.dataset.test_y)
 
     @lazy_property
-    def _real_numbers(self) -> Tensor:
-        if self.experiment.apart:
-            return self.division.held_out
+    def real_numbers(self) -> Tensor:
+        """The positions of the `real` samples in the training set."""
         return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property
@@ -189,9 +188,4 @@ class Federation(Agreement):
         if self.declared.traits.own_data:
             unknown = torch.zeros(len(self.shards), 0, dtype=torch.int64)
             return Holdings(self.dataset.kind, (), unknown, unknown.sum(1))
-        if self.experiment.apart:
-            counts = self.division.class_counts
-            known = () if counts is None else self.dataset.classes
-            counts = torch.zeros(len(self.shards), 0, dtype=torch.int64) if counts is None else counts
-            return Holdings(self.dataset.kind, known, counts, self.division.counts, owners=self.owners)
         return Holdings.of(self.dataset, self.shards, self.feature_skew, self.owners)

@@ -30,8 +30,8 @@ from fedgen.engines.native import descent_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced, cross_entropy
 from fedgen.evaluation.measure import declared_traits
-from fedgen.federation.checks import check_takes
-from fedgen.federation.custom_training import fit_of, has_custom_loop
+from fedgen.federation.checks import check_takes, has_own_data
+from fedgen.federation.custom_training import fit_of
 from fedgen.federation.model_checks import check_tokens
 from fedgen.federation.probing import Findings, probe_model, weights_of
 from fedgen.files.folders import data_folder
@@ -248,7 +248,7 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     A method without gradients has all clients in lockstep, or one after another.
     """
     training = experiment.training
-    if has_custom_loop(experiment):
+    if training.fit is not None or has_own_data(experiment):
         return "sequential", ""
     precision = training.precision if training.device == "cpu" else "float32"  # a GPU's autocast has other rules
     if experiment.privacy.per_sample:

@@ -223,11 +223,12 @@ def _held(federation: Federation) -> str:
 
 
 def _drawn_once(federation: Federation) -> str:
-    if not is_random(federation.dataset.x) or all(
-        each.name != "ggeur" for each in federation.experiment.training.wrappers
+    if not (
+        is_random(federation.dataset.x) and federation.experiment.training.wrappers and federation.method.setup_rounds
     ):
         return ""
-    return f"GGEUR reads {federation.dataset.name!r} only once, so its random transforms are drawn once per sample"
+    name = federation.dataset.name
+    return f"the setup exchange reads {name!r} only once, so its random transforms are drawn once per sample"
 
 
 def _twins(federation: Federation) -> str:

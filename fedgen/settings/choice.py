@@ -307,11 +307,6 @@ def traits_of(method: object) -> Any:
     return getattr(_declared(method), "traits", None)
 
 
-def replicated(method: object) -> bool:
-    """Return whether every client receives all messages; False if there is no such method."""
-    return bool(getattr(traits_of(method), "replicated", False))
-
-
 def _of(method: object) -> Mapping[str, Any]:
     """The suggestions of a method; none where there is no such method."""
     declared = _declared(method)

@@ -26,7 +26,7 @@ from fedgen.settings.choice import (
     Section,
     conflict,
     name_of,
-    replicated,
+    traits_of,
     with_gan_defaults,
     with_implied,
     with_language_defaults,
@@ -380,6 +380,16 @@ class Experiment(SettingsInUse, Section):
         return self.federation.mode == "gossip" if keep is None else keep
 
     @property
+    def relays_messages(self) -> bool:
+        """Whether every participant receives the messages of all others, instead of models."""
+        return _receives_all({"training": self.training})
+
+    @property
+    def merges_models(self) -> bool:
+        """Whether peers merge the models of their neighbours."""
+        return self.federation.mode == "gossip" and not self.relays_messages
+
+    @property
     def weighs_samples(self) -> bool:
         """Whether updates are weighted by the clients' sample counts.
 
@@ -387,8 +397,7 @@ class Experiment(SettingsInUse, Section):
         """
         weights = self.aggregation.weights
         if weights is None:
-            star = self.federation.mode == "star" or replicated(self.training.method)
-            return star and self.privacy.epsilon is None
+            return not self.merges_models and self.privacy.epsilon is None
         return weights == "samples"
 
     @property
@@ -435,7 +444,7 @@ def _receives_all(tables: Mapping[str, object]) -> bool:
     """Return whether every client of the method receives all messages."""
     training = tables.get("training", {})
     method = training.get("method") if isinstance(training, Mapping) else getattr(training, "method", None)
-    return replicated(method)
+    return bool(getattr(traits_of(method), "replicated", False))
 
 
 def parse_experiment(

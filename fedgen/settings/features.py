@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.settings.choice import Choice, name_of, replicated, within
+from fedgen.settings.choice import Choice, name_of, within
 from fedgen.settings.idle import SIMULATED, SettingValues
 
 KINDS = {
@@ -177,7 +177,7 @@ STAR, GOSSIP = equals("federation.mode", "star"), equals("federation.mode", "gos
 EVENTS = equals("gossip.clock", "events")
 NO_SERVER = feature("without a server", GOSSIP.find)
 NO_GOSSIP = feature("outside gossip", STAR.find)
-NO_MESSAGES = feature("outside gossip", lambda s: STAR.find(s) and not replicated(s["training.method"]))
+NO_MESSAGES = feature("outside gossip", lambda s: STAR.find(s) and not s.experiment.relays_messages)
 NO_EVENTS = feature("outside gossip in virtual time", lambda s: STAR.find(s) or not EVENTS.find(s))
 NO_SIMULATION = feature("outside simulations", lambda s: s["runtime.sites"] is not None)
 SITES = feature("`--sites`", lambda s: s.experiment.apart)

@@ -238,9 +238,7 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     """Data, settings and metrics of the run."""
     recorded = Recorded.read(run)
     experiment = recorded.experiment({})
-    data = dict(recorded.environment["data"])
-    if result.privacy or experiment.apart:
-        data["sha256"] = None  # it would confirm a guess of the samples, or is that of the server's own
+    data = {**recorded.environment["data"], "sha256": recorded.publishable_sha256(experiment, bool(result.privacy))}
     rounds = result.best.round + 1 if best and result.best else result.rounds
     return {
         "data": data,

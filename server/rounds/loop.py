@@ -75,7 +75,7 @@ class Session:
 
     def members_of(self, clients: Tensor) -> Members:
         """A block with the state that its clients keep, and with their own models if they flood their messages."""
-        floods = self.federation.facts.gossip and self.federation.declared.traits.replicated
+        floods = self.federation.facts.gossip and not self.federation.experiment.merges_models
         models = {"model": selected(self.run_state.state["model"], clients)} if floods else None
         return Members(clients, self.run_state.clients.handles(clients), models)
 

@@ -58,7 +58,7 @@ def hardly_learned(federation: Federation, record: RoundRecord) -> str:
     experiment = federation.experiment
     accuracy = record.metrics.get("accuracy")
     untested = federation.method.personal and not experiment.data.client_test
-    gossip = experiment.federation.mode == "gossip" and not federation.declared.traits.replicated
+    gossip = experiment.merges_models
     plain = federation.declared.traits.gradients and not untested and not gossip
     if accuracy is None or federation.dataset.kind != "classes" or plain:
         return ""

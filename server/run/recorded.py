@@ -83,6 +83,11 @@ class Recorded:
     def search_path(self) -> tuple[str, ...]:
         return tuple(self.environment["search_path"])
 
+    def publishable_sha256(self, experiment: Experiment, private: bool) -> Json:
+        """Return the hash of the data, unless it would confirm a guess of them, or covers only the server's samples."""
+        sha256: Json = None if private or experiment.apart else self.environment["data"]["sha256"]
+        return sha256
+
     def experiment(self, changes: Mapping[str, object]) -> Experiment:
         """The experiment of resolved.toml with some keys changed.
 

@@ -94,7 +94,7 @@ class Stored:
         if best:
             return self.run_state.best["model"]
         agreement = self.agreement
-        if agreement.experiment.apart and agreement.experiment.federation.mode == "gossip":
+        if loop_of(agreement.experiment).end_to_end_encrypted:
             raise SettingError(f"{self.folder}: in gossip {WITH_THEM}")
         state = agreement.shown(self.run_state.state)
         return loop_of(agreement.experiment).final_model(agreement, state, self.run_state.round - 1)
@@ -278,7 +278,7 @@ def trained_model(folder: Path, client: str | int | None = None, best: bool = Fa
         raise SettingError(
             f"{folder} has trained a generator, which predicts nothing; draw samples from it: `{command}`"
         )
-    if experiment.apart and experiment.federation.mode == "gossip":
+    if loop_of(experiment).end_to_end_encrypted:
         raise SettingError(f"{folder}: in gossip {WITH_THEM}")
     preparation = preparation_of(recorded, experiment)
     if client is not None and best:

@@ -239,7 +239,6 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
     trained = source.trained
     privacy = model_guarantee(StoredRun(source.recorded.folder).privacy)
     table = None if trained.schema is None else trained.schema.record() | ({"rows_left_out": 0} if privacy else {})
-    kept_back = privacy or experiment.apart  # it would confirm a guess of the rows
     return {
         **described,
         "fedgen": __version__,
@@ -250,7 +249,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         "label_law": valid_distribution(trained.law).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,
-            "sha256": None if kept_back else source.recorded.environment["data"]["sha256"],
+            "sha256": source.recorded.publishable_sha256(experiment, bool(privacy)),
         },
         "training": training_of(experiment, source.rounds, planned_rounds=experiment.federation.rounds),
         "files": digests_of(files),

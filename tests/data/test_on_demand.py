@@ -133,7 +133,7 @@ def test_a_large_data_set_gives_the_same_run(
         ("target", {}, "its targets are random too"),
         ("system", {}, "the run is not repeatable"),
         ("torch", {"data": {"feature_skew": "rotation"}}, "data.feature_skew reads 'Noisy' only once"),
-        ("torch", {"training": {"wrappers": ["ggeur"]}}, "GGEUR reads 'Noisy' only once"),
+        ("torch", {"training": {"wrappers": ["ggeur"]}}, "setup exchange reads 'Noisy' only once"),
     ],
 )
 def test_a_note_says_what_cannot_be_done(source: str, tables: dict[str, Any], words: str, tiny: Tiny) -> None:

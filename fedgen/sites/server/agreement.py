@@ -11,15 +11,17 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import bundle
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
-from fedgen.federation.division import Division
+from fedgen.federation.division import Division, Holdings
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.resolve import apply_suggestions, on_device
 from fedgen.federation.samples import Loaded, load_dataset
@@ -248,6 +250,21 @@ def check_reply(name: str, reply: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 @number_explained()
+class ServerFederation(Federation):
+    """The federation of a server that has only its own samples, and the counts that the sites have reported."""
+
+    @lazy_property
+    def real_numbers(self) -> Tensor:
+        return self.division.held_out
+
+    @property
+    def holdings(self) -> Holdings:
+        counts = self.division.class_counts
+        known = () if counts is None else self.dataset.classes
+        counts = torch.zeros(len(self.shards), 0, dtype=torch.int64) if counts is None else counts
+        return Holdings(self.dataset.kind, known, counts, self.division.counts, owners=self.owners)
+
+
 def at_server(experiment: Experiment, dataset: Dataset, manifest: RunManifest, learns: bool = False) -> Federation:
     """Build the server's federation from its own samples and the counts that the sites have reported.
 
@@ -260,4 +277,4 @@ def at_server(experiment: Experiment, dataset: Dataset, manifest: RunManifest, l
         class_counts=None if manifest.held is None else torch.tensor(manifest.held),
         owners=manifest.offer.names,
     )
-    return Federation(experiment, Loaded.of(dataset), division)
+    return ServerFederation(experiment, Loaded.of(dataset), division)
