@@ -6,8 +6,7 @@ Both kinds compute the same functions on the same blocks of rows, so that their 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
@@ -23,10 +22,11 @@ from fedgen.machine.libraries import sparse
 from fedgen.machine.memory import BLOCK_BYTES_MOST
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, columns_of
-from fedgen.server.pools.placement import most_common, partition_graph
+from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of, stripe_width
 from fedgen.server.pools.pool import Placed, Pool, results_of
 from fedgen.server.pools.shared_memory import Spare
-from fedgen.server.pools.sliced_rows import Reduction, SlicedRows, Stripe, reduce_stripe, width_for
+from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.rounds.plans import Plan
 
 FAILED = "the models of the peers could not be processed"
 
@@ -49,6 +49,10 @@ class LocalTables:
     def node_of(self, peers: Tensor) -> str:
         """The node on which these peers should be computed."""
         return ""
+
+    def plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
+        """Group numbered blocks of peers into plans, each of one node."""
+        return [[number] for number in blocks]
 
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
         """table[peers[n]] as rows that are computed slice by slice."""
@@ -99,10 +103,22 @@ class NodeTables(LocalTables):
         return Sharded.zeros((tuple(like.shape) if columns is None else (len(like), columns), like.dtype))
 
     def node_of(self, peers: Tensor) -> str:
+        nodes = self.nodes
+        return most_common(nodes[peer] for peer in peers.tolist())
+
+    @property
+    def nodes(self) -> list[str]:
+        """The home node of every peer."""
         workers = tuple(self._pool.nodes)
         if workers not in self._homes:
             self._homes[workers] = homes(self.agreement, workers)
-        return most_common(self._homes[workers][peer] for peer in peers.tolist())
+        return self._homes[workers]
+
+    def plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
+        nodes = {number: self.node_of(peers) for number, peers in blocks.items()}
+        block_bytes = row_bytes * max(map(len, blocks.values()), default=1)
+        costs = np.ones(max(blocks, default=0) + 1)
+        return plans_of(nodes, costs, self._pool.nodes, PLAN_BYTES // max(1, block_bytes))
 
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
         """Each node cuts the rows that it has into stripes."""
@@ -114,7 +130,7 @@ class NodeTables(LocalTables):
         size = table.shape[1]
         most = max(1, BLOCK_BYTES_MOST // (size * table.itemsize))
         chunks = [(node, chunk) for node, places in by_node.items() for chunk in torch.tensor(places).split(most)]
-        width = width_for(self._pool, size, self.agreement.slice_width)
+        width = stripe_width(size, self.agreement.slice_width, self._pool.nodes)
         stripes = columns_of(size, width)
         items = Placed(len(chunks), lambda number: selected(chosen, chunks[number][1]), [node for node, _ in chunks])
         slabs = results_of(self._pool.map(cut_into_stripes, items, stripes, len(stripes)), FAILED)
@@ -137,9 +153,19 @@ class NodeTables(LocalTables):
         return _in_order(results_of(self._pool.map(measure_rows, self._items(peers, tables), function), FAILED))
 
     def computed(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        paging = Paging.of(self.blocks(len(peers)), tables[0].nbytes // max(1, len(peers)))
-        results = self._pool.map(compute_rows, self._items(peers, tables), (function, paging), paging.pages)
-        return _in_order([joined(pages, self._pool.fetch) for pages in results_of(results, FAILED)])
+        """The function gets the rows of a plan at once, so a row of its result must depend on that row alone."""
+        row_bytes = tables[0].nbytes // max(1, len(peers))
+        plans = [*map(torch.tensor, self.plans(dict(enumerate(peers[:, None])), row_bytes * len(tables)))]
+        items = Placed.of_blocks(
+            plans,
+            lambda plan: (peers[plan], *(selected(table, plan) for table in tables)),
+            [self.node_of(peers[plan]) for plan in plans],
+        )
+        items.sizes = ()
+        paging = Paging.of(plans, row_bytes)
+        results = results_of(self._pool.map(compute_rows, items, (function, paging), paging.pages), FAILED)
+        by_plan = _in_order([joined(pages, self._pool.fetch) | numbers for pages, numbers in results])
+        return {name: selected(table, torch.cat(plans).argsort()) for name, table in by_plan.items()}
 
 
 def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
@@ -147,6 +173,8 @@ def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
     peers = agreement.experiment.data.clients
     if len(set(workers)) < 2:
         return [workers[0] if workers else ""] * peers
+    if not agreement.facts.gossip:
+        return [workers[client % len(workers)] for client in range(peers)]
     blocks = agreement.cohort(0, everyone=True)
     block_of = np.empty(peers, np.int64)
     for number, block in enumerate(blocks):
@@ -155,16 +183,6 @@ def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
     between = sparse.csr_array((np.ones(edges.nnz), (block_of[edges.row], block_of[edges.col])), (len(blocks),) * 2)
     nodes = partition_graph(between, workers)
     return [nodes[number] for number in block_of]
-
-
-@dataclass(frozen=True)
-class Reorder:
-    """slab[n, c] -> slab[order]."""
-
-    order: Tensor
-
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return selected(slab, self.order)
 
 
 def cut_into_stripes(agreement: Agreement, stripes: Sequence[Columns], rows: Tensor) -> tuple[Held[Tensor], ...]:
