@@ -5,7 +5,7 @@ The tasks are pure: result = f(federation, training, members). Any worker can co
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -104,12 +104,14 @@ class Training:
 class Members:
     """The clients[n] of a block, with their client_state {name: [n, ...]}.
 
-    `state` {name: [n, ...]} holds the rows of gossip peers if the blocks do not share the tables of all peers.
+    `state` {name: [n, ...]} holds the rows of gossip peers if the blocks do not share the tables of all peers. `sent`
+    gives their updates if they have trained already.
     """
 
     clients: Tensor
     client_state: Tensors
     state: Tensors | None = None
+    sent: Callable[[Agreement, Training], Sent] | None = None
 
 
 @dataclass(frozen=True)
@@ -179,6 +181,8 @@ class Sent:
 
 def train_block(federation: Federation, training: Training, members: Members) -> Trained:
     """Train one block, apply row-wise attacks, and admit the rows."""
+    if members.sent is not None:
+        return admit_block(federation, training, members.sent(federation, training))
     added = _added(federation, training, members)
     return added or admit_block(federation, training, answer(federation, training, members))
 

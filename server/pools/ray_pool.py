@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from time import monotonic, sleep
-from typing import Literal
+from typing import Any, Literal
 
 from fedgen.basics.leaves import Held, Leaf, put_together, taken_apart, with_leaves
 from fedgen.clients.remote import portable
@@ -72,6 +73,7 @@ class RayPool(RaySupervisor):
         self._interrupt = interrupt
         self._notes: set[str] = set()
         self._broadcasts = Broadcasts(self._ray)
+        self._wave: list[list[tuple[Held[Any], str]]] = []  # for each recent result, who will read what it has left
         try:
             self._prepare(federation, search_path)
             if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
@@ -112,6 +114,7 @@ class RayPool(RaySupervisor):
         outline, handles = taken_apart(outline, self._ray.ObjectRef)
         common = SharedInput(self._ray.cloudpickle.dumps((task, outline)), tensors, handles)
         job = Job(items, common, keep, deque(range(len(items))))
+        self._wave.clear()
         for slot in self._slots:
             if slot.greeted and not slot.running:
                 slot.since = monotonic()
@@ -232,15 +235,24 @@ class RayPool(RaySupervisor):
             self._forward(flight)
 
     def _forward(self, flight: Flight) -> None:
-        """Start to move what an item has left on its node to the nodes that will read it."""
+        """Start to move what items have left on their nodes to the nodes that will read it.
+
+        Each node gets one request for a wave of results, one from every worker. The next call fetches the last wave.
+        """
         items = flight.job.items
-        if not isinstance(items, Placed):
+        if not isinstance(items, Placed) or not (items.readers or items.aggregate):
             return
         result = flight.job.results[flight.number]
         workers = {slot.node: slot.actor for slot in self._slots if slot.greeted}
-        for value, node in items.readers(result) if items.readers else ():
-            if node != value.node and node in workers:
-                prefetch(workers[node], [value.value])
+        self._wave.append([*items.readers(result)] if items.readers else [])
+        if len(self._wave) >= self._running() and (flight.job.waiting or any(slot.running for slot in self._slots)):
+            wanted = defaultdict(list)
+            for value, node in chain.from_iterable(self._wave):
+                if node != value.node and node in workers:
+                    wanted[node].append(value.value)
+            for node, handles in wanted.items():
+                prefetch(workers[node], handles)
+            self._wave.clear()
         if items.aggregate and (stripe := items.aggregate(result)):
             self._broadcasts.note_stripe(items, flight.number, stripe.value, workers.values())
 

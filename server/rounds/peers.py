@@ -13,7 +13,7 @@ from torch import Tensor
 from fedgen.aggregation.admission import AsSent
 from fedgen.basics.leaves import Held, with_leaves
 from fedgen.clients.cohort import BlockReport, Members, Training, apply_attack, view_of
-from fedgen.clients.compressing import PUBLIC, advanced, public_or
+from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, Refused, merge_peers
 from fedgen.clients.peer_tasks import (
     MODEL,
@@ -27,7 +27,7 @@ from fedgen.clients.peer_tasks import (
     train_on_worker,
 )
 from fedgen.clients.peers import Messages, Models, observe, train_peers
-from fedgen.clients.remote import Remote, fetch_remote, move_tensor
+from fedgen.clients.remote import Remote, move_tensor
 from fedgen.clients.sharded import Paging, Sharded, columns, place, pruned, replaced, selected
 from fedgen.compression.channel import Received
 from fedgen.contracts import Aggregation, Broadcast, Diagnostics, Inbox
@@ -330,20 +330,19 @@ def _bound(
 ) -> tuple[Tensor, Received | None]:
     """With compression, limit each model in rows[n, d] that the attack has changed to what one message can convey."""
     federation, round = session.federation, session.run_state.round
-    if (channel := federation.channel(layout)) is None:
+    if federation.channel(layout) is None:
         return rows, None
     places = federation.byzantine_among(trained, round).nonzero().flatten()
-    wanted = fetch_remote(selected(rows, places))
-    changed = (wanted != fetch_remote(selected(sent, trained[places]))).any(1)
-    if not changed.any():
-        return rows, None
-    places, wanted = places[changed.cpu()], wanted[changed]
     peers = trained[places]
-    public = fetch_remote(_widened(session.tables, start, peers, layout.size))
-    if stored := session.run_state.clients.take(peers, {PUBLIC}):
-        public = public_or(stored[PUBLIC].to(public), public)
-    crafted = advanced(public, channel.send(wanted - public, peers, round))
-    return replaced(rows, places, crafted.rows), crafted
+    began = _widened(session.tables, start, peers, layout.size)
+    public = session.run_state.clients.handles(peers, {PUBLIC}).get(PUBLIC, began)
+    tables = selected(sent, peers), selected(rows, places), public, began
+    resent = session.tables.computed(Resend(layout, frozenset(), round), peers, *tables)
+    if not (sizes := resent_sizes(peers, resent)):
+        return rows, None
+    changed = (resent[SIZES] >= 0).nonzero().flatten()
+    crafted = Received(selected(resent[ROWS], changed), sizes, {}, {PUBLIC: selected(resent[PUBLIC], changed)})
+    return replaced(rows, places[changed], crafted.rows), crafted
 
 
 @dataclass(frozen=True)

@@ -7,21 +7,24 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import Held
+from fedgen.clients.compressing import Put
 from fedgen.clients.peer_tasks import MODEL, RowFunction, compute_rows, measure_rows
-from fedgen.clients.remote import Page
+from fedgen.clients.remote import Page, fetch_remote
 from fedgen.clients.sharded import Paging, Sharded, concatenated, joined, selected, sharded
-from fedgen.contracts import Columns, Rows
+from fedgen.contracts import Columns, Rows, SlabFunction
 from fedgen.federation.agreement import Agreement
+from fedgen.machine.device import on_host
 from fedgen.machine.libraries import sparse
 from fedgen.machine.memory import BLOCK_BYTES_MOST
 from fedgen.parameters import Tensors
-from fedgen.rows import LocalRows, columns_of
+from fedgen.rows import LocalRows, apply, columns_of
 from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of, stripe_width
 from fedgen.server.pools.pool import Placed, Pool, results_of
 from fedgen.server.pools.shared_memory import Spare
@@ -62,6 +65,10 @@ class LocalTables:
     def table(self, rows: Rows, peers: Tensor) -> Tensor:
         """The inverse of `rows`: [n, d] of peers[n]."""
         return rows.collect()
+
+    def put(self, rows: Rows, places: Tensor, table: Tensor) -> Rows:
+        """The rows with table[k, d] in place of those at places[k]."""
+        return rows.map(Put(places, fetch_remote(table)))
 
     def measured(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         """{name: [n, ...]}: a function of peers[n] and the rows[n, ...] of some tables, block by block."""
@@ -121,19 +128,29 @@ class NodeTables(LocalTables):
         return plans_of(nodes, costs, self._pool.nodes, PLAN_BYTES // max(1, block_bytes))
 
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
+        width = stripe_width(table.shape[1], self.agreement.slice_width, self._pool.nodes)
+        return self._striped(selected(sharded(table), peers), width, to_host=False)
+
+    def put(self, rows: Rows, places: Tensor, table: Tensor) -> Rows:
+        """The new rows are cut into the same stripes, and follow the old ones in every slab."""
+        if not isinstance(rows, SlicedRows):
+            return super().put(rows, places, table)
+        new = self._striped(sharded(table), rows.stripe, to_host=True)
+        parts = tuple(old + more for old, more in zip(rows.parts, new.parts, strict=True))
+        return replace(rows, parts=parts, functions=(Overlay(rows.functions, places, new.functions),))
+
+    def _striped(self, chosen: Tensor, width: int, to_host: bool) -> SlicedRows:
         """Each node cuts the rows that it has into stripes."""
-        chosen = selected(sharded(table), peers)
         assert isinstance(chosen, Sharded)
         by_node = defaultdict(list)
         for position, node in enumerate(chosen.nodes):
             by_node[node].append(position)
-        size = table.shape[1]
-        most = max(1, BLOCK_BYTES_MOST // (size * table.itemsize))
+        size = chosen.shape[1]
+        most = max(1, BLOCK_BYTES_MOST // (size * chosen.itemsize))
         chunks = [(node, chunk) for node, places in by_node.items() for chunk in torch.tensor(places).split(most)]
-        width = stripe_width(size, self.agreement.slice_width, self._pool.nodes)
         stripes = columns_of(size, width)
         items = Placed(len(chunks), lambda number: selected(chosen, chunks[number][1]), [node for node, _ in chunks])
-        slabs = results_of(self._pool.map(cut_into_stripes, items, stripes, len(stripes)), FAILED)
+        slabs = results_of(self._pool.map(cut_into_stripes, items, (stripes, to_host), len(stripes)), FAILED)
         rows = SlicedRows(self._pool, tuple(zip(*slabs, strict=True)), size, self.agreement.slice_width, width)
         return rows.map(Reorder(torch.cat([chunk for _, chunk in chunks]).argsort()))
 
@@ -185,8 +202,26 @@ def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
     return [nodes[number] for number in block_of]
 
 
-def cut_into_stripes(agreement: Agreement, stripes: Sequence[Columns], rows: Tensor) -> tuple[Held[Tensor], ...]:
-    """rows[n, d] as one slab for each stripe."""
+@dataclass(frozen=True)
+class Overlay:
+    """Maps the last k rows of a slab with `new` and the others with `old`, and puts the former at places[k]."""
+
+    old: tuple[SlabFunction, ...]
+    places: Tensor
+    new: tuple[SlabFunction, ...]
+
+    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+        count = len(self.places)
+        rows = apply(self.old, slab[:-count], columns)
+        return rows.index_copy(0, self.places.to(rows.device), apply(self.new, slab[-count:], columns).to(rows))
+
+
+def cut_into_stripes(
+    agreement: Agreement, shared: tuple[list[Columns], bool], rows: Tensor
+) -> tuple[Held[Tensor], ...]:
+    """rows[n, d] as one slab for each stripe, on the host if that is asked for."""
+    stripes, to_host = shared
+    rows = on_host(rows) if to_host else rows
     return tuple(Held(rows[:, stripe]) for stripe in stripes)
 
 
