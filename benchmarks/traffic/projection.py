@@ -1,4 +1,4 @@
-"""The fraction of a round in which the nodes of a larger cluster train, from its traffic and the coordinator's CPU time."""
+"""The fraction of a round in which a larger cluster trains, from its traffic and the coordinator's CPU time."""
 
 from __future__ import annotations
 

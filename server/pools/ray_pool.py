@@ -9,7 +9,7 @@ from itertools import chain
 from time import monotonic, sleep
 from typing import Any, Literal
 
-from fedgen.basics.leaves import Held, Leaf, put_together, taken_apart, with_leaves
+from fedgen.basics.leaves import Held, Leaf, taken_apart, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
@@ -230,8 +230,9 @@ class RayPool(RaySupervisor):
             for note in (note for note in computed.notes if note not in self._notes):
                 self._notes.add(note)
                 self._on_event("note", note)
-            handles = [Held(ref, slot.node) for ref in flight.kept]
-            flight.job.results[flight.number] = put_together(computed.result, handles) if handles else computed.result
+            for held, ref in zip(computed.held, flight.kept, strict=False):
+                vars(held).update(value=ref, node=slot.node)
+            flight.job.results[flight.number] = computed.result
             self._forward(flight)
 
     def _forward(self, flight: Flight) -> None:

@@ -30,11 +30,15 @@ from fedgen.server.words import counted
 
 @dataclass(frozen=True)
 class Computed:
-    """The result of a task, how long it took without fetching its inputs, and what there is to say of its GPU."""
+    """The result of a task, how long it took without fetching its inputs, and what there is to say of its GPU.
+
+    held: the empty `Held` records inside the result, which the coordinator fills with handles without a search.
+    """
 
     result: Any
     seconds: float
     notes: Sequence[str] = ()
+    held: Sequence[Held[Any]] = ()
 
 
 class RayWorker(Worker, Receiver):
@@ -73,7 +77,7 @@ class RayWorker(Worker, Receiver):
         return replace(self.start(setup), node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
-        """`Computed` or, with keep, (its outline, so many held values). pickled: (task, what the items share)."""
+        """`Computed` or, with keep, also so many held values. pickled: (task, what the items share)."""
         task, shared = pickle.loads(pickled)
         shared, item = put_together((shared, item), leaves)
         with gpu_errors():
@@ -87,8 +91,9 @@ class RayWorker(Worker, Receiver):
         if not keep:
             return Computed(result, monotonic() - began, take_gpu_notes())
         outline, held = taken_apart(result, Held)
-        values = [leaf.value for leaf in held]
-        return (Computed(outline, monotonic() - began, take_gpu_notes()), *values, *[None] * (keep - len(values)))
+        empty = [Held(None) for _ in held]
+        computed = Computed(put_together(outline, empty), monotonic() - began, take_gpu_notes(), empty)
+        return (computed, *(leaf.value for leaf in held), *[None] * (keep - len(held)))
 
     def excuse(self, file: str) -> None:
         """Stop blaming this node for a file that the coordinator cannot read either."""
