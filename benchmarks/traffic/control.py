@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
@@ -81,7 +81,7 @@ def cost_of(case: str, nodes: int, clients: int, weights: int = WEIGHTS, rounds:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.traffic.control", description=__doc__)
-    parser.add_argument("--tiny", action="store_true", help="one small case, without the projection")
+    parser.add_argument("--tiny", action="store_true", help="one small case, which stands for all")
     tiny = parser.parse_args().tiny
     cases, sizes = (("mean",), ((2, 4),)) if tiny else (("mean", "krum", "gossip"), SIZES)
     print(f"{header('python -m benchmarks.traffic.control')}; load average {os.getloadavg()[1]:.1f}\n")
@@ -98,12 +98,15 @@ def main() -> None:
             for key, cost in sorted(costs.items())
         ]
         print(table(COLUMNS, rows), flush=True)
-        if tiny:
-            return
-        small, large = (cost_of("mean", 2, 2, weights, 7).main_s for weights in (WEIGHTS, RESNET_WEIGHTS))
+        small, large = (
+            cost_of("mean", 2, 2, weights, 3 if tiny else 7).main_s for weights in (WEIGHTS, RESNET_WEIGHTS)
+        )
     byte_s = (large - small) / (4 * (RESNET_WEIGHTS - WEIGHTS))
     print(f"\nWith a server, the main thread takes {1e9 * byte_s:.1f} ms more for each MB of the model.\n")
-    control_s = {(case, nodes): cost.main_s for (case, nodes, clients), cost in costs.items() if clients == 128}
+    control_s = defaultdict(
+        lambda: costs["mean", 2, 4].main_s,
+        {(case, nodes): cost.main_s for (case, nodes, clients), cost in costs.items() if clients == 128},
+    )
     print(table(projection.COLUMNS, list(projection.projected(control_s, byte_s, 4 * WEIGHTS))))
 
 

@@ -56,7 +56,7 @@ class BufferedRound(ScheduledRound):
 
     flights: Sequence[Flight] = ()
     buffer: Sequence[Flight] = ()
-    ahead: dict[tuple[int, int], Any]
+    ahead: dict[tuple[int, int], StaleUpdate]
 
     def gather(self) -> list[Tensor]:
         experiment = self.federation.experiment

@@ -15,8 +15,9 @@ from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.own_code import format_exception
-from fedgen.clients.cohort import BlockReport, Members, Sent
+from fedgen.clients.cohort import BlockReport, Members
 from fedgen.clients.sharded import Sharded, place, pruned, selected, sharded
+from fedgen.clients.stale import StaleUpdate
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.agreement import Agreement
@@ -56,7 +57,7 @@ class Session:
     stopping: Stopping = field(default_factory=Stopping)
     tallies: Tensors = field(default_factory=dict)
     tries: int = 1
-    ahead: dict[tuple[int, int], Sent] = field(default_factory=dict)
+    ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
 
     def is_last(self, round: int, metrics: Mapping[str, float | None]) -> bool:
         """Whether the run ends after this round, by its number or, with these metrics, early."""
