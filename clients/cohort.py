@@ -407,9 +407,10 @@ def _part(block: Block, positions: Tensor) -> Block:
 
 
 def _joined(updates: Sequence[Update]) -> Update:
+    metrics = [name for name in updates[0].metrics if all(name in update.metrics for update in updates)]
     return Update(
         torch.cat([update.rows for update in updates]),
         torch.cat([update.weights for update in updates]),
         {name: torch.cat([update.client_state[name] for update in updates]) for name in updates[0].client_state},
-        {name: torch.cat([update.metrics[name] for update in updates]) for name in updates[0].metrics},
+        {name: torch.cat([update.metrics[name] for update in updates]) for name in metrics},
     )

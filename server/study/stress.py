@@ -14,7 +14,7 @@ from typing import Any, Literal
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.basics.own_code import notebook
-from fedgen.errors import SettingError, suggest
+from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_result import (
@@ -36,8 +36,8 @@ from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 Split = Literal["test", "validation"]
 
-ERRORS = "loss|err|mse|mae|perplexity|distance"
-"""Names of metrics that are better when lower, if they declare no direction."""
+SCORES = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
+"""Names of metrics that are better when higher, if they declare no direction. Others are taken to be errors."""
 
 
 def stress(
@@ -188,9 +188,9 @@ def _result(
     metric, backdoor = (str(MetricName.of(name).on(request.split)) for name in (leading or "loss", "backdoor_rate"))
     asked, _, better = request.metric.partition(":")
     metric = asked or (leading if leading and metric not in clean.metrics and request.split == "test" else metric)
-    if asked and clean.counts and asked not in clean.metrics:
-        raise SettingError(f"metric: the runs have no {asked!r}; {suggest(asked, clean.metrics)}")
-    lower = clean.directions.get(metric, bool(re.search(ERRORS, metric, re.IGNORECASE)))
+    if (asked or not leading) and clean.counts and metric not in clean.metrics:
+        raise SettingError(f"the runs have no metric {metric!r} to score; they have {list(clean.metrics)}")
+    lower = clean.directions.get(metric, not re.search(SCORES, metric, re.IGNORECASE))
     scores: dict[str, dict[str, Score]] = {}
     for (rule, attack), of_case in runs.items():
         scores.setdefault(rule, {})[attack] = _score(of_case, metric, backdoor, study.folder)

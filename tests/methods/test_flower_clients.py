@@ -51,6 +51,7 @@ def replies_with_the_weights(message, context):
         return Message(Error(0, "no data"), reply_to=message)
     weights = {"weight": message.content["arrays"].to_torch_state_dict()["weight"] * 0 + context.run_config["step"]}
     metrics = MetricRecord({"num-examples": 1, "group": int(message.metadata.group_id)})
+    metrics[f"only_of_{context.node_id}"] = 1.0
     return Message(RecordDict({"arrays": ArrayRecord(weights), "metrics": metrics}), reply_to=message)
 
 

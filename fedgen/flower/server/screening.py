@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -75,36 +75,26 @@ class Screening:
         """
         if any(private.SECURE_AGGREGATION in message.content for message, _ in pairs):
             return check_situation(self.federation.experiment, masked_replies=True)
-        groups = self._read(pairs)
-        if not groups and any(array.data for _, reply in pairs for array in arrays_of(reply.content).values()):
-            check_situation(self.federation.experiment, replies_without_model=True)
-        for number, (form, updates) in enumerate(sorted(groups.items(), key=lambda group: -len(group[1]))):
+        groups: dict[object, list[Update]] = defaultdict(list)
+        for update in _read(pairs):
             self.applied = True
+            if self._has_rule or self.federation.experiment.byzantine.clients:
+                groups[frozenset(update.model.layout.shapes.items())].append(update)
+            else:  # admission alone needs only one row in memory
+                self._decide([update], verdict)
+        if not self.applied and any(array.data for _, reply in pairs for array in arrays_of(reply.content).values()):
+            check_situation(self.federation.experiment, replies_without_model=True)
+        state = self.session.run_state
+        for number, (form, updates) in enumerate(sorted(groups.items(), key=lambda group: -len(group[1]))):
             if number and self._has_rule:
                 reason = "its arrays have other names or shapes than most replies"
                 verdict.rejected |= {update.client: reason for update in updates}
-            elif updates[0].model.layout.size:
-                state = self.session.run_state
+            else:
                 state.attack_memory, state.rule_memory = self._memories.get(form, ({}, {}))
                 self._decide(updates, verdict)
                 self._memories[form] = state.attack_memory, state.rule_memory
-
-    def _read(self, pairs: Sequence[tuple[Message, Message]]) -> dict[object, list[Update]]:
-        """Group the replies that have floating-point arrays by the names and shapes of these."""
-        groups: dict[object, list[Update]] = defaultdict(list)
-        models: dict[object, tuple[Model, bool]] = {}
-        for message, reply in sorted(pairs, key=lambda pair: pair[0].metadata.dst_node_id):
-            arrays = {name: decoded(array) for name, array in arrays_of(reply.content).items()}
-            if not (values := {name: value for name, value in arrays.items() if value.dtype.kind == "f"}):
-                continue
-            key = id(message.content), *((name, value.shape) for name, value in values.items())
-            if key not in models:
-                models[key] = _reference(message, values)
-            model, absolute = models[key]
-            row = flat_row(model.layout, values) - model.row
-            client = message.metadata.dst_node_id - private.FIRST_NODE
-            groups[frozenset(model.layout.shapes.items())].append(Update(client, reply, model, row, absolute))
-        return groups
+        if pairs and len(verdict.rejected) == len(pairs):
+            verdict.skipped = "no update was admitted"
 
     def _decide(self, updates: list[Update], verdict: Verdict) -> None:
         federation, state, first = self.federation, self.session.run_state, updates[0].model
@@ -121,9 +111,8 @@ class Screening:
         verdict.rejected |= decision.admission.without(malformed).of(clients)
         quorum, honest = decision.quorum, honest_among(federation, decision)
         if not quorum.met:
-            verdict.skipped = (
-                f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} for f = {quorum.f}"
-            )
+            short = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} for f = {quorum.f}"
+            verdict.skipped = short if self._has_rule else ""
             return
         if quorum.lowered:
             self.session.journal.event("bound_lowered", state.round, reason=quorum.lowered, f=quorum.f)
@@ -156,6 +145,21 @@ class Screening:
             )
         rows[list(malformed)] = torch.nan
         return rows, claimed, malformed
+
+
+def _read(pairs: Sequence[tuple[Message, Message]]) -> Iterator[Update]:
+    """Yield the updates of the replies that have floating-point arrays, by client."""
+    models: dict[object, tuple[Model, bool]] = {}
+    for message, reply in sorted(pairs, key=lambda pair: pair[0].metadata.dst_node_id):
+        arrays = {name: decoded(array) for name, array in arrays_of(reply.content).items()}
+        if values := {name: value for name, value in arrays.items() if value.dtype.kind == "f"}:
+            sent = ((name, id(array.data)) for name, array in arrays_of(message.content).items())
+            if (key := (*sent, *((name, value.shape) for name, value in values.items()))) not in models:
+                models[key] = _reference(message, values)
+            model, absolute = models[key]
+            client = message.metadata.dst_node_id - private.FIRST_NODE
+            if model.layout.size:  # else no array that was sent is finite
+                yield Update(client, reply, model, flat_row(model.layout, values) - model.row, absolute)
 
 
 def _reference(message: Message, values: dict[str, np.ndarray]) -> tuple[Model, bool]:
