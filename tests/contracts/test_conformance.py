@@ -621,7 +621,7 @@ def method_name(request: pytest.FixtureRequest) -> str:
     if name.split()[-1].startswith("flower"):
         pytest.skip("it needs an app; tests/methods/test_flower_clients.py has some")
     if registry.find("method", name.split()[-1]).traits.once:
-        pytest.skip("it has no rounds; tests/methods/test_marginals.py plays its exchanges")
+        pytest.skip("it has no rounds; tests/tables/synthetic/test_marginals.py plays its exchanges")
     if name.startswith("ggeur ") and registry.find("method", name.split()[-1]).traits.in_turns:
         pytest.skip("ggeur begins with a linear head; test_fedsyn.py augments features that a generator learns")
     if name.startswith("worker_momentum ") and not registry.declared("method", name.split()[-1]).traits.gradients:

@@ -441,8 +441,7 @@ def test_the_core_stays_small() -> None:
     assert sum(sources[name].count("\n") for name in filter(CORE.match, sources)) <= 99_000
     assert len([*(ROOT / "fedgen").glob("*.py")]) <= 11
     assert sum(len(re.findall(r"(experiment|facts|planned)\.apart\b", text)) for text in sources.values()) <= 99
-    recording = {name for name, text in sources.items() if " RoundRecord(" in text}
-    assert recording == {"fedgen.server.rounds.finish", "fedgen.flower.server.loop"}  # a ServerApp ends its own rounds
+    assert [name for name, text in sources.items() if " RoundRecord(" in text] == ["fedgen.server.rounds.finish"]
 
 
 def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import hashlib
 import traceback
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import perf_counter
 from typing import cast
@@ -16,6 +16,7 @@ import torch
 from flwr.app import Array, Context, Message, RecordDict
 
 from fedgen.basics.own_code import format_exception
+from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.flower import private
@@ -26,14 +27,16 @@ from fedgen.flower.server.outputs import Measured, Outputs, name_metrics
 from fedgen.flower.server.screening import Screening, Verdict
 from fedgen.machine.generator import seed_global_generators
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.loop import Control, Session
+from fedgen.server.rounds.finish import RoundResult, finish_round
+from fedgen.server.rounds.loop import Control, Session, Stopwatch
 from fedgen.server.rounds.measures import note_not_finite
+from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.star import Star, note_redrawn
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.tensor_file import save_tensors
 from fedgen.server.words import round_name
 from fedgen.settings.conflicts import check_situation
-from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
+from fedgen.tracking.record import Traffic
 
 REPLIES = "sha256 of the replies"
 """The entry of the state that covers the replies if the final arrays are unknown."""
@@ -201,19 +204,14 @@ class Recorder:
         arrays = self._outputs.arrays()
         state = {name: torch.from_numpy(decoded(array)) for name, array in (arrays or self._sent).items()}
         digest = {} if arrays else {REPLIES: torch.tensor(list(self._digest.digest()), dtype=torch.uint8)}
-        session.run_state.state, session.run_state.round = state | digest, round + 1
         current.seconds["aggregate"] = perf_counter() - current.began - sum(current.seconds.values())
-        record = RoundRecord(
-            round=round,
-            evaluated=evaluated or not self._has_evaluated,
-            metrics=metrics,
-            clients=Outcomes(len(admitted), len(verdict.rejected), len(current.failed)),
-            skipped=bool(verdict.skipped),
-            bytes=Traffic(**current.traffic),
-            seconds=dict(current.seconds),
-            aggregation=verdict.aggregation,
-        )
-        self._control.commit(record)
+        counts = {"admitted": len(admitted), "rejected": len(verdict.rejected), "failed": len(current.failed)}
+        asked, nothing = torch.tensor(admitted), Broadcast(torch.empty(0), session.federation.method.layout)
+        result = RoundResult(state | digest, nothing, inbox_of_all(asked), asked, (), counts, metrics, lambda _: None)
+        by_app = (lambda: ({}, {})) if evaluated or not self._has_evaluated else None  # the app has evaluated already
+        details = {"bytes": Traffic(**current.traffic), "aggregation": verdict.aggregation}
+        record = finish_round(session, result, by_app, Stopwatch(), bool(verdict.skipped), **details)
+        self._control.commit(replace(record, seconds=dict(current.seconds)))
         self._round = Round()
 
     def finish(self) -> None:

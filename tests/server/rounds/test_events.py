@@ -83,7 +83,7 @@ def test_stragglers_train_less_often(run_in: Callable[..., Result]) -> None:
     result = run_in(slow_experiment)
     newest = load_newest(result.folder)
     assert newest is not None
-    trained, slow = newest[0].virtual_time["trained"], Federation(slow_experiment).participants.stragglers
+    trained, slow = newest[0].loop_state["trained"], Federation(slow_experiment).participants.stragglers
     assert slow.sum() == PEERS // 4
     assert trained[slow].max() < trained[~slow].min()
     assert trained[slow].double().mean() == pytest.approx(120 / 30, abs=1)

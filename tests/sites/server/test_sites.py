@@ -493,9 +493,13 @@ def test_a_simulated_run_with_faults_goes_on_without_participants(tmp_path: Path
         resume(tmp_path / "simulated", overrides={"runtime.sites": str(sites.sites_file(tmp_path))})
 
 
+def plan(asked):
+    return CrossSilo().plan(asked, Federation)
+
+
 def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> None:
     given = {"workers": 2, "block_timeout_s": 5.0, "sites": str(sites.sites_file(tmp_path))}
-    asked, made = CrossSilo().plan(experiment(runtime={"backend": "auto", **given}), Federation)
+    asked, made = plan(experiment(runtime={"backend": "auto", **given}))
     told = "\n".join(CrossSilo().notes(made(asked)))
     assert "runtime.workers = 2" in told
     assert "with --sites: participants train on their own machines; leave workers" in told
@@ -505,9 +509,7 @@ def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> Non
 
 def test_a_note_says_that_ray_is_not_used(tmp_path: Path) -> None:
     """As --chaos asks for it, too."""
-    asked, made = participation.planned(
-        experiment(runtime={"backend": "ray", "sites": str(sites.sites_file(tmp_path))})
-    )
+    asked, made = plan(experiment(runtime={"backend": "ray", "sites": str(sites.sites_file(tmp_path))}))
     assert "runtime.backend = 'ray' has no effect with --sites" in "\n".join(notes(made(asked))).replace('"', "'")
 
 
@@ -546,7 +548,7 @@ def test_marginals_are_told_where_participants_have_their_schema(tmp_path: Path)
         ),
     ):
         with pytest.raises(SettingError, match=said) as caught:
-            participation.planned(private.replace(runtime={"sites": str(file)}))
+            plan(private.replace(runtime={"sites": str(file)}))
         assert "data.dataset" not in str(caught.value)
 
 
@@ -581,7 +583,7 @@ def test_a_run_that_goes_on_says_for_whom_it_waits(
 
 def test_a_check_knows_no_numbers_of_samples_to_refuse(tmp_path: Path) -> None:
     normed = experiment(model={"norm": "batch"}, runtime={"sites": str(sites.sites_file(tmp_path))})
-    asked, made = participation.planned(normed)
+    asked, made = plan(normed)
     assert made(asked).learner.model.smallest_batch == 2
 
 
@@ -617,7 +619,7 @@ def test_the_number_of_clients_is_that_of_the_names(tables: dict[str, dict[str, 
 
 def begun(asked: Experiment) -> Federation:
     """As `fedgen run --check` does."""
-    asked, made = participation.planned(asked)
+    asked, made = plan(asked)
     return check_federation(asked, make=made)
 
 

@@ -46,7 +46,7 @@ def test_three_participants_come_to_the_model_of_the_simulation(studies: list[St
 @pytest.mark.participants
 @pytest.mark.exhaustive
 def test_every_method_has_one_hash(studies: list[Study], tmp_path: Path) -> None:
-    """In a simulation, with participants in memory (tests/server/sites/test_sites.py) and on a SuperLink."""
+    """In a simulation, with participants in memory (tests/sites/server/test_sites.py) and on a SuperLink."""
     study = Study(tmp_path, simulated(), NAMES)
     studies.append(study)
     study.link()
