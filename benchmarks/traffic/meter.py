@@ -15,7 +15,6 @@ from statistics import median
 from tempfile import mkdtemp
 from time import sleep
 from typing import Any
-from unittest.mock import patch
 
 from benchmarks.traffic.cases import experiment_of
 from fedgen import Observer, Plan, RoundRecord, run
@@ -39,9 +38,9 @@ def private_bytes() -> int:
 
 
 class Calls:
-    """Counts the calls of Ray actors in a `with` block, and the handles that they take and return."""
+    """Counts the calls of Ray actors, and the handles that they take and return."""
 
-    def __enter__(self) -> Calls:
+    def __init__(self) -> None:
         from ray import ObjectRef
         from ray.actor import ActorHandle
 
@@ -55,12 +54,7 @@ class Calls:
             self.objects += len(returned) if isinstance(returned, list) else 1
             return returned
 
-        self._patch = patch.object(ActorHandle, "_actor_method_call", counted)
-        self._patch.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._patch.stop()
+        ActorHandle._actor_method_call = counted  # type: ignore[method-assign, assignment]
 
 
 class Meter(Observer):
@@ -112,7 +106,8 @@ class Meter(Observer):
 
 
 def main(address: str, folder: str, namespaces: str, weights: str, rounds: str, *cases: str) -> None:
-    with workers_kept(), Calls() as calls:
+    calls = Calls()
+    with workers_kept():
         # A small run starts the workers and imports the libraries, whose memory is not that of a model.
         run(experiment_of("gossip", 1_000, 1, address=address), Path(mkdtemp(dir=folder), "run"))
         for case in cases:

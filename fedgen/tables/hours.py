@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from fedgen.basics.arrays import Array
+from fedgen.arrays import Array
 
 HOURS = "hours since midnight"
 

@@ -10,11 +10,12 @@ from typing import Any
 import torch
 from safetensors.torch import save
 
-from fedgen.basics.json_types import Json
-from fedgen.contracts.generators import Ready
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
+from fedgen.files.toml_json import Json
+from fedgen.generative.learned import Ready
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
+from fedgen.marginals.row_sampler import Rows
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
@@ -22,16 +23,7 @@ from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
 from fedgen.server.samples import alone, networks
-from fedgen.server.samples.exported import (
-    CARD,
-    DISCRIMINATOR,
-    FIRST_OF_ROWS,
-    FORMAT,
-    GENERATOR,
-    JURY,
-    SCALING,
-    load_generator,
-)
+from fedgen.server.samples.exported import CARD, DISCRIMINATOR, FORMAT, GENERATOR, JURY, SCALING, load_generator
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
 from fedgen.server.samples.trained import RunGenerators, generators_of_run
 from fedgen.server.store.file_names import README
@@ -225,9 +217,9 @@ def _alone(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dic
 def _parts(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json]]:
     """(files, what the card says of them) of either form of generators."""
     generators = source.generators
-    if described := generators.describe_counts():
+    if isinstance(generators, Rows):
         tensors = {name: value.contiguous().clone() for name, value in generators.tensors().items()}
-        return {GENERATOR: save(tensors)}, {"format": FORMAT if sampler.even else FIRST_OF_ROWS, **described}
+        return {GENERATOR: save(tensors)}, {"format": FORMAT, "features": generators.features}
     assert isinstance(generators, Generators)
     assert isinstance(sampler, Sampler)
     return networks.files_of(source, generators, sampler), networks.described(source, sampler)
@@ -238,18 +230,21 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
     experiment = source.federation.experiment
     trained = source.trained
     privacy = model_guarantee(StoredRun(source.recorded.folder).privacy)
-    table = None if trained.schema is None else trained.schema.record() | ({"rows_left_out": 0} if privacy else {})
+    schema = trained.schema
+    kept_back = privacy or experiment.apart  # it would confirm a guess of the rows
+    if schema is not None and privacy:
+        schema = replace(schema, dropped=0)
     return {
         **described,
         "fedgen": __version__,
         "privacy": privacy or "none",
         "notice": _notice(source, bool(privacy)),
         "classes": list(trained.classes),
-        "table": table,
+        "table": None if schema is None else schema.record(),
         "label_law": valid_distribution(trained.law).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,
-            "sha256": source.recorded.publishable_sha256(experiment, bool(privacy)),
+            "sha256": None if kept_back else source.recorded.environment["data"]["sha256"],
         },
         "training": training_of(experiment, source.rounds, planned_rounds=experiment.federation.rounds),
         "files": digests_of(files),
@@ -257,6 +252,6 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
 
 
 def _notice(source: RunGenerators, noisy: bool) -> str:
-    if source.generators.describe_counts() and noisy:
+    if isinstance(source.generators, Rows) and noisy:
         return source.trained.notice
     return NOTICE_OF_NOISE if noisy else NOTICE

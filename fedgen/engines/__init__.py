@@ -1,1 +1,0 @@
-"""The training engines: interchangeable ways to compute the local steps of a block of clients."""

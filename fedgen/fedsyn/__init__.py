@@ -1,1 +1,0 @@
-"""FedSyn: federated training of GANs, and the variant in which the server trains the generator."""

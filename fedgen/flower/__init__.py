@@ -1,1 +1,0 @@
-"""Flower apps: a ClientApp as a method, a whole app as a run, and every rule as a strategy."""

@@ -1,1 +1,0 @@
-"""The parts of Flower apps that run at the coordinator."""

@@ -1,1 +1,0 @@
-"""GGEUR: geometry-guided augmentation of embeddings. Its mathematics is the library `fedgen.geometry`."""
