@@ -23,7 +23,16 @@ from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
 from fedgen.server.samples import alone, networks
-from fedgen.server.samples.exported import CARD, DISCRIMINATOR, FORMAT, GENERATOR, JURY, SCALING, load_generator
+from fedgen.server.samples.exported import (
+    CARD,
+    DISCRIMINATOR,
+    FIRST_OF_ROWS,
+    FORMAT,
+    GENERATOR,
+    JURY,
+    SCALING,
+    load_generator,
+)
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
 from fedgen.server.samples.trained import RunGenerators, generators_of_run
 from fedgen.server.store.file_names import README
@@ -219,7 +228,8 @@ def _parts(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dic
     generators = source.generators
     if isinstance(generators, Rows):
         tensors = {name: value.contiguous().clone() for name, value in generators.tensors().items()}
-        return {GENERATOR: save(tensors)}, {"format": FORMAT, "features": generators.features}
+        format = FORMAT if generators.even else FIRST_OF_ROWS  # the format says how rows are drawn
+        return {GENERATOR: save(tensors)}, {"format": format, "features": generators.features}
     assert isinstance(generators, Generators)
     assert isinstance(sampler, Sampler)
     return networks.files_of(source, generators, sampler), networks.described(source, sampler)
