@@ -48,7 +48,7 @@ def test_every_paper_has_a_test():
 
 @pytest.mark.parametrize("name", SHAPES)
 def test_baseline(name, tmp_path):
-    changes = {"data.dataset": images(tmp_path, SHAPES[name]), "training.epochs": 1}
+    changes = {"data.dataset": images(tmp_path, SHAPES[name])} | ({"training.epochs": 1} if "niid" in name else {})
     assert np.isfinite(two_rounds(PAPERS / f"{name}.toml", tmp_path, changes).metrics["loss"])
 
 
