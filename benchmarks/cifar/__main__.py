@@ -1,22 +1,19 @@
-"""CIFAR-10: FedAvg beside a plain PyTorch loop, and three of the methods beside their baselines.
+"""CIFAR-10: three of the methods beside their baselines.
 
 python -m benchmarks.cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: fedavg, speed, gossip, ggeur (needs the extra "hub"), fedsyn, hour (writes docs/images/fedsyn-cifar.png),
-synthetic.
+Parts: gossip, ggeur (needs the extra "hub"), fedsyn, hour (writes docs/images/fedsyn-cifar.png), synthetic.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 """
 
 from __future__ import annotations
 
-from benchmarks.cifar.fedavg import fedavg, speed
 from benchmarks.cifar.gans import fedsyn, fedsyn_hour
 from benchmarks.cifar.methods import ggeur, gossip
 from benchmarks.cifar.synthetic import synthetic
 from benchmarks.harness import run_benchmark
 
-PARTS = {"fedavg": fedavg, "speed": speed, "gossip": gossip, "ggeur": ggeur, "fedsyn": fedsyn, "hour": fedsyn_hour}
-PARTS["synthetic"] = synthetic
+PARTS = {"gossip": gossip, "ggeur": ggeur, "fedsyn": fedsyn, "hour": fedsyn_hour, "synthetic": synthetic}
 
 if __name__ == "__main__":
     run_benchmark("cifar", ("torch", "numpy"), PARTS, PARTS, seeds=3)

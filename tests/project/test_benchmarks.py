@@ -35,7 +35,6 @@ from paths import ROOT
         ("workers", ("one core, s | two cores, s", "MLP |")),
         pytest.param("spine", ("mean", "quickstart"), marks=pytest.mark.slow),
         pytest.param("rules", ("krum | 20 | 2", "optimal ALIE | 20", "1 iteration"), marks=pytest.mark.slow),
-        pytest.param("byzantine", ("voices", "mean"), marks=pytest.mark.slow),
         pytest.param("gpu", ("plain loop", "fedgen, vmap"), marks=pytest.mark.slow),
         ("privacy", ("3 | 100,000", "1.8282 in")),
         pytest.param("private", ("epsilon | fedgen", "2 |", "8 |"), marks=pytest.mark.slow),
@@ -75,7 +74,6 @@ def test_tiny_preset_of_cifar_prints_its_tables() -> None:
     prints(
         "cifar",
         (
-            "IID | 0.03",
             "variance correction",
             "GGEUR, fedgen's defaults",
             "two classes each |",
