@@ -1,10 +1,9 @@
-"""Defences on a ResNet with BatchNorm and CIFAR-10, with 3 Byzantine clients of 15.
+"""Defences in short runs of a small ResNet with BatchNorm and CIFAR-10, with 3 Byzantine clients of 15.
 
 python -m benchmarks.robust_cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: suite_iid, suite_dirichlet, backdoors, confirm_iid, confirm_dirichlet, unlearning, flag, flag_weighted,
-flag_causes. FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar
-and are reused.
+Parts: suite_iid, suite_dirichlet, backdoors, unlearning, flag, flag_weighted, flag_causes.
+FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar and are reused.
 """
 
 from __future__ import annotations
@@ -19,9 +18,6 @@ from fedgen import Experiment, StressResult, stress
 from fedgen.server.study.stress_suite import SUITE
 
 PARTITIONS: dict[str, Any] = {"iid": "iid", "dirichlet": {"name": "dirichlet", "alpha": 0.3}}
-WORST = {"iid": ["veiled", "label_flip", "drift"], "dirichlet": ["drift", "sign_flip", "label_flip"]}
-"""The three untargeted attacks that cost `auto` most on validation data."""
-
 DEFENCES = ("mean", "voices", "flame", "robust_lr", "alignins", "signguard", "fldetector")
 
 
@@ -67,12 +63,6 @@ def backdoors(seeds: list[int], tiny: bool) -> str:
     """Other defences against the plain backdoor with Dirichlet 0.3, with the tuning seed, on validation data."""
     rules = DEFENCES[:1] if tiny else DEFENCES
     return str(stressed(tiny, "dirichlet", rules=rules, attacks=["backdoor"], split="validation"))
-
-
-def confirm(partition: str, seeds: list[int], tiny: bool) -> str:
-    """`auto` under its three worst untargeted attacks and the plain backdoor, with other seeds, on test data."""
-    attacks = [*WORST[partition], "backdoor"]
-    return str(stressed(tiny, partition, rules=["auto"], attacks=attacks[: 1 if tiny else None], seeds=seeds))
 
 
 def of_suite(name: str) -> dict[str, Any]:
@@ -203,7 +193,6 @@ def of_partition(part: Any, partition: str) -> Part:
 PARTS: dict[str, Part] = {
     **{f"suite_{name}": of_partition(suite, name) for name in PARTITIONS},
     "backdoors": backdoors,
-    **{f"confirm_{name}": of_partition(confirm, name) for name in PARTITIONS},
     "unlearning": unlearning,
     "flag": flag,
     "flag_weighted": flag_weighted,
@@ -211,5 +200,5 @@ PARTS: dict[str, Part] = {
 }
 
 if __name__ == "__main__":
-    seeded = ("confirm_iid", "confirm_dirichlet", "unlearning", "flag", "flag_weighted", "flag_causes")
+    seeded = ("unlearning", "flag", "flag_weighted", "flag_causes")
     run_benchmark("robust_cifar", ("torch", "numpy"), PARTS, seeded, seeds=3)

@@ -94,6 +94,7 @@ def _auto_rule_note(federation: Federation) -> str:
     hint = " (for plain patches in images, see aggregation.unlearning_samples)"
     return (
         f'aggregation.rule = "auto" is {rule} with f = {aggregation.f}{momentum}; it limits untargeted attacks, but '
+        "with non-IID data it can be less accurate than the mean under mild ones, and it "
         f"does not reliably stop backdoors{'' if aggregation.unlearning_samples else hint}"
     )
 

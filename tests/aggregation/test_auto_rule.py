@@ -58,7 +58,8 @@ def test_one_line_before_the_run_says_what_auto_is() -> None:
     told = [note for note in notes(Federation(experiment())) if "auto" in note]
     assert told == [
         "aggregation.rule = \"auto\" is 'voices' in 'history' with f = 3, and clients have worker_momentum; it limits "
-        "untargeted attacks, but does not reliably stop backdoors (for plain patches in images, see "
+        "untargeted attacks, but with non-IID data it can be less accurate than the mean under mild ones, and it "
+        "does not reliably stop backdoors (for plain patches in images, see "
         "aggregation.unlearning_samples)"
     ]
 
