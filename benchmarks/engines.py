@@ -8,7 +8,7 @@ only. The measured time is CPU time of the process for the choice of the cohort,
 (with fedgen also its logs), without evaluation and checkpoints. Other systems get shuffled batches as tensors. Flower
 is measured twice: its simulation on Ray (CPU time of all processes, fewer rounds), and its ClientApp and strategy with
 messages in memory, which is faster. --setup makes the environment of the other systems, benchmarks/.peers, with
-fedgen's torch.
+fedgen's versions of torch, flwr and Ray.
 """
 
 from __future__ import annotations
@@ -180,7 +180,8 @@ def setup(folder: Path) -> None:
     venv.create(folder, with_pip=True, clear=True)
     (folder / ".gitignore").write_text("*\n")
     torch_version = version("torch").partition("+")[0]
-    for words in ([f"torch=={torch_version}"], DEPENDENCIES, ["--no-deps", *PEERS_OWN], ["flwr[simulation]==1.41.*"]):
+    flower = [f"{name}=={version(name)}" for name in ("flwr", "ray")]
+    for words in ([f"torch=={torch_version}"], DEPENDENCIES, ["--no-deps", *PEERS_OWN], flower):
         subprocess.run([folder / "bin" / "python", "-m", "pip", "install", "--quiet", *words], check=True)
 
 

@@ -2,7 +2,7 @@
 
 python -m benchmarks.robust_cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: suite_iid, suite_dirichlet, backdoors, unlearning, flag, flag_weighted, flag_causes.
+Parts: suite_iid, suite_dirichlet, backdoors, unlearning, flag, flag_causes.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar and are reused.
 """
 
@@ -148,23 +148,6 @@ def flag(seeds: list[int], tiny: bool) -> str:
     return table(("rule", "learning rate", "f = 1", "f = 2", "f = 3"), rows)
 
 
-def flag_weighted(seeds: list[int], tiny: bool) -> str:
-    """Weighted Flag and Phocas: validation accuracy in % by learning rate at f = 3, then test accuracy in %."""
-    rules, rates = {"Flag, weighted": FLAGS["Flag, weighted"], "Phocas": "phocas"}, (0.06, 0.12, 0.2)
-    tuning = {
-        name: [under_uniform(tiny, TUNING_SEED, rule, 3, lr)["validation_accuracy"] for lr in rates]
-        for name, rule in rules.items()
-    }
-    own_lr = max(zip(tuning["Flag, weighted"], rates, strict=True))[1]
-    rows = []
-    for name, lr in (("Flag, weighted", own_lr), ("Phocas", 0.06)):
-        by_f = ([under_uniform(tiny, seed, rules[name], f, lr)["accuracy"] for seed in seeds] for f in (1, 2, 3))
-        rows.append((name, lr, *map(spread, by_f)))
-    by_rate = [(name, *(f"{value:.1f}" for value in values)) for name, values in tuning.items()]
-    tested = table(("rule", "learning rate", "f = 1", "f = 2", "f = 3"), rows)
-    return f"{table(('rule', *map(str, rates)), by_rate)}\n\n{tested}"
-
-
 def flag_causes(seeds: list[int], tiny: bool) -> str:
     """Test accuracy in % at f = 3 and Multi-Krum's learning rate, by the attack's mean and the model's size."""
     short = {"rounds": 2 if tiny else 60}
@@ -195,10 +178,9 @@ PARTS: dict[str, Part] = {
     "backdoors": backdoors,
     "unlearning": unlearning,
     "flag": flag,
-    "flag_weighted": flag_weighted,
     "flag_causes": flag_causes,
 }
 
 if __name__ == "__main__":
-    seeded = ("unlearning", "flag", "flag_weighted", "flag_causes")
+    seeded = ("unlearning", "flag", "flag_causes")
     run_benchmark("robust_cifar", ("torch", "numpy"), PARTS, seeded, seeds=3)

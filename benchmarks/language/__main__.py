@@ -1,11 +1,10 @@
-"""python -m benchmarks.language [--tiny] [one_client] [search] [four_clients]"""
+"""python -m benchmarks.language [--tiny] [one_client] [four_clients]"""
 
 from benchmarks.harness import run_benchmark
 from benchmarks.language.four_clients import four_clients
 from benchmarks.language.one_client import one_client
-from benchmarks.language.search import search
 
-PARTS = {"one_client": one_client, "search": search, "four_clients": four_clients}
+PARTS = {"one_client": one_client, "four_clients": four_clients}
 
 if __name__ == "__main__":
     run_benchmark("language", ("torch", "transformers", "peft"), PARTS, (), seeds=1)

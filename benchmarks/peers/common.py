@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -14,9 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import vector_to_parameters
-
-TURNS = "FEDGEN_BENCHMARK_TURNS"
-"""Set where `benchmarks/turns.py` signals a process when to run."""
 
 Batch = tuple[Tensor, Tensor]
 
@@ -108,12 +104,9 @@ def rates_of(
     repeats: int,
     clock: Callable[[], float] = process_time,
 ) -> list[float]:
-    """Updates per CPU second of each repeat; interleaved with other processes, on a signal from standard input."""
+    """Updates per CPU second of each repeat."""
     rates = []
     for _ in range(repeats):
-        if TURNS in os.environ:
-            print("ready", flush=True)
-            input()
         began = clock()
         run_rounds(rounds)
         rates.append(updates * rounds / (clock() - began))

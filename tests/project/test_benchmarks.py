@@ -16,7 +16,6 @@ from paths import ROOT
     [
         pytest.param("engines", ("fedgen, stacked", "fedgen, sequential", "fedgen, vmap"), marks=pytest.mark.slow),
         pytest.param("loop", ("MLP 784-128-10", "LeNet-5"), marks=pytest.mark.slow),
-        pytest.param("turns", ("fedgen, stacked", "over the fastest peer"), marks=pytest.mark.slow),
         pytest.param(
             "scale",
             (
@@ -33,7 +32,6 @@ from paths import ROOT
         pytest.param("efficiency", ("6 | FedBuff", "one-byte SPSA"), marks=pytest.mark.slow),
         pytest.param("lazy_images", ("peak memory, GB", "200 |"), marks=pytest.mark.slow),
         ("workers", ("one core, s | two cores, s", "MLP |")),
-        pytest.param("spine", ("mean", "quickstart"), marks=pytest.mark.slow),
         pytest.param("rules", ("krum | 20 | 2", "optimal ALIE | 20", "1 iteration"), marks=pytest.mark.slow),
         pytest.param("gpu", ("plain loop", "fedgen, vmap"), marks=pytest.mark.slow),
         ("privacy", ("3 | 100,000", "1.8282 in")),
@@ -101,7 +99,7 @@ def test_tiny_preset_of_ordinary_tables_prints_its_table() -> None:
 @pytest.mark.transformers
 def test_tiny_preset_of_language_models_prints_its_tables() -> None:
     pytest.importorskip("peft", reason="make extratest runs this test")
-    prints("language", ("peak memory, GB", "before training", "FedAvg", "all norms", "one-byte SPSA"))
+    prints("language", ("peak memory, GB", "before training", "FedAvg", "one-byte SPSA"))
 
 
 @pytest.mark.slow
