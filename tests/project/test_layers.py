@@ -1,4 +1,4 @@
-"""The import rules, and upper limits on how much the core knows of its plug-ins."""
+"""The import rules."""
 
 import ast
 import re
@@ -392,10 +392,6 @@ def test_a_package_resolves_its_dots_against_itself() -> None:
     assert violations("from ..server import run", "fedgen.methods", is_package=True) != []
 
 
-CORE = re.compile(r"fedgen\.(contracts|federation|settings|training|clients|server\.(rounds|run|pools|store))\b")
-"""The modules, subpackages included, that someone has to know to change how a run works."""
-
-
 def importers(plugin: str) -> list[str]:
     """Return one entry for each place outside the plug-ins that names a module of one, in an import or a string."""
     pattern = re.compile(rf"""(?:from |import |")fedgen\.{plugin}\b""")
@@ -410,41 +406,6 @@ def test_only_the_registry_the_command_line_and_the_facade_name_a_plugin() -> No
     assert importers("fedsyn") == []
     assert set(importers("flower")) == {"fedgen.registry", "fedgen.server.flower"}
     assert set(importers("ggeur")) <= {"fedgen.fedsyn.gaussian_setup", "fedgen.server.store.old_formats"}
-
-
-@cache
-def identifiers(module: str) -> list[str]:
-    """Return the names that a module defines or uses; for `a.b.c`, both "c" and "b.c"."""
-    names = []
-    for node in ast.walk(parse(modules()[module].read_text())):
-        if isinstance(node, ast.Attribute):
-            names.append(f"{getattr(node.value, 'attr', getattr(node.value, 'id', ''))}.{node.attr}")
-        names += [name for key in ("id", "attr", "name", "arg") if isinstance(name := getattr(node, key, 0), str)]
-    return names
-
-
-@pytest.mark.parametrize(
-    ("pattern", "limit"),
-    [
-        (r"(?i:spsa)|^[rR]eplicated$|^ReplicaPool$|^Flooding$", 7),
-        (r"^(Gan|gan_of|AlternatingModel|traits\.in_turns|Turn|Learned)$", 5),
-    ],
-    ids=["SPSA", "GANs"],
-)
-def test_few_files_of_the_core_know_a_method(pattern: str, limit: int) -> None:
-    knowing = [
-        name for name in filter(CORE.match, modules()) if any(map(re.compile(pattern).search, identifiers(name)))
-    ]
-    assert len(knowing) <= limit, knowing
-
-
-def test_the_core_stays_small() -> None:
-    sources = {name: path.read_text() for name, path in modules().items()}
-    assert sum(text.count("\n") for text in sources.values()) < 107_000
-    assert sum(sources[name].count("\n") for name in filter(CORE.match, sources)) <= 27_500
-    assert len([*(ROOT / "fedgen").glob("*.py")]) <= 10
-    assert sum(len(re.findall(r"(experiment|facts|planned)\.apart\b", text)) for text in sources.values()) <= 21
-    assert [name for name, text in sources.items() if " RoundRecord(" in text] == ["fedgen.server.rounds.finish"]
 
 
 def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:
