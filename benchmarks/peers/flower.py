@@ -116,11 +116,13 @@ def simulate() -> None:
     from flwr.simulation import run_simulation
 
     from benchmarks.peers import flower  # by this name Ray's worker can import what it is to run
+    from fedgen.server.pools.ray_telemetry import without_telemetry
 
     server_app = ServerApp()
     server_app.main()(lambda grid, context: serve(grid, tree_seconds))
     resources = {"init_args": {"num_cpus": 1}, "client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
-    run_simulation(server_app, flower.client_app, len(load(os.environ[WORK]).clients), backend_config=resources)  # type: ignore[arg-type]
+    with without_telemetry():
+        run_simulation(server_app, flower.client_app, len(load(os.environ[WORK]).clients), backend_config=resources)  # type: ignore[arg-type]
 
 
 if __name__ == "__main__":

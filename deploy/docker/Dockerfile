@@ -34,15 +34,18 @@ LABEL org.opencontainers.image.title="fedgen" \
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev openssh-client rsync wget \
     && rm -rf /var/lib/apt/lists/*
+# KubeRay calls `ray start` itself. With this file in its home, a head queries no cloud metadata addresses, and with an
+# empty RAY_USAGE_STATS_REPORT_URL, it does not report that usage statistics are off.
 RUN useradd --uid 1000 --create-home fedgen \
     && mkdir /data /models /runs \
-    && chown fedgen /models /runs
+    && echo '{}' > /tmp/ray_bootstrap_config.yaml \
+    && chown fedgen /models /runs /tmp/ray_bootstrap_config.yaml
 COPY --from=build /opt/fedgen /opt/fedgen
 ENV PATH=/opt/fedgen/bin:$PATH \
     PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
     FEDGEN_DATA_DIR=/data \
     HOME=/tmp MPLCONFIGDIR=/tmp/matplotlib \
-    RAY_USAGE_STATS_ENABLED=0 FLWR_TELEMETRY_ENABLED=0
+    RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL="" FLWR_TELEMETRY_ENABLED=0
 USER 1000
 WORKDIR /
 VOLUME /runs

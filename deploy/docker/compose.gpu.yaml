@@ -14,7 +14,7 @@ x-cuda: &cuda
 services:
   head:
     <<: *cuda
-    entrypoint: [ray, start, --head, --port=6379, --include-dashboard=false, --num-cpus=0, --num-gpus=0, "--object-store-memory=${STORE_BYTES:-10000000000}", --block]
+    entrypoint: [python, -m, fedgen.server.ray_start, --head, --port=6379, --include-dashboard=false, --num-cpus=0, --num-gpus=0, "--object-store-memory=${STORE_BYTES:-10000000000}", --block]
   worker:
     <<: *cuda
     entrypoint: [ray, start, --address=head:6379, "--object-store-memory=${STORE_BYTES:-10000000000}", --block]

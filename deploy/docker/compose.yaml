@@ -17,7 +17,7 @@ x-fedgen: &fedgen
 services:
   head:
     <<: *fedgen
-    entrypoint: [ray, start, --head, --port=6379, --include-dashboard=false, --num-cpus=0, --object-store-memory=2000000000, --block]
+    entrypoint: [python, -m, fedgen.server.ray_start, --head, --port=6379, --include-dashboard=false, --num-cpus=0, --object-store-memory=2000000000, --block]
     healthcheck: { test: [CMD, ray, health-check, --address=head:6379], interval: 10s, timeout: 20s, retries: 12 }
   worker:
     <<: *fedgen

@@ -60,8 +60,8 @@ start_ray() { # on every node
 
     # Other users of a node could replace files in Ray's default folder, /tmp/ray.
     # shellcheck disable=SC2016 # expanded on each node
-    ray=(bash -c 'folder=$(mktemp -d /tmp/fedgen-XXXXXX); trap "rm -rf $folder" EXIT; ray start --temp-dir="$folder" "$@"'
-        ray --block)
+    ray=(bash -c 'folder=$(mktemp -d /tmp/fedgen-XXXXXX); trap "rm -rf $folder" EXIT; "$@" --temp-dir="$folder"'
+        ray python3 -m fedgen.server.ray_start --block) # `ray start` without its telemetry
     size_node "${SLURM_CPUS_PER_TASK:-1}" "${SLURM_MEM_PER_NODE:-0}"
     head_resources=("${resources[@]}")
     workers=$((SLURM_JOB_NUM_NODES - 1))

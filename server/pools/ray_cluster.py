@@ -24,6 +24,7 @@ from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, device_of, gpus, on_host
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.ray_telemetry import without_telemetry
 from fedgen.server.store.run_folder import ray_home
 
 
@@ -286,7 +287,8 @@ class _Home(threading.Thread):
         try:
             with _environment(self._environment), _loopback(self._ray) if self.own else nullcontext():
                 _read_environment()
-                self._ray.init(**self._settings)
+                with without_telemetry():
+                    self._ray.init(**self._settings)
         except BaseException as error:  # Ray may raise SystemExit when it gives up
             self._error = error if isinstance(error, Exception) else FedgenError("no answer")
         self._connected.set()

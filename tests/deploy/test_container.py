@@ -95,7 +95,7 @@ def test_the_launcher_of_ray_starts_a_container_and_finds_what_it_needs(podman: 
     command = docker_start_cmds("ubuntu", "fedgen:test", {}, "launched", options, "fedgen", "/tmp", "podman")
     podman(*shlex.split(command.replace("--net=host", "--network=none"))[1:])
     start = cluster["head_start_ray_commands"][-1]
-    assert start.startswith("RAY_AUTH_MODE=token /opt/fedgen/bin/ray start")
+    assert start.startswith("RAY_AUTH_MODE=token /opt/fedgen/bin/python -m fedgen.server.ray_start")
     for needed in ("/opt/fedgen/bin/ray --version", "/opt/fedgen/bin/python -c 'import boto3'", "rsync -V", "ssh -V"):
         podman("exec", "launched", *shlex.split(" ".join(_with_interactive(needed))))
 
@@ -108,7 +108,9 @@ def test_two_containers_are_a_cluster(podman: Podman, nodes: None, tmp_path: Pat
         network = f"--network=ns:/run/netns/{NODES[number - 1]}"
         examples = f"--volume={QUICKSTART.parent}:/examples:ro"
         options = [*LIMITS, *AS_SHIPPED, *environment, examples, "--entrypoint=sh"]
-        again = f"until ray start {' '.join(words)} --block; do sleep 1; done"  # a busy machine may be too late for Ray
+        again = (
+            f"until python -m fedgen.server.ray_start {' '.join(words)} --block; do sleep 1; done"
+        )
         podman("run", "--detach", f"--name={name}", network, *options, "fedgen:test", "-c", again)
 
     def answered(*words: str) -> str:

@@ -51,7 +51,8 @@ def test_a_job_runs_an_experiment_and_a_sweep_on_the_workers(tmp_path: Path) -> 
     )
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as home:  # sockets need short paths
         place = ["--node-ip-address=127.0.0.1", "--port=6391", f"--temp-dir={home}", "--include-dashboard=true"]
-        start = [*ray, "start", "--head", "--block", "--num-cpus=1", "--object-store-memory=100000000", *place]
+        ray_start = inside(1, PYTHON, "-m", "fedgen.server.ray_start")
+        start = [*ray_start, "--head", "--block", "--num-cpus=1", "--object-store-memory=100000000", *place]
         with (log := tmp_path / "head.log").open("wb") as output:
             head = subprocess.Popen(start, env=environment, stdout=output, stderr=output)
         try:

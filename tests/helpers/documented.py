@@ -27,9 +27,11 @@ if [ "$1" = start ]; then
     [ "$NODE$APART" = {worker} ] && exec env APART=yes unshare --mount "$0" "$@"
     [ "$APART" ] && mount --bind "$HOME/worker" "$HOME/head"
     set -- "$@" --node-ip-address="$NODE" --temp-dir="$HOME/head" --num-cpus=1
-    set -- "$@" --object-store-memory=150000000 --disable-usage-stats
+    set -- "$@" --object-store-memory=150000000
+    shift
+    exec {programs}/python -m fedgen.server.ray_start "$@"
 fi
-exec {ray} "$@"
+exec {programs}/ray "$@"
 """
 """A worker sees other files in the folder of the head: Ray keeps the address of its node there."""
 
@@ -49,7 +51,7 @@ def of_launcher(name: str) -> Iterator[tuple[int, str]]:
     yield 1, "(umask 077; ray get-auth-token --generate)"
     for node, role in ((1, "head"), (2, "worker")):
         for command in configuration[f"{role}_start_ray_commands"]:
-            alone = re.sub(r" --autoscaling-config=\S+", "", command).replace("/opt/fedgen/bin/ray", "ray")
+            alone = re.sub(r" --autoscaling-config=\S+", "", command).replace("/opt/fedgen/bin/", "")
             yield node, f"export RAY_HEAD_IP={address(1)}; {alone}"
     yield 1, "fedgen run experiment.toml --address 10.0.0.5:6379"
 
@@ -63,7 +65,7 @@ def played(source: str, programs: Path) -> dict[str, Any]:
     try:
         for name in ("bin", "head", "worker"):
             (home / name).mkdir()
-        (home / "bin/ray").write_text(RAY.format(ray=programs / "ray", worker=address(2)))
+        (home / "bin/ray").write_text(RAY.format(programs=programs, worker=address(2)))
         (home / "bin/ray").chmod(0o755)
         (home / "bin/fedgen").symlink_to(programs / "fedgen")
         (home / "experiment.toml").write_text(FILE)
@@ -84,7 +86,7 @@ def _follow(steps: Iterator[tuple[int, str]], home: Path) -> None:
     environment = {**others, "HOME": str(home), "PATH": f"{home}/bin:{os.environ['PATH']}"}
     exported: dict[int, list[str]] = {1: [], 2: []}
     for node, written in steps:
-        command = written.replace("10.0.0.5", address(1))
+        command = written.replace("10.0.0.5", address(1)).replace("python -m fedgen.server.ray_start", "ray start")
         words = inside(node, "bash", "-ec", "\n".join([*exported[node], command]))
         own = {**environment, "NODE": address(node)}
         with (home / "said").open("w") as said:  # a pipe would stay open as long as Ray

@@ -10,23 +10,23 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 from fedgen.server.run.chaos import descendants
 from fedgen.server.store.run_folder import ray_home
 
+RAY_START = (sys.executable, "-m", "fedgen.server.ray_start")
+
 
 @contextmanager
-def ray_head(*words: str, **settings: str) -> Iterator[str]:
+def ray_head(*words: str, dashboard: bool = False, **settings: str) -> Iterator[str]:
     """The address of a head with two CPUs. words: of `ray start`. settings: environment variables, as RAY_AUTH_MODE."""
     home = ray_home() / "head"
     port = free_port()
-    role = ["start", "--head", "--block", "--num-cpus=2", f"--port={port}", f"--temp-dir={home}"]
-    others = ["--include-dashboard=false", "--disable-usage-stats", "--object-store-memory=100000000", *words]
+    role = ["--head", "--block", "--num-cpus=2", f"--port={port}", f"--temp-dir={home}"]
+    others = [*(() if dashboard else ("--include-dashboard=false",)), "--object-store-memory=100000000", *words]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_A")} | settings
-    ray = str(Path(sys.executable).with_name("ray"))
     head = subprocess.Popen(
-        [ray, *role, *others], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        [*RAY_START, *role, *others], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     try:
         wait_for_port(port, head)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from heads import RAY_START
 from networks import address, connect, end, inside, processes, wait_for
 
 HEAD = f"{address(1)}:6379"
@@ -41,7 +42,7 @@ class Machines:
         """Start Ray on a node and wait for it. prefix: a command that starts a command."""
         self.numbers.add(number)
         role = ["--head", "--port=6379", "--include-dashboard=false"] if number == 1 else [f"--address={HEAD}"]
-        ray = [str(Path(sys.executable).with_name("ray")), "start", "--block", *role, "--num-cpus=1"]
+        ray = [*RAY_START, "--block", *role, "--num-cpus=1"]
         place = [f"--node-ip-address={address(number)}", f"--temp-dir={self.home}/{number}"]
         command = inside(number, *prefix, *ray, *place, "--object-store-memory=150000000", *words)
         said = self.home / f"node{number}.log"

@@ -169,11 +169,13 @@ import json, sys
 import ray
 from ray.cluster_utils import Cluster
 from fedgen import Experiment, run
+from fedgen.server.pools.ray_telemetry import without_telemetry
 
 folder, tests = sys.argv[1:]
 small = {"object_store_memory": 100_000_000}
 head = {"num_cpus": 0, "num_gpus": 0, "include_dashboard": False, "node_ip_address": "127.0.0.1", **small}
-cluster = Cluster(initialize_head=True, head_node_args=head)
+with without_telemetry():
+    cluster = Cluster(initialize_head=True, head_node_args=head)
 try:
     for number in (2, 3):
         cluster.add_node(num_cpus=2, num_gpus=1, node_ip_address=f"127.0.0.{number}", **small)
