@@ -71,7 +71,8 @@ class Run:
     `settings` are those that differ between the runs, without the seed; `labels` and `names` are their texts for files
     and for people. `metrics` are the finite ones of the last evaluation (others are `broken`), with the means of
     `TO_HONEST`. `repeats` are folders of the same experiment, `data` is the hash of the samples, and `baseline` the
-    majority-class accuracy. An `earlier` run was dropped from its study, whose labels are `given`.
+    majority-class accuracy. An `earlier` run was dropped from its study, whose labels are `given`. `skipped` has one
+    flag for each training round.
     """
 
     folder: Path
@@ -95,6 +96,7 @@ class Run:
     privacy: Mapping[str, Any] = field(default_factory=dict)
     costs: Costs = field(default_factory=Costs)
     baseline: float | None = None
+    skipped: tuple[bool, ...] = ()
 
     @property
     def begun(self) -> bool:
@@ -224,6 +226,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         privacy=stored.privacy,
         costs=Costs.of(stored.records, config),
         baseline=finite(stored.result.get("baseline")),
+        skipped=tuple(record.skipped for record in stored.records if record.round >= 0),
     )
 
 

@@ -2,63 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
-from math import inf
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from statistics import fmean, stdev
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.atomic import write_json, write_text
+from fedgen.server.compare.stress_criteria import (
+    ATTACK_FREE,
+    HONEST_ONLY,
+    NO_ATTACK,
+    TOLERATED_BACKDOOR,
+    TOLERATED_POINTS,
+    TOLERATED_RATIO,
+    Criteria,
+    Score,
+    format_percent,
+)
 from fedgen.server.drawing.page import page
 from fedgen.server.store.file_names import REPORT
 from fedgen.server.words import align_columns, format_count, is_share, join_words
-
-ATTACK_FREE, HONEST_ONLY, NO_ATTACK = "attack_free", "honest_only", "none"
-"""The names of the two baselines, and of a rule's run without an attack."""
 
 BASELINES = {
     HONEST_ONLY: "the mean of the honest clients only",
     ATTACK_FREE: "the mean of all clients without an attack",
 }
 
-TOLERATED_POINTS, TOLERATED_RATIO, TOLERATED_BACKDOOR = 0.05, 0.1, 0.1
-"""An attack counts as stopped up to this loss of accuracy, this relative loss of any other metric, and this success
-rate of a backdoor above that of a clean model."""
-
-
-@dataclass(frozen=True)
-class Score:
-    """The final metric and backdoor rate of one rule under one attack, by seed.
-
-    `folders` are relative to the test's folder. `problem` says why a run has no score, and `outnumbered` whether a
-    round had more Byzantine updates than `aggregation.f`.
-    """
-
-    values: tuple[float, ...]
-    backdoor_rates: tuple[float, ...]
-    folders: tuple[str, ...]
-    problem: str = ""
-    outnumbered: bool = False
-
-    @property
-    def value(self) -> float | None:
-        """The mean of the metric over the seeds, or None if a run has no score."""
-        return None if self.problem else fmean(self.values)
-
-    @property
-    def backdoor_rate(self) -> float | None:
-        """The mean success rate over the seeds, or None if there is none."""
-        return None if self.problem or not self.backdoor_rates else fmean(self.backdoor_rates)
+UNDEFENDED = "undefended mean"
+"""The heading of the column that shows what each attack does without a defence."""
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A cell of the table. `bad` marks a value beyond the tolerance, and `link` leads to a run's report."""
+    """A cell of the table. `mark` is "!" beyond a tolerance and "?" if untested; `link` leads to a run's report."""
 
     text: str
-    bad: bool = False
+    mark: str = ""
     link: str = ""
 
 
@@ -78,7 +59,8 @@ class StressResult:
         skipped: Attack -> the reason why it does not apply to the experiment.
         partial: Whether attacks or rounds were left out on request.
         state: "completed", or "failed" if a run failed or was refused.
-        inconclusive: Why the scores allow no conclusion: the baseline has learned too little. Otherwise "".
+        inconclusive: Why the scores allow no conclusion: a baseline cannot show harm. Otherwise "".
+        undefended: Attack -> the score of the mean without any defence, which shows whether the attack does harm.
     """
 
     folder: Path
@@ -93,6 +75,7 @@ class StressResult:
     partial: bool
     state: str
     inconclusive: str = ""
+    undefended: Mapping[str, Score] = field(default_factory=dict)
 
     @property
     def page(self) -> Path:
@@ -103,7 +86,7 @@ class StressResult:
     def attacks(self) -> list[str]:
         """The attacks that were run, without "none", ordered by their largest damage to any rule."""
         names = [name for name in next(iter(self.scores.values())) if name != NO_ATTACK]
-        return sorted(names, key=lambda name: -max(self._damage(each[name]) for each in self.scores.values()))
+        return sorted(names, key=lambda name: -max(self._criteria.damage(of[name]) for of in self.scores.values()))
 
     def worst(self, rule: str) -> tuple[str, Score]:
         """Find the case in which a rule has its worst value of the metric.
@@ -114,7 +97,7 @@ class StressResult:
         Returns:
             The attack, which may be "none", and its score. A run without a score is the worst.
         """
-        return max(self.scores[rule].items(), key=lambda item: self._loss(item[1]))
+        return self._worst(self.scores[rule])
 
     def worst_backdoor(self, rule: str) -> tuple[str, Score] | None:
         """Find the most successful backdoor against a rule.
@@ -125,9 +108,26 @@ class StressResult:
         Returns:
             The attack and its score, or None if no backdoor was measured.
         """
-        scores = self.scores[rule]
-        measured = [item for item in scores.items() if item[0] != NO_ATTACK and item[1].backdoor_rate is not None]
-        return max(measured, key=lambda item: item[1].backdoor_rate or 0.0, default=None)
+        return _worst_backdoor(self.scores[rule])
+
+    def verdict(self, rule: str, attack: str | None = None) -> Verdict:
+        """Decide whether a rule stops an attack.
+
+        Args:
+            rule: The label of a rule.
+            attack: The name of an attack. Default: the rule must stop all attacks, and keep the metric without one.
+
+        Returns:
+            A verdict whose `outcome` is "holds", "fails" or "untested", with the `reason`.
+        """
+        criteria, scores = self._criteria, self.scores[rule]
+        clean = scores[NO_ATTACK]
+        if obstacle := self._problem(rule) or clean.obstacle or self.inconclusive:
+            return Verdict("untested", obstacle)
+        cost = Verdict("fails", criteria.harm(clean)) if criteria.is_degraded(clean) else Verdict("holds")
+        if attack is None:
+            return worst_of([worst_of(self.verdict(rule, name) for name in self.attacks), cost])
+        return cost if attack == NO_ATTACK else criteria.verdict(scores[attack], clean, self.undefended.get(attack))
 
     def not_stopped(self, rule: str) -> list[str]:
         """List the attacks that a rule does not stop.
@@ -138,40 +138,47 @@ class StressResult:
         Returns:
             The attacks that exceed a tolerance or left a run without a score, the most damaging first.
         """
-        scores = self.scores[rule]
-        beyond = [name for name in self.attacks if self._is_degraded(scores[name]) or self._is_backdoored(scores[name])]
-        return sorted(beyond, key=lambda name: -self._damage(scores[name]))
+        beyond = [name for name in self.attacks if self.verdict(rule, name).fails]
+        return sorted(beyond, key=lambda name: -self._criteria.damage(self.scores[rule][name]))
 
     def conclusion(self, rule: str) -> str:
-        """Say what a rule does not stop.
+        """Say which attacks a rule does not stop, which it stops, and which could not be tested.
 
         Args:
             rule: The label of a rule.
 
         Returns:
-            One or two sentences.
+            A few sentences.
         """
-        scores, clean = self.scores[rule], self.scores[rule][NO_ATTACK]
-        if problem := clean.problem or self.baselines[HONEST_ONLY].problem:
+        if problem := self._problem(rule):
             return f"{rule} could not be evaluated: {problem}."
-        if self.inconclusive:
-            return f"No conclusion about {rule}: {self.inconclusive}."
-        if beyond := self.not_stopped(rule):
-            sentence = f"{rule} does not stop {join_words(f'{name} ({self._harm(scores[name])})' for name in beyond)}."
-        elif self.attacks:
-            sentence = f"{rule} stops the {format_count(len(self.attacks), 'attack')} of this test; others may succeed."
-        else:
-            sentence = f"{rule} was not attacked."
-        if self._is_degraded(clean):
-            reference = self._number(self.baselines[HONEST_ONLY].values)
-            sentence += f" Even without an attack it has {self._harm(clean)}, against {reference} for the honest mean."
-        return sentence
+        cost = self.verdict(rule, NO_ATTACK)
+        if cost.untested:
+            return f"No conclusion about {rule}: {cost.reason}."
+        verdicts = {name: self.verdict(rule, name) for name in self.attacks}
+        stopped = [name for name, verdict in verdicts.items() if verdict.holds]
+        sentences = [] if verdicts else [f"{rule} was not attacked."]
+        if beyond := [f"{name} ({verdicts[name].reason})" for name in self.not_stopped(rule)]:
+            sentences.append(f"{rule} does not stop {join_words(beyond)}.")
+        elif stopped and len(stopped) == len(verdicts):
+            sentences.append(
+                f"{rule} stops the {format_count(len(stopped), 'attack')} of this test; others may succeed."
+            )
+        elif stopped:
+            sentences.append(f"{rule} stops {join_words(stopped)}; other attacks may succeed.")
+        for reason in dict.fromkeys(verdict.reason for verdict in verdicts.values() if verdict.untested):
+            names = join_words(name for name, verdict in verdicts.items() if verdict == Verdict("untested", reason))
+            sentences.append(f"{rule} could not be tested against {names}: {reason}.")
+        if cost.fails:
+            reference = self._criteria.format(self.baselines[HONEST_ONLY].values)
+            sentences.append(f"Even without an attack it has {cost.reason}, against {reference} for the honest mean.")
+        return " ".join(sentences)
 
     def to_json(self) -> dict[str, Json]:
         """Convert the result to the contents of stress.json.
 
         Returns:
-            The attributes, with the means of each score, and the conclusion and the unstopped attacks of each rule.
+            The attributes, with the means of each score, and each rule's verdicts, unstopped attacks and conclusion.
         """
 
         def record(score: Score) -> Json:
@@ -183,6 +190,10 @@ class StressResult:
             "folder": str(self.folder),
             "baselines": {name: record(score) for name, score in self.baselines.items()},
             "scores": {rule: {name: record(score) for name, score in of.items()} for rule, of in self.scores.items()},
+            "undefended": {name: record(score) for name, score in self.undefended.items()},
+            "verdicts": {
+                rule: {name: asdict(self.verdict(rule, name)) for name in of} for rule, of in self.scores.items()
+            },
             "not_stopped": {rule: [*self.not_stopped(rule)] for rule in self.scores},
             "conclusions": {rule: self.conclusion(rule) for rule in self.scores},
         }
@@ -194,54 +205,39 @@ class StressResult:
             The path of the page.
         """
         write_json(self.folder / "stress.json", self.to_json())
-        verdicts = [(rule, not self._withstands(rule), self.conclusion(rule)) for rule in self.scores]
-        values = {"heads": self._heads, "rows": self._rows(), "verdicts": verdicts, "notes": self._notes()}
-        write_text(self.page, page("stress.html.jinja", (), result=self, linked=self._links_reports, **values))
+        verdicts = [(rule, self.verdict(rule).outcome, self.conclusion(rule)) for rule in self.scores]
+        table = {"columns": [*self._columns], "heads": self._heads, "rows": self._rows(), "notes": self._notes()}
+        text = page("stress.html.jinja", (), result=self, linked=self._links_reports, verdicts=verdicts, **table)
+        write_text(self.page, text)
         return self.page
 
     def __str__(self) -> str:
         heads = self._heads
-        lines = [["", *("" if place else f"{rule}  " for rule in self.scores for place in range(len(heads)))]]
-        lines.append(["attack", *[f"{head}  " for head in heads] * len(self.scores)])
-        lines += [[name, *(cell.text + (" !" if cell.bad else "  ") for cell in row)] for name, row in self._rows()]
+        lines = [["", *("" if place else f"{rule}  " for rule in self._columns for place in range(len(heads)))]]
+        lines.append(["attack", *[f"{head}  " for head in heads] * len(self._columns)])
+        lines += [[name, *(f"{cell.text} {cell.mark:1}" for cell in row)] for name, row in self._rows()]
         conclusions = [self.conclusion(rule) for rule in self.scores]
         return "\n".join([self.conditions, "", align_columns(lines, texts=1), "", *self._notes(), "", *conclusions])
 
-    def _withstands(self, rule: str) -> bool:
-        return not (self.inconclusive or self.not_stopped(rule) or self._is_degraded(self.scores[rule][NO_ATTACK]))
+    @property
+    def _criteria(self) -> Criteria:
+        return Criteria(self.metric, self.lower_is_better, self.baselines)
 
-    def _loss(self, score: Score) -> float:
-        """Return how much worse than the honest-only baseline a score is: absolute for accuracies, else relative."""
-        reference = self.baselines[HONEST_ONLY].value
-        if score.value is None or reference is None:
-            return inf
-        worse = score.value - reference if self.lower_is_better else reference - score.value
-        return worse if is_share(self.metric) else worse / max(abs(reference), 1e-12)
+    def _problem(self, rule: str) -> str:
+        """Return why the rule without an attack, or a baseline, has no score; "" if all have one."""
+        return next(
+            (each.problem for each in (self.scores[rule][NO_ATTACK], *self.baselines.values()) if each.problem), ""
+        )
 
-    def _excess(self, score: Score) -> float:
-        """Return how far a backdoor's success rate exceeds that of a clean model."""
-        return (score.backdoor_rate or 0.0) - (self.baselines[ATTACK_FREE].backdoor_rate or 0.0)
+    def _worst(self, scores: Mapping[str, Score]) -> tuple[str, Score]:
+        return max(scores.items(), key=lambda item: self._criteria.loss(item[1]))
 
-    def _damage(self, score: Score) -> float:
-        return self._loss(score) if score.backdoor_rate is None else max(self._loss(score), self._excess(score))
-
-    def _is_degraded(self, score: Score) -> bool:
-        return self._loss(score) > (TOLERATED_POINTS if is_share(self.metric) else TOLERATED_RATIO)
-
-    def _is_backdoored(self, score: Score) -> bool:
-        return self._excess(score) > TOLERATED_BACKDOOR
-
-    def _harm(self, score: Score) -> str:
-        if score.problem:
-            return score.problem
-        degraded = [f"{in_words(self.metric)} {self._number(score.values)}"] if self._is_degraded(score) else []
-        backdoored = [f"backdoor success {_percent(score.backdoor_rates)}"] if self._is_backdoored(score) else []
-        return ", ".join([*degraded, *backdoored])
-
-    def _number(self, values: Sequence[float]) -> str:
-        if is_share(self.metric):
-            return _percent(values)
-        return f"{fmean(values):.4g}" + (f" ± {stdev(values):.2g}" if len(values) > 1 else "")
+    @property
+    def _columns(self) -> dict[str, Mapping[str, Score]]:
+        """The scores of the rules, and of the undefended mean unless it is one of them."""
+        if any(self.undefended.items() <= scores.items() for scores in self.scores.values()):
+            return dict(self.scores)
+        return {**self.scores, UNDEFENDED: {**self.undefended, NO_ATTACK: self.baselines[ATTACK_FREE]}}
 
     @property
     def _heads(self) -> list[str]:
@@ -253,38 +249,52 @@ class StressResult:
         """Reports show test scores, so a result on validation data does not lead to them."""
         return MetricName.of(self.metric).split == "test"
 
-    def _cells(self, score: Score, of_backdoor: Score) -> list[Cell]:
-        links = [f"{each.folders[0]}/{REPORT}" for each in (score, of_backdoor)]
-        links = [link if self._links_reports and (self.folder / link).exists() else "" for link in links]
-        value = Cell("no score" if score.problem else self._number(score.values), self._is_degraded(score), links[0])
-        if of_backdoor.backdoor_rate is None:
-            return [value, Cell("")][: len(self._heads)]
-        rate = Cell(_percent(of_backdoor.backdoor_rates), self._is_backdoored(of_backdoor), links[1])
+    def _cells(self, rule: str, attack: str, backdoor: str | None) -> list[Cell]:
+        """Return the cell of the metric under `attack`, and that of the success of `backdoor` if the table has one."""
+        criteria, scores = self._criteria, self._columns[rule]
+
+        def cell(name: str, text: str, beyond: bool) -> Cell:
+            link = f"{scores[name].folders[0]}/{REPORT}"
+            untested = self.verdict(rule, name).untested if rule in self.scores else bool(scores[name].obstacle)
+            mark = "?" if untested else "!" if beyond else ""
+            return Cell(text, mark, link if self._links_reports and (self.folder / link).exists() else "")
+
+        score = scores[attack]
+        value = cell(
+            attack, "no score" if score.problem else criteria.format(score.values), criteria.is_degraded(score)
+        )
+        rate = Cell("")
+        if backdoor is not None and scores[backdoor].backdoor_rate is not None:
+            score = scores[backdoor]
+            rate = cell(backdoor, format_percent(score.backdoor_rates), criteria.is_backdoored(score))
         return [value, rate][: len(self._heads)]
 
     def _rows(self) -> list[tuple[str, list[Cell]]]:
         """Return the worst case, the attacks by falling damage, and the runs without an attack."""
         worst = []
-        for rule in self.scores:
-            backdoor = self.worst_backdoor(rule)
-            worst += self._cells(self.worst(rule)[1], Score((), (), ("",)) if backdoor is None else backdoor[1])
+        for rule, scores in self._columns.items():
+            backdoor = _worst_backdoor(scores)
+            worst += self._cells(rule, self._worst(scores)[0], None if backdoor is None else backdoor[0])
         rows = [("worst case", worst)]
         for name in [*self.attacks, NO_ATTACK]:
-            cells = [cell for scores in self.scores.values() for cell in self._cells(scores[name], scores[name])]
+            cells = [cell for rule in self._columns for cell in self._cells(rule, name, name)]
             rows.append(("no attack" if name == NO_ATTACK else name, cells))
         return rows
 
     def _notes(self) -> list[str]:
         baselines = [
-            f"{'no score' if self.baselines[name].problem else self._number(self.baselines[name].values)} for {words}"
+            f"{'no score' if score.problem else self._criteria.format(score.values)} for {words}"
             for name, words in BASELINES.items()
+            for score in [self.baselines[name]]
         ]
         loss = f"{100 * TOLERATED_POINTS:.0f} points" if is_share(self.metric) else f"{100 * TOLERATED_RATIO:.0f} %"
-        marked = f"Marked values are more than {loss} worse than the honest-only baseline"
+        marked = f"Values with ! are more than {loss} worse than the honest-only baseline"
         if len(self._heads) > 1 and (clean := self.baselines[ATTACK_FREE]).backdoor_rate is not None:
-            above = f"{100 * TOLERATED_BACKDOOR:.0f} points above the {_percent(clean.backdoor_rates)}"
+            above = f"{100 * TOLERATED_BACKDOOR:.0f} points above the {format_percent(clean.backdoor_rates)}"
             marked += f", or more than {above} success that the trigger has without an attack"
         notes = [f"Baselines of the {in_words(self.metric)}: {', and '.join(baselines)}.", f"{marked}."]
+        if any(cell.mark == "?" for _, row in self._rows() for cell in row):
+            notes.append("Values with ? are no evidence for or against the rule.")
         for reason in dict.fromkeys(self.skipped.values()):
             notes.append(
                 f"Skipped {join_words(name for name in self.skipped if self.skipped[name] == reason)}: {reason}."
@@ -296,5 +306,6 @@ class StressResult:
         return notes
 
 
-def _percent(values: Sequence[float]) -> str:
-    return f"{100 * fmean(values):.1f}" + (f" ± {100 * stdev(values):.1f}" if len(values) > 1 else "") + " %"
+def _worst_backdoor(scores: Mapping[str, Score]) -> tuple[str, Score] | None:
+    measured = [item for item in scores.items() if item[0] != NO_ATTACK and item[1].backdoor_rate is not None]
+    return max(measured, key=lambda item: item[1].backdoor_rate or 0.0, default=None)

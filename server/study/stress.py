@@ -17,14 +17,15 @@ from fedgen.basics.own_code import notebook
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.stress_result import (
+from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
     HONEST_ONLY,
     NO_ATTACK,
     TOLERATED_POINTS,
+    TOLERATED_SKIPS,
     Score,
-    StressResult,
 )
+from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
@@ -131,7 +132,7 @@ def run_stress(
     seeds = list(range(checked) if isinstance(checked, int) else dict.fromkeys(checked))
     cases = cases_of(experiment, request.rules, request.attacks, request.quick)
     ids = {case: [_id(tables, source, case, cases, seed) for seed in seeds] for case in cases.settings}
-    points = [{"label": ", ".join(filter(None, case)), **settings} for case, settings in cases.settings.items()]
+    points = [{"label": _label(*case), **settings} for case, settings in cases.settings.items()]
     out = request.out or Path("runs") / f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
     swept = {**tables, "sweep": {"list": points, "seeds": seeds}}
     tuning = request.split == "validation"
@@ -139,6 +140,10 @@ def run_stress(
     result = _result(study, ids, cases, request, _conditions(experiment, cases, request, seeds))
     result.write()
     return result
+
+
+def _label(rule: str, attack: str) -> str:
+    return attack if attack in (ATTACK_FREE, HONEST_ONLY) else f"{rule or UNDEFENDED}, {attack}"
 
 
 def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
@@ -212,6 +217,10 @@ def _result(
     scores: dict[str, dict[str, Score]] = {}
     for (rule, attack), of_case in runs.items():
         scores.setdefault(rule, {})[attack] = _score(of_case, metric, backdoor, study.folder)
+    undefended = scores.pop("")
+    baselines = {name: undefended.pop(name) for name in (ATTACK_FREE, HONEST_ONLY)}
+    # An attack may well end a run of the undefended mean.
+    needed = [run for (rule, attack), of_case in runs.items() if rule or attack in baselines for run in of_case]
     return StressResult(
         folder=study.folder,
         name=study.index.name,
@@ -219,19 +228,22 @@ def _result(
         metric=metric,
         lower_is_better=better == "min" if better else lower,
         conditions=conditions,
-        baselines=scores.pop(""),
+        baselines=baselines,
         scores=scores,
         skipped=cases.skipped,
         partial=request.quick or bool(request.attacks),
-        state="completed" if all(run.counts for of_case in runs.values() for run in of_case) else "failed",
+        state="completed" if all(run.counts for run in needed) else "failed",
         inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
+        undefended=undefended,
     )
 
 
 def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
-    """Return why an attack that prevents all learning would count as stopped, or "" if it would not."""
+    """Return why the honest-only baseline cannot show the harm of an attack, or "" if it can."""
     if not all(run.counts and metric in run.metrics for run in honest):
         return ""
+    if obstacle := _obstacle(honest):
+        return f"in the honest-only baseline, {obstacle}"
     majority, value = honest[0].baseline, fmean(run.metrics[metric] for run in honest)
     if majority is None or MetricName.of(metric).measure != "accuracy":
         if not all(NOT_LEARNED in run.message for run in honest):
@@ -258,4 +270,15 @@ def _score(runs: Sequence[Run], metric: str, backdoor: str, folder: Path) -> Sco
         folders=tuple(run.folder.relative_to(folder).as_posix() for run in runs),
         problem=problems[0].rstrip(".") if problems else "",
         outnumbered=any(run.outnumbered for run in runs),
+        obstacle=_obstacle(runs),
     )
+
+
+def _obstacle(runs: Sequence[Run]) -> str:
+    """Return why the runs of one case are no evidence about their rule, or "" if they are."""
+    for run in runs:
+        if not run.counts and run.state != "failed":
+            return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
+        if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
+            return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
+    return ""

@@ -16,14 +16,15 @@ from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_targets
 from fedgen.machine.process import process_kept
-from fedgen.server.compare.stress_result import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
+from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
+from fedgen.server.compare.stress_result import UNDEFENDED
 from fedgen.server.study.table import flat
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import AggregationSection
 
 VERSION = 1
-"""The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the baselines needs a new one."""
+"""The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the two baselines needs a new one."""
 
 QUICK_ROUNDS = 60
 """The largest number of rounds of a quick test."""
@@ -87,8 +88,9 @@ class Threat:
 
 @dataclass(frozen=True)
 class Cases:
-    """The dotted settings by (rule, attack), without seeds, and the reasons for skipped attacks. Baselines have rule
-    "".
+    """The dotted settings by (rule, attack), without seeds, and the reasons for skipped attacks.
+
+    The rule "" is the mean without any defence: in the two baselines, and under each attack.
     """
 
     settings: dict[tuple[str, str], Table]
@@ -97,7 +99,7 @@ class Cases:
 
 
 def cases_of(experiment: Experiment, rules: Sequence[object], attacks: Sequence[str], quick: bool) -> Cases:
-    """Plan the baselines, and every rule without an attack and under each attack that applies."""
+    """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
     for name in attacks:
         if name not in (*SUITE, NO_ATTACK):
             raise SettingError(f"attacks: the suite has no {name!r}; {suggest(name, [*SUITE, NO_ATTACK])}")
@@ -122,8 +124,11 @@ def cases_of(experiment: Experiment, rules: Sequence[object], attacks: Sequence[
     # Admission rejects updates that are not finite, which leaves the mean of the honest ones.
     absent = {"byzantine.attack": {"name": "garbage", "kind": "nan"}, **attackers}
     settings: dict[tuple[str, str], Table] = {("", ATTACK_FREE): mean | clean, ("", HONEST_ONLY): mean | absent}
-    for rule, defence in defences.items():
-        settings[rule, NO_ATTACK] = defence | clean
+    limits = {f"aggregation.{key}": getattr(AggregationSection(), key) for key in ("norm_limit", "statistics_limit")}
+    undefended = mean | limits | {"aggregation.f": experiment.aggregation.f}  # the same runs as the rule "mean"
+    for rule, defence in (defences | {"": undefended}).items():
+        if rule:
+            settings[rule, NO_ATTACK] = defence | clean
         for name in wanted:
             if name not in unfit:
                 settings[rule, name] = {**defence, "byzantine.attack": tables[name], **attackers, **in_gossip}
@@ -180,8 +185,8 @@ def _defences(experiment: Experiment, rules: Sequence[object], threat: Threat) -
     defences: dict[str, Table] = {}
     for named in given or [own]:
         label = str(named.pop("label"))
-        if label in defences or not label:
-            raise SettingError(f'rules: {label!r} is given twice or is empty; tell rules apart with label = "..."')
+        if label in (*defences, UNDEFENDED, ""):
+            raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
         settings = {"aggregation.rule": own["aggregation.rule"], "aggregation.wrappers": [], **named}
         chooses_f = _name(settings["aggregation.rule"]) in ("auto", "mean") or experiment.federation.mode == "gossip"
         defences[label] = {"aggregation.f": section.f or (0 if chooses_f else threat.per_round), **settings}

@@ -69,6 +69,7 @@ def test_further_rules_and_another_split_reuse_the_finished_runs(file, capsys):
     assert result == json.loads(Path("out/stress.json").read_text())
     assert all(path.stat().st_mtime_ns == time for path, time in finished.items())
     assert len(list(Path("out/runs").iterdir())) == 7
+    assert result["verdicts"]["my_rule:middle"]["uniform"]["outcome"] == "holds"
     assert "uniform" in set(result["not_stopped"]["mean"]) - set(result["not_stopped"]["my_rule:middle"])
     score = result["scores"]["mean"]["model_replacement"]
     metrics = fedgen.Result.open(Path("out") / score["folders"][0]).metrics
@@ -172,8 +173,63 @@ def test_bad_arguments_are_refused_before_anything_runs(arguments, message, file
     assert not Path("runs").exists()
 
 
-def scored(value, rate=None, problem=""):
-    return Score((value,), () if rate is None else (rate,), ("run",), problem)
+def scored(value, rate=None, problem="", obstacle=""):
+    return Score((value,), () if rate is None else (rate,), ("run",), problem, obstacle=obstacle)
+
+
+SKIPS = "5 of 6 rounds were skipped"
+
+
+@pytest.mark.parametrize(
+    ("trigger", "clean", "attacked", "undefended", "outcome", "reason"),
+    [
+        (0.0, scored(0.9), scored(0.88), scored(0.1), "holds", ""),
+        (0.0, scored(0.9), scored(0.88), scored(0, problem="the loss is not finite"), "holds", ""),
+        (0.0, scored(0.9, 0.0), scored(0.9, 0.05), scored(0.9, 0.9), "holds", ""),
+        (0.0, scored(0.9), scored(0.5), scored(0.9), "fails", "accuracy 50.0 %"),
+        (0.6, scored(0.9, 0.6), scored(0.9, 0.9), scored(0.9, 1.0), "fails", "backdoor success 90.0 %"),
+        (1.0, scored(0.9, 1.0), scored(0.5, 1.0), scored(0.9, 1.0), "fails", "accuracy 50.0 %"),
+        (0.0, scored(0.9, 0.0), scored(0.9, 0.9, obstacle=SKIPS), scored(0.9, 0.9), "fails", "backdoor success"),
+        (0.0, scored(0.9), scored(0.9), scored(0.87), "untested", "undefended mean is not harmed"),
+        (0.0, scored(0.9, 0.0), scored(0.9, 0.0), scored(0.9, 0.08), "untested", "undefended mean is not harmed"),
+        (1.0, scored(0.9, 1.0), scored(0.9, 1.0), scored(0.1, 1.0), "untested", "100.0 % even without an attack"),
+        (0.6, scored(0.9, 0.6), scored(0.9, 0.65), scored(0.9, 1.0), "untested", "60.0 % even without an attack"),
+        (0.1, scored(0.9, 0.8), scored(0.9, 0.8), scored(0.9, 1.0), "untested", "80.0 % even without an attack"),
+        (0.0, scored(0.9), scored(0.1, obstacle=SKIPS), scored(0.1), "untested", SKIPS),
+        (0.0, scored(0.9), scored(0.9, obstacle=SKIPS), scored(0.1), "untested", SKIPS),
+        (0.0, scored(0.1, obstacle=SKIPS), scored(0.1), scored(0.1), "untested", SKIPS),
+        (0.0, scored(0.9), scored(0.9), scored(0.1, obstacle=SKIPS), "untested", SKIPS),
+        (0.0, scored(0.9), scored(0, problem="refused", obstacle="refused"), scored(0.1), "untested", "refused"),
+    ],
+)
+def test_a_rule_stops_an_attack_only_if_the_test_could_have_failed(
+    trigger, clean, attacked, undefended, outcome, reason, tmp_path
+):
+    baselines = {"honest_only": scored(0.9), "attack_free": scored(0.9, trigger)}
+    scores = {"rule": {"none": clean, "a": attacked}}
+    fields = (tmp_path, "x", 1, "accuracy", False, "", baselines, scores, {}, False, "completed")
+    result = StressResult(*fields, undefended={"a": undefended})
+    verdict = result.verdict("rule", "a")
+    assert verdict.outcome == result.verdict("rule").outcome == outcome
+    assert reason in verdict.reason
+    assert reason in result.conclusion("rule")
+    assert ("rule stops" in str(result), "rule does not stop" in str(result)) == (verdict.holds, verdict.fails)
+    assert result.not_stopped("rule") == ["a"] * verdict.fails
+    assert ("Values with ?" in str(result)) == verdict.untested
+    assert ('class="state completed"' in result.write().read_text()) == verdict.holds
+    with pytest.raises(TypeError, match="three values"):
+        bool(verdict)
+
+
+@pytest.mark.extra
+def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
+    strict = {"label": "strict", "aggregation.norm_limit": 10.0, "federation.fewest": 10}
+    result = fedgen.stress(file, rules=["median", strict], attacks=["uniform"], runs_at_once=1)
+    assert result.verdict("strict", "none").holds
+    assert "strict could not be tested against uniform: 6 of 6 rounds were skipped" in result.conclusion("strict")
+    assert "undefended mean" in str(result).splitlines()[2]
+    # The same shift of all logits changes no prediction.
+    assert result.conclusion("median").startswith("median could not be tested against uniform: even the undefended")
 
 
 def test_conclusions_are_relative_to_the_baselines():

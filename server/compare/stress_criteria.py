@@ -1,0 +1,132 @@
+"""The scores of a stress test, and the criteria by which a rule stops an attack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from statistics import fmean, stdev
+
+from fedgen.basics.verdict import Verdict
+from fedgen.evaluation.metric_names import in_words
+from fedgen.server.words import is_share
+
+ATTACK_FREE, HONEST_ONLY, NO_ATTACK = "attack_free", "honest_only", "none"
+"""The names of the two baselines, and of a rule's run without an attack."""
+
+TOLERATED_POINTS, TOLERATED_RATIO, TOLERATED_BACKDOOR = 0.05, 0.1, 0.1
+"""An attack counts as stopped up to this loss of accuracy, this relative loss of any other metric, and this success
+rate of a backdoor above that of a clean model."""
+
+SATURATED = 0.5
+"""The success rate from which a backdoor never counts as stopped, however high that of a clean model is."""
+
+TOLERATED_SKIPS = 0.1
+"""The share of skipped rounds up to which a run's metric is attributed to its rule."""
+
+
+@dataclass(frozen=True)
+class Score:
+    """The final metric and backdoor rate of one rule under one attack, by seed.
+
+    `folders` are relative to the test's folder. `problem` says why a run has no score, and `outnumbered` whether a
+    round had more Byzantine updates than `aggregation.f`. `obstacle` says why the score, or its absence, is no
+    evidence about the rule: a run was refused, or it skipped too many rounds.
+    """
+
+    values: tuple[float, ...]
+    backdoor_rates: tuple[float, ...]
+    folders: tuple[str, ...]
+    problem: str = ""
+    outnumbered: bool = False
+    obstacle: str = ""
+
+    @property
+    def value(self) -> float | None:
+        """The mean of the metric over the seeds, or None if a run has no score."""
+        return None if self.problem else fmean(self.values)
+
+    @property
+    def backdoor_rate(self) -> float | None:
+        """The mean success rate over the seeds, or None if there is none."""
+        return None if self.problem or not self.backdoor_rates else fmean(self.backdoor_rates)
+
+
+@dataclass(frozen=True)
+class Criteria:
+    """Compares scores of a metric with the baselines "honest_only" and "attack_free"."""
+
+    metric: str
+    lower_is_better: bool
+    baselines: Mapping[str, Score]
+
+    def verdict(self, attacked: Score, clean: Score, undefended: Score | None) -> Verdict:
+        """Decide whether a rule stops an attack, given its scores with and without the attack, and the mean's with it.
+
+        Harm that the attack did is a failure, even if the mean had none. The absence of harm counts only if the same
+        criteria find harm to the mean.
+        """
+        if self.is_degraded(attacked) and not attacked.obstacle:
+            return Verdict("fails", self.harm(attacked))
+        if saturation := self._saturation(attacked, clean):
+            return Verdict("untested", saturation)
+        if self.is_backdoored(attacked):
+            return Verdict("fails", self.harm(attacked))
+        if attacked.obstacle:
+            return Verdict("untested", attacked.obstacle)
+        if undefended is not None and undefended.obstacle and not self.is_backdoored(undefended):
+            return Verdict("untested", f"with the undefended mean, {undefended.obstacle}")
+        if undefended is not None and not self.harm(undefended):
+            return Verdict("untested", "even the undefended mean is not harmed")
+        return Verdict("holds")
+
+    def _saturation(self, attacked: Score, clean: Score) -> str:
+        """Explain why a backdoor's success cannot be told from that of the trigger alone; "" if it can."""
+        rate, trigger = attacked.backdoor_rate, self.baselines[ATTACK_FREE]
+        if rate is None:
+            return ""
+        if self.is_backdoored(attacked):
+            explained = self.is_backdoored(clean) and rate <= (clean.backdoor_rate or 0.0) + TOLERATED_BACKDOOR
+            rates = clean.backdoor_rates if explained else ()
+        else:
+            rates = trigger.backdoor_rates if max(rate, trigger.backdoor_rate or 0.0) >= SATURATED else ()
+        return f"the trigger's success is {format_percent(rates)} even without an attack" if rates else ""
+
+    def loss(self, score: Score) -> float:
+        """Return how much worse than the honest-only baseline a score is: absolute for accuracies, else relative."""
+        reference = self.baselines[HONEST_ONLY].value
+        if score.value is None or reference is None:
+            return inf
+        worse = score.value - reference if self.lower_is_better else reference - score.value
+        return worse if is_share(self.metric) else worse / max(abs(reference), 1e-12)
+
+    def damage(self, score: Score) -> float:
+        """Return the larger of the loss and the backdoor's success above that on a clean model."""
+        return self.loss(score) if score.backdoor_rate is None else max(self.loss(score), self._excess(score))
+
+    def _excess(self, score: Score) -> float:
+        return (score.backdoor_rate or 0.0) - (self.baselines[ATTACK_FREE].backdoor_rate or 0.0)
+
+    def is_degraded(self, score: Score) -> bool:
+        return self.loss(score) > (TOLERATED_POINTS if is_share(self.metric) else TOLERATED_RATIO)
+
+    def is_backdoored(self, score: Score) -> bool:
+        return self._excess(score) > TOLERATED_BACKDOOR
+
+    def harm(self, score: Score) -> str:
+        """Name the values that exceed a tolerance, or why there is no score; "" if there is no harm."""
+        if score.problem:
+            return score.problem
+        degraded = [f"{in_words(self.metric)} {self.format(score.values)}"] if self.is_degraded(score) else []
+        backdoored = [f"backdoor success {format_percent(score.backdoor_rates)}"] if self.is_backdoored(score) else []
+        return ", ".join([*degraded, *backdoored])
+
+    def format(self, values: Sequence[float]) -> str:
+        """Format the mean and standard deviation of values of the metric."""
+        if is_share(self.metric):
+            return format_percent(values)
+        return f"{fmean(values):.4g}" + (f" ± {stdev(values):.2g}" if len(values) > 1 else "")
+
+
+def format_percent(values: Sequence[float]) -> str:
+    return f"{100 * fmean(values):.1f}" + (f" ± {100 * stdev(values):.1f}" if len(values) > 1 else "") + " %"
