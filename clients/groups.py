@@ -67,7 +67,8 @@ class StripeSums:
 class GroupTraining:
     """The inputs common to the groups of an exchange with `blocks` blocks.
 
-    `paging` leaves client state on the node, and None returns it. The flags say whether the sum or the rows stay there.
+    `paging` leaves client state on the node, and None returns it. The flags say whether the sum or the rows stay there,
+    and whether they stay in the memory of the device.
     """
 
     training: Training
@@ -75,6 +76,7 @@ class GroupTraining:
     paging: Paging | None
     holds_sum: bool
     holds_rows: bool
+    resident: bool = False
 
 
 @dataclass(frozen=True)
@@ -102,7 +104,7 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
     for number, members in group.members.items():
         trained = train_block(federation, shared.training, members)
         tree.add(Subtree(0, number), summand(federation, shared.training, trained))
-        slabs.append(_on_host(trained.slabs))
+        slabs.append([slab.value for slab in trained.slabs] if shared.resident else _on_host(trained.slabs))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:
             result.client_state[number] = shared.paging.split(trained.report.client_state)
@@ -111,7 +113,7 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
         slab = torch.cat(stripe) if len(stripe) > 1 else stripe[0]
         result.slabs.append(Held(slab) if shared.holds_rows else slab)
     total = tree.total()
-    total = None if total is None else on_host(total)
+    total = total if total is None or shared.resident else on_host(total)
     return replace(result, total=Held(total) if shared.holds_sum and total is not None else total)
 
 
@@ -128,12 +130,12 @@ PartialSums = dict[Subtree, Tensor | None]
 
 @dataclass(frozen=True)
 class Summation:
-    """A reduction tree over `blocks` blocks, in stripes of `width` columns. `weight` is as in `Sums.of`."""
+    """A reduction tree over `blocks` blocks, in stripes of `width` columns. `weight` is as in `StripeSums.of`."""
 
     blocks: int
     size: int
-    width: int
     weight: float | None
+    width: int = SLICE
 
     @property
     def stripes(self) -> list[Columns]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -63,7 +64,12 @@ class SlicedRows:
     stripe: int = 0
     functions: tuple[SlabFunction, ...] = ()
 
-    def map(self, function: SlabFunction) -> SlicedRows:
+    @property
+    def slab_width(self) -> int:
+        """The `Transport.slab_width` with which further rows get the same stripes."""
+        return self.stripe
+
+    def map(self, function: SlabFunction) -> Self:
         return replace(self, functions=(*self.functions, function))
 
     def gram(self) -> Tensor:

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -22,8 +21,6 @@ from fedgen.clients.groups import (
     StripeSums,
     Summation,
     TrainedGroup,
-    add_on_node,
-    add_stripe,
     summand,
     train_group,
 )
@@ -32,7 +29,7 @@ from fedgen.contracts import Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Array
-from fedgen.rows import SLICE, LocalRows, columns_of
+from fedgen.rows import LocalRows, columns_of
 from fedgen.server.pools.placement import (
     PLAN_BYTES,
     groups_of,
@@ -40,10 +37,9 @@ from fedgen.server.pools.placement import (
     most_common,
     plans_of,
     round_robin,
-    stripe_width,
 )
-from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result, Shared, results_of
-from fedgen.server.pools.sliced_rows import Reorder, SlicedRows
+from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result, Shared
+from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan, run_plans
 from fedgen.server.store.client_store import PIECE_BYTES
@@ -73,7 +69,7 @@ def collect_answers(session: Session, training: Training, blocks: list[Tensor]) 
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     federation, pool = session.federation, session.pool
     size = training.broadcast.expects.size
-    width = stripe_width(size, federation.slice_width, pool.nodes)
+    width = session.transport.slab_width(size, federation.slice_width)
     training = replace(training, stripe=width if pool.nodes else 0)
     collected = Collected(session, training, blocks)
     if pool.nodes:
@@ -167,7 +163,7 @@ class Collected:
         return float(federation.counts[block].sum()) + len(block) if by_epochs else len(block)
 
     def _group_training(self) -> GroupTraining:
-        federation = self._session.federation
+        federation, transport = self._session.federation, self._session.transport
         row_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
         same_blocks = sum(map(len, self._blocks)) == federation.experiment.data.clients
         # Small rows share a page, which is of no use if the next round draws other blocks.
@@ -177,8 +173,9 @@ class Collected:
             training,
             len(self._blocks),
             paging=Paging.of(self._blocks, row_bytes) if stays else None,
-            holds_sum=training.summed and self._session.pool.remote and training.broadcast.expects.size > SLICE,
+            holds_sum=training.summed and transport.holds_sum(training.broadcast.expects.size),
             holds_rows=not self._is_small,
+            resident=transport.resident,
         )
 
     def _train(self, costs: Array, holders: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
@@ -198,7 +195,8 @@ class Collected:
             readers = round_robin(stripes, session.pool.nodes)
             items.readers = lambda result: zip(result.slabs, readers, strict=True)
         pages = shared.paging.pages * max(map(len, plans)) if shared.paging else 0
-        return session.pool.map(train_group, items, shared, shared.holds_sum + shared.holds_rows * stripes + pages)
+        keep = shared.holds_sum + shared.holds_rows * stripes + pages
+        return session.transport.broadcast(train_group, items, shared, keep)
 
     def _receive(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
         for number, report in result.reports.items():
@@ -211,7 +209,7 @@ class Collected:
             self._tree.add(subtree, result.total)
 
     def rows(self, width: int) -> Rows:
-        """The admitted rows in the order of their blocks, in stripes of that width."""
+        """The admitted rows in the order of their blocks, from slabs of that width."""
         expects, slice_width = self._training.broadcast.expects, self._session.federation.slice_width
         plans = sorted((plan, slabs) for plan, slabs in self._slabs if slabs)
         if not plans:
@@ -222,7 +220,7 @@ class Collected:
         parts = tuple(zip(*(slabs for _, slabs in plans), strict=True))
         if not isinstance(parts[0][0], Held):
             return LocalRows(torch.cat([torch.cat(stripe) for stripe in parts], dim=1)[order], slice_width)
-        rows = SlicedRows(self._session.pool, parts, expects.size, slice_width, width)
+        rows = self._session.transport.transpose(parts, expects.size, slice_width, width)
         return rows if blocks == sorted(blocks) else rows.map(Reorder(order))
 
     def sums(self, weight: float | None) -> StripeSums | None:
@@ -230,19 +228,9 @@ class Collected:
         if not self._held:
             total = self._tree.total()
             return None if total is None else StripeSums.of(total, weight)
-        pool = self._session.pool
-        size = self._training.broadcast.expects.size
-        width = stripe_width(size, SLICE, [*set(pool.nodes)])
-        summation = Summation(len(self._blocks), size, width, weight)
-        stripes = len(summation.stripes)
+        summation = Summation(len(self._blocks), self._training.broadcast.expects.size, weight)
         what = f"{round_name(self._training.round)}: the updates could not be added"
-        on_nodes = Placed.of(list(self._held.values()), list(self._held))
-        by_node = results_of(pool.map(add_on_node, on_nodes, summation, stripes), what)
-        self._held.clear()
-        by_stripe = Placed.of(list(zip(*by_node, strict=True)), round_robin(stripes, pool.nodes))
-        by_stripe.aggregate = itemgetter(0)
-        results = results_of(pool.map(add_stripe, by_stripe, summation, keep=1), what)
-        return StripeSums.joined([StripeSums(pool.fetch(aggregate), honest) for aggregate, honest in results])
+        return self._session.transport.sum(self._held, summation, what)
 
 
 def given_up(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:

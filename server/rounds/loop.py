@@ -26,6 +26,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.placement import most_common
 from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_of
 from fedgen.server.pools.shared_memory import Spare
+from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.tables import LocalTables, NodeTables
 from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState
@@ -46,6 +47,7 @@ class Session:
         tallies: {metric: tally} of the last evaluation, for the exhibits of metrics.
         tries: The number of attempts of the current exchange, each with new noise.
         ahead: (client, model version) -> an update that an asynchronous server has computed before it is due.
+        make_transport: Builds the transport of the pool.
     """
 
     federation: Federation
@@ -58,6 +60,11 @@ class Session:
     tallies: Tensors = field(default_factory=dict)
     tries: int = 1
     ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
+    make_transport: Callable[[Pool], Transport] = Transport
+
+    @lazy_property
+    def transport(self) -> Transport:
+        return self.make_transport(self.pool)
 
     def is_last(self, round: int, metrics: Mapping[str, float | None]) -> bool:
         """Whether the run ends after this round, by its number or, with these metrics, early."""
@@ -72,7 +79,9 @@ class Session:
     @lazy_property
     def tables(self) -> LocalTables:
         """The storage of the gossip peers' models."""
-        return NodeTables(self.federation, self.pool) if self.pool.remote else LocalTables(self.federation, self.spare)
+        if self.pool.remote:
+            return NodeTables(self.federation, self.transport)
+        return LocalTables(self.federation, self.spare)
 
     def members_of(self, clients: Tensor) -> Members:
         """A block with the state that its clients keep, and with their own models if they flood their messages."""

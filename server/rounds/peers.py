@@ -205,7 +205,7 @@ def _train_blocks(
     def call(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
         items = _place_plans(session, plans, blocks, lambda peers, sizes: (members(peers), sizes))
         items.readers = _neighbours_nodes(session) if early and not session.federation.attack.omniscient else None
-        return pool.map(train_on_worker, items, shared, pages * max(map(len, plans)))
+        return session.transport.broadcast(train_on_worker, items, shared, pages * max(map(len, plans)))
 
     failed = given_up(session, blocks)
     wanted = {number: peers for number, peers in enumerate(blocks) if number not in failed}

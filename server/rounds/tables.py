@@ -25,10 +25,11 @@ from fedgen.machine.libraries import sparse
 from fedgen.machine.memory import BLOCK_BYTES_MOST
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, apply, columns_of
-from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of, stripe_width
-from fedgen.server.pools.pool import Placed, Pool, results_of
+from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of
+from fedgen.server.pools.pool import Placed, results_of
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.plans import Plan
 
 FAILED = "the models of the peers could not be processed"
@@ -98,9 +99,9 @@ def _in_order(blocks: Sequence[Tensors]) -> Tensors:
 class NodeTables(LocalTables):
     """Sharded tensors. Every peer has a home node, which it shares with as many of its neighbours as possible."""
 
-    def __init__(self, agreement: Agreement, pool: Pool) -> None:
+    def __init__(self, agreement: Agreement, transport: Transport) -> None:
         super().__init__(agreement)
-        self._pool = pool
+        self._transport, self._pool = transport, transport.pool
         self._homes: dict[tuple[str, ...], list[str]] = {}
 
     def adopt(self, table: Tensor) -> Tensor:
@@ -127,14 +128,14 @@ class NodeTables(LocalTables):
         return plans_of(nodes, costs, self._pool.nodes, PLAN_BYTES // max(1, block_bytes))
 
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
-        width = stripe_width(table.shape[1], self.agreement.slice_width, self._pool.nodes)
+        width = self._transport.slab_width(table.shape[1], self.agreement.slice_width)
         return self._cut_stripes(select_rows(as_sharded(table), peers), width, to_host=False)
 
     def put(self, rows: Rows, places: Tensor, table: Tensor) -> Rows:
         """The new rows are cut into the same stripes, and follow the old ones in every slab."""
         if not isinstance(rows, SlicedRows):
             return super().put(rows, places, table)
-        new = self._cut_stripes(as_sharded(table), rows.stripe, to_host=True)
+        new = self._cut_stripes(as_sharded(table), rows.slab_width, to_host=not self._transport.resident)
         parts = tuple(old + more for old, more in zip(rows.parts, new.parts, strict=True))
         return replace(rows, parts=parts, functions=(Overlay(rows.functions, places, new.functions),))
 
@@ -149,7 +150,7 @@ class NodeTables(LocalTables):
         stripes = columns_of(size, width)
         items = Placed(len(chunks), lambda number: select_rows(chosen, chunks[number][1]), [node for node, _ in chunks])
         slabs = results_of(self._pool.map(cut_into_stripes, items, (stripes, to_host), len(stripes)), FAILED)
-        rows = SlicedRows(self._pool, tuple(zip(*slabs, strict=True)), size, self.agreement.slice_width, width)
+        rows = self._transport.transpose(tuple(zip(*slabs, strict=True)), size, self.agreement.slice_width, width)
         return rows.map(Reorder(torch.cat([chunk for _, chunk in chunks]).argsort()))
 
     def table(self, rows: Rows, peers: Tensor) -> Tensor:

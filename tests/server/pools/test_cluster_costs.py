@@ -38,7 +38,7 @@ PLANNED = [
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("case", PLANNED)
 def test_the_plan_states_the_bytes_that_are_counted(case, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.server.rounds.answers.SLICE", 1024)  # this small model then has equal stripes
+    monkeypatch.setattr("fedgen.server.pools.transport.SLICE", 1024)  # this small model then has equal stripes
     links = Links(simulate(monkeypatch))
     quiet = {"federation": {"rounds": 4, "evaluate_every": 4}, "aggregation": {"slice": 22528}}
     asked = experiment([*CASES[case], quiet], checkpoint_every=4)

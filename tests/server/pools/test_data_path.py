@@ -159,7 +159,7 @@ def test_the_evaluation_of_peers_fetches_only_the_best_mean(tmp_path, monkeypatc
 
 def test_ggeurs_statistics_are_added_on_the_nodes(tmp_path, monkeypatch):
     clusters = simulate(monkeypatch)
-    monkeypatch.setattr("fedgen.server.rounds.answers.SLICE", 4096)
+    monkeypatch.setattr("fedgen.server.pools.transport.SLICE", 4096)
     run(experiment([GGEUR, {"federation": {"rounds": 0}}]), tmp_path / "run")
     upload = 8 * 10 * (1 + 64 + 64 * 65 // 2)
     assert upload <= clusters[0].received[COORDINATOR] < 1.1 * upload
