@@ -92,6 +92,7 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         worlds=attacks.populations,
         remarks=(*([few] if len(groups.others) < FEW else []), *attacks.remarks, *unmeasured),
         page=target / AUDIT_PAGE,
+        duplicates=groups.duplicates,
     )
     with writing(target):
         target.mkdir(parents=True, exist_ok=True)

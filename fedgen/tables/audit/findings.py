@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
-from math import log, sqrt
+from math import hypot, log, sqrt
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgen.basics.verdict import Verdict
 from fedgen.machine.libraries import special
 
 Scores = NDArray[np.float64]
@@ -22,6 +23,9 @@ DOUBT = 0.00135
 
 FALSE = 0.01
 """The false positive rate at which the true positive rate is reported."""
+
+WIDEST = 0.1
+"""The smallest gain in AUC that an attack must be able to show for its failure to count."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +54,7 @@ def estimate_auc(members: Scores, others: Scores) -> Chance:
     Source: E. DeLong et al., Comparing the areas under correlated ROC curves, Biometrics 44 (1988), for one curve. The
     variance is at least that of an area one pair away from 0 or 1.
     """
-    if min(len(members), len(others)) < 2:
+    if min(len(members), len(others)) < 2 or np.isnan(members).all():
         return Chance(0.5, 1.0)
     above = _above(members, others)
     below = 1 - _above(others, members)
@@ -135,6 +139,18 @@ class AttackFinding:
     def published(self) -> bool:
         """Whether the synthetic rows alone suffice for the attack."""
         return self.seen not in (SUMS, ONE)
+
+    @property
+    def verdict(self) -> Verdict:
+        """Whether the attack learns nothing about individuals."""
+        if self.leak:
+            return Verdict("fails", "who is in the data" if self.attack == "membership" else f"whether {self.secret}")
+        visible = hypot(self.margin, max(self.others_margin, self.without_margin))
+        if not visible <= WIDEST:
+            return Verdict("untested", "there are too few people with a valid score")
+        if max(self.others or 0.0, self.without) + visible >= 1:
+            return Verdict("untested", "the value can be guessed as well for people who are not in the data")
+        return Verdict("holds")
 
 
 def of_membership(seen: str, members: Scores, others: Scores) -> AttackFinding:
@@ -238,6 +254,16 @@ class Copies:
     others: float
     others_margin: float
     leak: bool
+
+    @property
+    def verdict(self) -> Verdict:
+        """Whether generated rows copy nobody."""
+        if self.leak:
+            return Verdict("fails", "whose records the rows copy")
+        # As many draws as people repeat only two thirds of them, even if each draw is a copy.
+        if self.others + self.others_margin >= 0.5:
+            return Verdict("untested", "the rows match too many people who are not in the data")
+        return Verdict("holds")
 
 
 def copies(drawn: Collection[Hashable], members: Sequence[Hashable], others: Sequence[Hashable]) -> Copies:

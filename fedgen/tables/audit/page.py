@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from fedgen.basics.verdict import Verdict
 from fedgen.server.drawing.page import page
 from fedgen.server.words import format_count
 from fedgen.tables.audit.findings import Attack, AttackFinding, Copies, MeasuredNoise, Planted
@@ -65,7 +66,7 @@ class Figure:
     """The result of one attack. `words` is its heading, and `beside` an additional sentence."""
 
     words: str
-    leak: bool
+    verdict: Verdict
     lines: tuple[ScaleLine, ...]
     beside: str = ""
 
@@ -131,7 +132,7 @@ def _guarantee(released: Released) -> tuple[str, str]:
 def _risks(audit: Audit) -> Iterator[Risk]:
     pair = "guessing: 50", "always right: 100"
     by_attack = {
-        attack: tuple(_figure(each) for each in audit.findings if each.attack == attack)
+        attack: tuple(_figure(each, audit.verdict_of(each)) for each in audit.findings if each.attack == attack)
         for attack in ("membership", "inference", "reconstruction")
     }
     yield Risk(
@@ -141,7 +142,7 @@ def _risks(audit: Audit) -> Iterator[Risk]:
         "Does the release copy people in the data? Some rows match real people by coincidence; the people who are not "
         "in the data show how often.",
         ("nobody: 0", "everybody: 100"),
-        () if audit.copies is None else (_copies_figure(audit.copies, audit.released),),
+        () if audit.copies is None else (_copies_figure(audit.copies, audit),),
     )
     yield Risk(
         "linkability",
@@ -170,7 +171,7 @@ BEHIND: dict[Attack, str] = {
 }
 
 
-def _figure(finding: AttackFinding) -> Figure:
+def _figure(finding: AttackFinding, verdict: Verdict) -> Figure:
     words = BEHIND[finding.attack].format(seen=finding.seen, secret=finding.secret)
     lines = [ScaleLine("people in the data", finding.members, finding.margin, 0.5)]
     if finding.others is not None:
@@ -182,14 +183,15 @@ def _figure(finding: AttackFinding) -> Figure:
             f"Of 100 people in the data {100 * finding.caught:.1f} are found by an attacker who also takes 1 in 100 "
             "others for one of them. By guessing it is 1."
         )
-    return Figure(words, finding.leak, tuple(lines), beside)
+    return Figure(words, verdict, tuple(lines), beside)
 
 
-def _copies_figure(copies: Copies, released: Released) -> Figure:
+def _copies_figure(copies: Copies, audit: Audit) -> Figure:
+    released = audit.released
     same = "equals them in every column" if released.what == "rows" else "equals them"
     return Figure(
         f"Of 100 people, so many have one among {copies.drawn:,} drawn {released.what} that {same}",
-        copies.leak,
+        audit.verdict_of(copies),
         (
             ScaleLine("people in the data", copies.members, copies.margin),
             ScaleLine("people not in the data", copies.others, copies.others_margin),
@@ -209,17 +211,13 @@ def _describe_canary(planted: Planted) -> Iterator[str]:
         f"that epsilon is at least {planted.shown:.2f}, with 95 % confidence; the ledger guarantees at most "
         f"{planted.claimed:.2f} (delta {planted.delta:g})."
     )
-    yield (
-        "The guarantee does not hold: there is less noise than it requires."
-        if planted.broken
-        else "This agrees with the guarantee, but cannot prove it: an attack never shows the whole epsilon."
-    )
-    beyond = (
-        " The ledger's epsilon is larger, so only the table above can check it."
-        if planted.claimed >= planted.visible
-        else ""
-    )
-    yield f"So many releases can show an epsilon of up to {planted.visible:.1f}, and no larger one.{beyond}"
+    if planted.broken:
+        yield "The guarantee does not hold: there is less noise than it requires."
+    elif planted.claimed >= planted.visible:
+        yield "The guarantee could not be tested so, as its epsilon is too large; only the table above checks it."
+    else:
+        yield "This agrees with the guarantee, but cannot prove it: an attack never shows the whole epsilon."
+    yield f"So many releases can show an epsilon of up to {planted.visible:.1f}, and no larger one."
 
 
 def _population_row(populations: NeighbouringDatasets) -> tuple[str, str, str, str, str]:

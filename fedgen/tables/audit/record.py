@@ -10,7 +10,9 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from fedgen.basics.duplicates import fingerprints
 from fedgen.basics.json_types import Json
+from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.words import format_count, join_words
@@ -22,7 +24,10 @@ What = Literal["rows", "samples", "model"]
 
 @dataclass(frozen=True)
 class AuditVerdict:
-    """A conclusion for the situation `about`. `safe` is true if no attack found a leak, and None if none was tried."""
+    """A conclusion for the situation `about`.
+
+    `safe` is false if an attack found a leak, and true if all could have found one and none did. Otherwise it is None.
+    """
 
     about: str
     safe: bool | None
@@ -30,49 +35,20 @@ class AuditVerdict:
     advice: str
 
 
-def verdicts(
-    what: What, findings: Sequence[AttackFinding], repeats: bool, lack: str
-) -> tuple[AuditVerdict, AuditVerdict]:
-    """Return the verdicts for sharing only the release, and for also exposing the messages behind it.
-
-    `repeats` is set if generated rows copy real people, and `lack` says what is wrong with the noise, if anything.
-    """
-    behind = [finding for finding in findings if not finding.published]
-    messages = "sums" if behind else "updates"
-    abouts = f"If you share only the {what}", f"If others also see the {messages} behind {_it(what)}"
-    if lack:
-        advice = "Share nothing: there is less noise than the ledger's guarantee requires."
-        return AuditVerdict(abouts[0], False, lack, advice), AuditVerdict(abouts[1], False, lack, advice)
-    published = _verdict(
-        abouts[0],
-        [finding for finding in findings if finding.published],
-        repeats,
-        f"Share {_it(what)} only if that is harmless. Noise hides individuals: run again with a smaller epsilon, such "
-        f"as {'training.method.epsilon = 1' if behind else 'privacy.epsilon = 1'}.",
-    )
-    if not behind:
-        statement = "What participants send in training was not attacked."
-        advice = "Let nobody see it who may not see the data, unless the participants add noise themselves."
-        return published, AuditVerdict(abouts[1], None, statement, advice)
-    advice = (
-        "Let nobody see these counts who may not see the data. They reveal less with training.method.noise = "
-        '"each" and a small epsilon.'
-    )
-    return published, _verdict(abouts[1], behind, False, advice)
-
-
-def _verdict(about: str, findings: Sequence[AttackFinding], repeats: bool, remedy: str) -> AuditVerdict:
-    learned = ["whose records the rows copy"] if repeats else []
-    leaks = [finding for finding in findings if finding.leak]
-    learned += ["who is in the data" if leak.attack == "membership" else f"whether {leak.secret}" for leak in leaks]
-    if learned:
-        return AuditVerdict(
-            about, False, f"It reveals about individuals: {join_words(dict.fromkeys(learned))}.", remedy
-        )
-    sentence = f"{format_count(len(findings), 'attack')} learned nothing about individuals."
-    return AuditVerdict(
-        about, True, sentence, "Nothing that was tried speaks against it; what that does not prove is below."
-    )
+def _sum_up(about: str, tests: Sequence[Verdict], remedy: str) -> AuditVerdict:
+    """Combine the verdicts of several attacks. `remedy` is the advice if one has found a leak."""
+    worst = worst_of(tests)
+    reasons = dict.fromkeys(test.reason for test in tests if test.outcome == worst.outcome)
+    if worst.fails:
+        return AuditVerdict(about, False, f"It reveals about individuals: {join_words(reasons)}.", remedy)
+    if worst.untested:
+        untested = sum(test.untested for test in tests)
+        sentence = f"{untested} of {format_count(len(tests), 'attack')} could not be tested: {'; '.join(reasons)}."
+        advice = "No leak was found, but one could have gone unseen. Hold out more people, or rely on a small epsilon."
+        return AuditVerdict(about, None, sentence, advice)
+    sentence = f"{format_count(len(tests), 'attack')} learned nothing about individuals."
+    advice = "Nothing that was tried speaks against it; what that does not prove is below."
+    return AuditVerdict(about, True, sentence, advice)
 
 
 def _it(what: What) -> str:
@@ -119,6 +95,7 @@ class Audit:
         worlds: What the release reveals about the population as a whole.
         remarks: What was not tested, and other caveats.
         page: The path of the HTML page.
+        duplicates: The share of the non-members that equal a member in all values.
     """
 
     run: str
@@ -133,6 +110,20 @@ class Audit:
     worlds: tuple[NeighbouringDatasets, ...]
     remarks: tuple[str, ...]
     page: Path
+    duplicates: float = 0.0
+
+    def verdict_of(self, finding: AttackFinding | Copies) -> Verdict:
+        """Decide whether an attack, or the search for copies, shows that nothing leaks about individuals.
+
+        Args:
+            finding: One of `findings`, or `copies`.
+
+        Returns:
+            A verdict whose `outcome` is "holds", "fails" or "untested", with the `reason`.
+        """
+        if finding.leak or self.duplicates <= MOST_DUPLICATES:
+            return finding.verdict
+        return Verdict("untested", f"{100 * self.duplicates:.0f} % of the held-out people equal someone in the data")
 
     @property
     def leaks(self) -> tuple[AttackFinding, ...]:
@@ -150,6 +141,12 @@ class Audit:
         leaks = [finding.leak for finding in self.findings if finding.published]
         behind = [finding.leak for finding in self.findings if not finding.published]
         what = self.released.what
+        tests = [*self._tests(published=True), *self._tests(published=False)]
+        untested = [test.reason for test in tests if test.untested]
+        if untested and not any(test.fails for test in tests):
+            count = f"{len(untested)} of {format_count(len(tests), 'attack')}"
+            sentence = f"No leak was found, but {count} could not be tested: {untested[0]}"
+            return f"{sentence}; {self.lack}" if self.lack else sentence
         if len(leaks) == 1:
             sentence = f"The attack on the {what} learned {'' if leaks[0] else 'nothing '}about individuals"
         else:
@@ -158,6 +155,8 @@ class Audit:
             sentence += f", and {sum(behind) or 'none'} of {len(behind)} on the counts behind them"
         if self.copies is not None and self.copies.leak:
             sentence += "; rows repeat people"
+        if untested:
+            sentence += f"; {len(untested)} could not be tested"
         return f"{sentence}; {self.lack}" if self.lack else sentence
 
     @property
@@ -171,9 +170,34 @@ class Audit:
     @property
     def verdicts(self) -> tuple[AuditVerdict, AuditVerdict]:
         """The verdicts for sharing only the release, and for also exposing the messages behind it."""
-        repeats = self.copies is not None and self.copies.leak
-        lack = f"{self.lack[:1].upper()}{self.lack[1:]}." if self.lack else ""
-        return verdicts(self.released.what, self.findings, repeats, lack)
+        what, behind = self.released.what, self._tests(published=False)
+        messages = "sums" if behind else "updates"
+        only, also = f"If you share only the {what}", f"If others also see the {messages} behind {_it(what)}"
+        if self.lack:
+            lack = f"{self.lack[:1].upper()}{self.lack[1:]}."
+            advice = "Share nothing: there is less noise than the ledger's guarantee requires."
+            return AuditVerdict(only, False, lack, advice), AuditVerdict(also, False, lack, advice)
+        published = _sum_up(
+            only,
+            self._tests(published=True),
+            f"Share {_it(what)} only if that is harmless. Noise hides individuals: run again with a smaller epsilon, "
+            f"such as {'training.method.epsilon = 1' if behind else 'privacy.epsilon = 1'}.",
+        )
+        if not behind:
+            statement = "What participants send in training was not attacked."
+            advice = "Let nobody see it who may not see the data, unless the participants add noise themselves."
+            return published, AuditVerdict(also, None, statement, advice)
+        advice = (
+            "Let nobody see these counts who may not see the data. They reveal less with training.method.noise = "
+            '"each" and a small epsilon.'
+        )
+        return published, _sum_up(also, behind, advice)
+
+    def _tests(self, published: bool) -> list[Verdict]:
+        """Return the verdicts of the attacks on the release itself, or of those on the messages behind it."""
+        copies = [self.copies] if published and self.copies is not None else []
+        findings: list[AttackFinding | Copies] = [each for each in self.findings if each.published == published]
+        return [self.verdict_of(each) for each in (*copies, *findings)]
 
     def to_json(self) -> dict[str, Json]:
         """Return the contents of audit.json."""
@@ -185,7 +209,8 @@ class Audit:
             "verdicts": [asdict(verdict) for verdict in self.verdicts],
             "members": self.members,
             "others": self.others,
-            "findings": [asdict(finding) for finding in self.findings],
+            "duplicates": self.duplicates,
+            "findings": [{**asdict(each), "verdict": asdict(self.verdict_of(each))} for each in self.findings],
             "copies": None if self.copies is None else asdict(self.copies),
             "noise": [{**asdict(each), "lacking": each.lacking} for each in self.noise],
             "planted": None if self.planted is None else {**asdict(self.planted), "broken": self.planted.broken},
@@ -196,6 +221,9 @@ class Audit:
 
 FEWEST = 40
 """The minimum number of non-members for an audit."""
+
+MOST_DUPLICATES = 0.25
+"""The share of non-members that may equal a member before comparing the two groups shows nothing."""
 
 FEW = 1000
 """The number of non-members below which weak leaks go undetected."""
@@ -222,6 +250,11 @@ class Groups:
     members: People
     known: People
     others: People
+
+    @property
+    def duplicates(self) -> float:
+        """The share of `others` whose inputs equal those of a member."""
+        return float(torch.isin(fingerprints(self.others.x), fingerprints(self.members.x)).double().mean())
 
     @classmethod
     def of(cls, federation: Federation, seed: int = 0) -> Groups:

@@ -6,12 +6,13 @@ import importlib
 import json
 import re
 from collections.abc import Callable
-from math import inf
+from math import inf, nan
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from paths import ROOT
 
 import fedgen
@@ -22,7 +23,9 @@ from fedgen.server.samples.trained import Samples
 from fedgen.settings.experiment import Experiment
 from fedgen.tables.audit.audit import refit_mixture
 from fedgen.tables.audit.counts import CountsRelease, NoiseLevels
-from fedgen.tables.audit.record import Groups
+from fedgen.tables.audit.findings import AttackFinding, Guessed, Planted, copies, of_membership, of_secret
+from fedgen.tables.audit.page import render
+from fedgen.tables.audit.record import Audit, Groups, People, Released
 from fedgen.tracking.result import Result
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -244,3 +247,60 @@ def test_the_page_says_first_what_is_released_and_what_follows(run_in: Callable[
     assert found.planted is not None
     assert f"can show an epsilon of up to {found.planted.visible:.1f}" in page
     assert all(each.others_margin > 0 for each in found.findings if each.others is not None)
+
+
+def scores(count: int, seed: int, shift: float = 0.0) -> Any:
+    return np.random.default_rng(seed).normal(shift, 1, count)
+
+
+def guessed(count: int, seed: int, skill: float, prevalence: float = 0.5) -> Guessed:
+    has = np.arange(count) < prevalence * count
+    return Guessed(scores(count, seed) + skill * has, has)
+
+
+def secret(*groups: Guessed) -> AttackFinding:
+    return of_secret("inference", "the generator", "smoker is yes", *groups)
+
+
+@pytest.mark.parametrize(
+    ("finding", "duplicates", "safe", "words"),
+    [
+        (of_membership("the model", scores(500, 0, 1.0), scores(500, 1)), 0.0, False, "who is in the data"),
+        (of_membership("the model", scores(500, 0, 1.0), scores(500, 1)), 0.6, False, "who is in the data"),
+        (of_membership("the model", scores(500, 0), scores(500, 1)), 0.0, True, "learned nothing"),
+        (of_membership("the model", scores(500, 0, 0.4), scores(20, 1)), 0.0, None, "too few people"),
+        (of_membership("the model", scores(500, 0) * nan, scores(500, 1) * nan), 0.0, None, "valid score"),
+        (of_membership("the model", scores(500, 0), scores(500, 1)), 0.6, None, "60 % of the held-out people equal"),
+        (secret(guessed(2000, 0, 3), guessed(2000, 1, 1), guessed(2000, 2, 1)), 0.0, False, "whether smoker"),
+        (secret(*(guessed(2000, seed, 1) for seed in range(3))), 0.0, True, "learned nothing"),
+        (secret(*(guessed(2000, seed, 1, 0.005) for seed in range(3))), 0.0, None, "too few people"),
+        (secret(*(guessed(2000, seed, 20) for seed in range(3))), 0.0, None, "can be guessed as well"),
+    ],
+)
+def test_an_attack_that_finds_nothing_counts_only_if_it_could_have(
+    finding: AttackFinding, duplicates: float, safe: bool | None, words: str
+) -> None:
+    released = Released("model", (), 2, {}, None)
+    found = Audit("run", "the model", released, 500, 500, (finding,), None, (), None, (), (), Path(), duplicates)
+    assert found.verdicts[0].safe is safe
+    assert words in found.verdicts[0].said
+    assert ("could not be tested" in found.verdict) == ("could not be tested<" in render(found)) == (safe is None)
+    assert ("learned nothing" in found.verdict) == (safe is True)
+
+
+def test_copies_cannot_be_seen_if_everybody_has_the_same_rows() -> None:
+    members, others = range(200), range(200, 400)
+    assert copies(members, members, others).verdict.fails
+    assert copies(range(400, 600), members, others).verdict.holds
+    assert copies(members, members, members).verdict.untested
+    people = People(torch.arange(8.0)[:, None], torch.zeros(8))
+    assert Groups(people.at(torch.arange(4)), people, people).duplicates == 0.5
+
+
+@pytest.mark.parametrize(
+    ("shown", "claimed", "words"),
+    [(2.0, 1.0, "does not hold"), (0.5, 1.0, "agrees"), (5.0, 20.0, "could not be tested")],
+)
+def test_a_canary_tests_only_an_epsilon_that_it_could_exceed(shown: float, claimed: float, words: str) -> None:
+    planted, released = Planted(shown, claimed, 1e-5, 1000, 9.0), Released("rows", (), 2, {}, None)
+    assert words in render(Audit("run", "rows", released, 500, 500, (), None, (), planted, (), (), Path()))
