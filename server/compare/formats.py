@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedgen.basics.verdict import Verdict
 from fedgen.files import delimited
 from fedgen.files.keys import get
 from fedgen.server.compare.scales import NO_SIDES, Axis, Scale, Sides, leading, scales, sort_rows
@@ -190,12 +191,16 @@ class CellPlace(NamedTuple):
 
 @dataclass(frozen=True)
 class PaperCell:
-    """A table cell. It is `best` among its rivals, or `near` if it does not differ significantly from the best."""
+    """A table cell. It is `best` among its rivals, or `differs` says whether it is significantly worse than that."""
 
     row: Row
     metric: str
     best: bool = False
-    near: bool = False
+    differs: Verdict | None = None
+
+    @property
+    def near(self) -> bool:
+        return self.differs is not None and self.differs.fails
 
     def text(self, table: RunTable) -> str:
         return cell(self.metric, self.row.estimates.get(self.metric), table.spread)
@@ -303,6 +308,8 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
     text = latex(" ".join(parts))
     if any(each.near for each in cells):
         text += rf" $^\dagger$: no significant difference to the best, by a paired $t$-test ($p \geq {SIGNIFICANCE}$)."
+    if any(each.differs is not None and each.differs.untested for each in cells):
+        text += " Significance could not be tested where fewer than two seeds are shared."
     return text
 
 
@@ -325,20 +332,20 @@ def _mark_best(rivals: Mapping[CellPlace, PaperCell], table: RunTable) -> dict[C
     metric = next(iter(rivals.values())).metric
     top = (min if table.lower_is_better(metric) else max)(known, key=lambda place: known[place])
     best = {place for place, mean in known.items() if mean == known[top]}
-    near = {place for place in known.keys() - best if _alike(rivals[place].row, rivals[top].row, metric, table.at)}
-    return {place: replace(cell, best=place in best, near=place in near) for place, cell in rivals.items()}
+    differs = {place: _differs(rivals[place].row, rivals[top].row, metric, table.at) for place in known.keys() - best}
+    return {place: replace(cell, best=place in best, differs=differs.get(place)) for place, cell in rivals.items()}
 
 
-def _alike(one: Row, other: Row, metric: str, at: At) -> bool:
-    """Whether a paired t-test over the seeds that both have finds no difference; False for a single seed."""
+def _differs(one: Row, other: Row, metric: str, at: At) -> Verdict:
+    """Test for a difference by a paired t-test over the seeds that both rows have."""
     values, others = ({run.seed: value_of(run, metric, at) for run in row.runs if run.counts} for row in (one, other))
     pairs = [(value, others.get(seed)) for seed, value in values.items()]
     differences = np.array([first - second for first, second in pairs if first is not None and second is not None])
     if len(differences) < 2:
-        return False
+        return Verdict("untested", "fewer than two seeds are shared")
     if not differences.std():
-        return not differences.any()
+        return Verdict("holds" if differences.any() else "fails")
     from scipy.special import stdtr
 
     t = differences.mean() / (differences.std(ddof=1) / np.sqrt(len(differences)))
-    return bool(2 * stdtr(len(differences) - 1, -abs(t)) >= SIGNIFICANCE)
+    return Verdict("holds" if 2 * stdtr(len(differences) - 1, -abs(t)) < SIGNIFICANCE else "fails")

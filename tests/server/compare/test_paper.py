@@ -95,6 +95,9 @@ def test_a_dagger_marks_what_the_paired_test_of_scipy_does_not_tell_from_the_bes
         assert ("dagger" in line) is unclear
         said.add(unclear)
     assert said == {True, False}
+    assert "could not be tested" not in as_paper_table(table_of(with_settings(runs)))
+    one_seed = [run for run in runs if run.seed == 0]
+    assert "Significance could not be tested" in as_paper_table(table_of(with_settings(one_seed)))
 
 
 @pytest.mark.extra
