@@ -11,9 +11,10 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fedgen.basics.scaling import CHANNELS
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape
-from fedgen.generative.gan import BodyDiscriminator, is_image
+from fedgen.generative.gan import BodyDiscriminator
 from fedgen.generative.gaussian import GaussianGenerator, Standardise
 from fedgen.generative.networks.mlp import SLOPE
 from fedgen.registry import register
@@ -63,7 +64,7 @@ class GaussianResidual(GanNetworks):
 
     def _channels(self, shape: Shape) -> list[int]:
         """Return the channels at 1/2, 1/4 and 1/8 of the resolution, and at 1/16 for images above 32 x 32."""
-        if not is_image(shape) or max(shape[1:]) > LARGEST_SIDE:
+        if len(shape) != 3 or shape[0] not in CHANNELS or max(shape[1:]) > LARGEST_SIDE:
             raise SettingError(
                 f"model.networks 'gaussian_residual' needs grey or colour images up to {LARGEST_SIDE} x {LARGEST_SIDE}"
                 f', and a sample has shape {list(shape)}; resize the images with data.dataset.size, or use "mlp"'
