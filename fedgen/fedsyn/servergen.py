@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.contracts import Block, Broadcast, Derived, Inbox, Update
 from fedgen.contracts.samples import Samples
+from fedgen.errors import SettingError
 from fedgen.fedsyn.base import (
     DISCRIMINATOR,
     EMA,
@@ -86,6 +87,14 @@ class ServerGen(Generative):
     @property
     def aggregates(self) -> int:
         return self.generator_steps
+
+    def check_new_run(self) -> None:
+        super().check_new_run()
+        if self.generator_batch < (smallest := self.learner.model.smallest_batch):
+            raise SettingError(
+                f"training.method.generator_batch = {self.generator_batch}: the networks cannot be trained on a single "
+                f"sample, as they normalise over their batch (BatchNorm); give at least {smallest}"
+            )
 
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.facts.streams, replica)
