@@ -28,10 +28,11 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
         if evaluation.domain:
             metrics[evaluation.domain_mean] = declared["accuracy"]
     assessment = federation.method.assessment()
-    judged = {} if assessment is None else assessment.lower_is_better
-    for evaluation in federation.evaluations:
-        if evaluation.only is None:
-            metrics |= {evaluation.report_name(name): lower for name, lower in judged.items()}
+    if assessment is not None:
+        for number, evaluation in enumerate(federation.evaluations):
+            measured = [name for name in assessment.lower_is_better if not number or name not in assessment.first_only]
+            if evaluation.only is None:
+                metrics |= {evaluation.report_name(name): assessment.lower_is_better[name] for name in measured}
     for name in metrics.keys() & {"backdoor_rate", "validation_backdoor_rate"}:
         metrics[name] = True  # an accuracy, but on the attack's labels
     if federation.experiment.data.client_test:

@@ -107,6 +107,7 @@ class Assessment:
         generators: generators(state, client_state) returns the generators of one state, if the method trains any.
             client_state {name: [n, ...]} is that of the clients that have their own.
         notes: notes(state, exam) returns remarks on the final state, one sentence each.
+        first_only: The metrics that `judge` returns only if `Exam.first` is set, so not for the validation set.
     """
 
     judge: Callable[[Tensors, Exam], Mapping[str, float]]
@@ -114,6 +115,7 @@ class Assessment:
     client_state: frozenset[str] = frozenset()
     generators: Callable[[Tensors, Tensors], Learned | None] = lambda state, client_state: None
     notes: Callable[[Tensors, Exam], Sequence[str]] = lambda state, exam: ()
+    first_only: frozenset[str] = frozenset()
 
 
 Unit = Literal["sample", "participant"]

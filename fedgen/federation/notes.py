@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.idle import Idle
-from fedgen.basics.lazy_samples import is_random
+from fedgen.basics.lazy_samples import chunks, is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
@@ -61,7 +62,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
             _drawn_once,
             _decay_note,
         ]
-        checks += [_duplicates_note] if of_data else []
+        checks += [_duplicates_note, _repeated_note] if of_data else []
     return [
         *first,
         *combination_notes(experiment, federation),
@@ -253,6 +254,21 @@ def _duplicates_note(federation: Federation) -> str:
     return (
         f"data.dataset {dataset.name!r}: {alike:,} of {len(dataset.test_y):,} test samples also occur in the training "
         "set; if they are duplicates, the test metrics are too optimistic"
+    )
+
+
+def _repeated_note(federation: Federation) -> str:
+    """Name the classes of which a tenth or more are duplicates, if clients share class statistics."""
+    dataset = federation.dataset
+    if not federation.method.setup_rounds or federation.declared.traits.once or dataset.kind != "classes":
+        return ""
+    first = is_first(torch.cat([fingerprints(part) for part in chunks(dataset.x)]) + dataset.y)
+    counts, distinct = (torch.bincount(y, minlength=len(dataset.classes)) for y in (dataset.y, dataset.y[first]))
+    labels = ((distinct < counts) & (distinct <= 0.9 * counts)).nonzero().flatten().tolist()
+    named = ", ".join(f"{dataset.classes[at]!r} has {distinct[at]} distinct of {counts[at]}" for at in labels[:5])
+    return named and (
+        f"data.dataset {dataset.name!r} has duplicate training samples ({named}{', ...' if labels[5:] else ''}); a "
+        "client counts them once, and withholds the statistics of a class with too few distinct samples"
     )
 
 

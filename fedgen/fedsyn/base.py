@@ -12,6 +12,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Update
 from fedgen.contracts.method import CLIENT, Assessment, Exam, Traits
 from fedgen.contracts.targets import TargetKind
@@ -21,7 +22,8 @@ from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
 from fedgen.generative.gan import is_image
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Generators, join_generators
-from fedgen.judging.judge import SampleEvaluator, meaningful_metrics
+from fedgen.judging.faults import SEARCHED, CopyCheck, describe_copying, relative_spread
+from fedgen.judging.judge import LOWER_IS_BETTER, SampleEvaluator, meaningful_metrics
 from fedgen.methods.personal import KeptRows
 from fedgen.models.goals import Goal
 from fedgen.parameters import Layout, Tensors
@@ -214,16 +216,28 @@ class Generative(Method):
     def assessment(self) -> Assessment:
         needed = frozenset({OWN, HELD}) if self.scattered else frozenset()
         lower_is_better = meaningful_metrics(self.judge.lower_is_better, self.classes)
-        return Assessment(self._assess, lower_is_better, needed, self.trained)
+        first_only = frozenset(LOWER_IS_BETTER) - {"finite"}
+        return Assessment(self._assess, lower_is_better, needed, self.trained, self._copying_notes, first_only)
+
+    def _draw(self, generators: Generators, count: int) -> tuple[Tensor, Tensor]:
+        """Draw the samples [count, ...] and labels [count] that are evaluated."""
+        seed = self.facts.streams.seed_for("judged")
+        labels = generators.labels(count, seed)
+        return generators.draw(self.learner.model, labels, seed), labels
+
+    def _copying_notes(self, state: Tensors, exam: Exam) -> list[str]:
+        samples, _ = self._draw(self.trained(state, exam.client_state), SEARCHED)
+        check = CopyCheck.of(samples, exam.real_x, exam.x)
+        verdict = check if isinstance(check, Verdict) else check.verdict
+        return [] if verdict.holds else [describe_copying(verdict)]
 
     def _assess(self, state: Tensors, exam: Exam) -> dict[str, float]:
-        generators = self.trained(state, exam.client_state)
-        seed = self.facts.streams.seed_for("judged")
-        labels = generators.labels(self.judge.wanted(len(exam.real_y)), seed)
-        samples = generators.draw(self.learner.model, labels, seed)
+        samples, labels = self._draw(self.trained(state, exam.client_state), self.judge.wanted(len(exam.real_y)))
         if exam.first:
             reference = self.judge.reference(exam.real_x, exam.real_y, self.classes)
             metrics = self.judge.against(reference, exam.x, exam.y, samples, labels).metrics
+            if (spread := relative_spread(samples, labels, exam.real_x, exam.real_y)) is not None:
+                metrics["spread"] = spread
             return metrics | self.judge.baselines(exam.real_x, exam.real_y, exam.x, exam.y, self.classes)
         return self.judge.tstr(samples, labels, exam.x, exam.y, self.classes).metrics
 
@@ -253,13 +267,12 @@ class Generative(Method):
         if is_image(dataset.input_shape):
             exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))
         if occasion.last:
-            labels = generators.labels(self.judge.wanted(occasion.samples), seed)
-            samples = generators.draw(self.learner.model, labels, seed)
             if len(dataset.classes) > 1 and self.classifiers:
+                samples, labels = self._draw(generators, self.judge.wanted(occasion.samples))
                 exhibits.append(baseline_table(self.classifiers, occasion))
                 exhibits.append(class_table(self.judge, samples, labels, dataset))
             if not self.facts.apart:  # the server of a cross-silo run has no training samples
-                exhibits += copying_items(samples, dataset)
+                exhibits += copying_items(self._draw(generators, SEARCHED)[0], dataset)
         return exhibits
 
     @abstractmethod

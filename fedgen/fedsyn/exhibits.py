@@ -9,20 +9,21 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, Occasion
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.metric_names import baselines_of, in_words
-from fedgen.exhibits import Exhibit, Images, Table
+from fedgen.exhibits import Exhibit, Images, Table, Text
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Generators, gan_of
-from fedgen.judging.baselines import Neighbours
-from fedgen.judging.judge import SampleEvaluator, subsample
+from fedgen.judging.faults import CopyCheck, describe_copying
+from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
 
 SECTION = "Generated samples"
 
-SEARCHED, PAIRS = 1000, 10
-"""The number of samples whose nearest training samples are searched, and of closest pairs shown."""
+PAIRS = 10
+"""The number of closest pairs that are shown."""
 
 MOST_CLASSES, MOST_SAMPLES, REAL = 10, 10, 3
 """The size of the image grid: its rows, and the generated and real samples per row."""
@@ -101,34 +102,36 @@ def baseline_table(classifiers: Sequence[str], occasion: Occasion) -> Table:
 
 def copying_items(samples: Tensor, dataset: Dataset) -> list[Exhibit]:
     """Compare generated and held-out samples by their nearest training samples, and show the closest pairs."""
-    samples = subsample(samples[samples.flatten(1).isfinite().all(1)], SEARCHED)
-    training = dataset.x[:]
-    if not len(samples) or len(training) < 2:
-        return []
-    generated = Neighbours.of(samples, training)
-    held_out = Neighbours.of(subsample(dataset.test_x, SEARCHED)[:], training)
+    check = CopyCheck.of(samples, dataset.x[:], dataset.test_x)
+    clause = describe_copying(check if isinstance(check, Verdict) else check.verdict)
+    words = Text("generated-copying", "Copies of training samples", f"{clause.capitalize()}.", section=SECTION)
+    if isinstance(check, Verdict):
+        return [words]
+    generated = check.generated
     levels = torch.tensor([0.0, 0.05, 0.5])
     table = Table(
         "generated-copies",
         "Distance to the nearest training sample",
         ("samples", "smallest", "5th percentile", "median", "near copies"),
         tuple(
-            (name, *(f"{value:.3g}" for value in each.distances[:, 0].quantile(levels)), _per_cent(each.copies))
-            for name, each in (("generated", generated), ("held out", held_out))
+            (name, *map("{:.3g}".format, each.distances[:, 0].quantile(levels)), _per_cent(each.copies(check.close)))
+            for name, each in (("generated", generated), ("held out", check.held_out))
         ),
         caption="Root mean square difference. A near copy is at most half as far from its nearest training sample as "
-        "from the second nearest. A generator that copies has smaller distances and more near copies than held-out "
-        "data; blur lowers only the distances. Their absence is no privacy guarantee.",
+        f"from the second nearest distinct one, or within {check.close:.3g} of it. A generator that copies has smaller "
+        "distances and more near copies than held-out data; blur lowers only the distances. Their absence is no "
+        "privacy guarantee.",
         section=SECTION,
     )
     if not is_image(dataset.input_shape):
-        return [table]
-    closest = (generated.distances[:, 0] / generated.distances[:, 1]).nan_to_num(0).argsort(stable=True)[:PAIRS]
-    pairs = torch.cat([samples[closest], training[generated.index[closest]]])
+        return [words, table]
+    nearest, second = generated.distances.unbind(1)
+    closest = (nearest / second.clamp_min(2 * check.close)).nan_to_num(0).argsort(stable=True)[:PAIRS]
+    pairs = torch.cat([check.samples[closest], check.training[generated.index[closest]]])
     pairs = pairs if dataset.scaling is None else dataset.scaling.restored(pairs)
     pixels = pixels_of(pairs, float(pairs.min()), float(pairs.max()))
     title = "The generated samples that are most like copies, above their nearest training samples"
-    return [table, Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)]
+    return [words, table, Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)]
 
 
 def _per_cent(value: Tensor | float | None) -> str:

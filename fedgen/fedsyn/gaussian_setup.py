@@ -7,11 +7,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.duplicates import is_distinct
 from fedgen.contracts import Block, Facts, Inbox, Update
 from fedgen.generative.gaussian import gaussian_buffers
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.uploads import LowRank
-from fedgen.ggeur.setup_exchange import StatisticsExchange
+from fedgen.ggeur.setup_exchange import StatisticsExchange, describe_withheld
 from fedgen.parameters import Tensors
 
 PHASE = "gaussian.statistics"
@@ -48,7 +49,8 @@ class GaussianSetup:
     def upload(self, block: Block) -> Update:
         def samples(places: Tensor) -> tuple[Tensor, Tensor]:
             x, y = block.samples.take(places)
-            return x.flatten(1), y
+            distinct = is_distinct(x, y)  # copies would buy axes, and draw the mean towards one image
+            return x[distinct].flatten(1), y[distinct]
 
         rows = self.exchange.rows(samples, block)
         return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
@@ -61,13 +63,6 @@ class GaussianSetup:
 
     def notes(self) -> list[str]:
         """Name the classes that every client withholds."""
-        held, names = self.facts.held, self.facts.targets.names
-        withheld = [] if held is None else (held < MINIMUM_COUNT).all(0).nonzero().flatten().tolist()
-        if not withheld:
-            return []
-        listed = ", ".join(repr(names[label]) for label in withheld[:10]) + (", ..." if len(withheld) > 10 else "")
-        return [
-            f"no client has the {MINIMUM_COUNT} samples that it needs to share the statistics of a class, for "
-            f"{len(withheld)} of {len(names)} classes ({listed}); the generator learns these without a Gaussian of "
-            "their own, which takes longer"
-        ]
+        withheld = describe_withheld(self.facts, MINIMUM_COUNT)
+        consequence = "the generator learns these without a Gaussian of their own, which takes longer"
+        return [f"{withheld}; {consequence}"] if withheld else []

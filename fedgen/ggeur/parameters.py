@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Annotated, ClassVar, Literal
@@ -13,6 +14,7 @@ from fedgen.contracts import Facts
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.geometry.heads import linear_names
+from fedgen.ggeur.setup_exchange import describe_withheld
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.settings.idle import unless, without
 
@@ -112,6 +114,16 @@ class GgeurParameters(MethodWrapper):
                 f"{self.features} features, and the model trains others; set model.name = 'logistic' and "
                 "model.trained = 'all', or start = 'none'"
             )
+
+    def notes(self) -> Sequence[str]:
+        """Add the classes that every participant withholds. Under noise, none is withheld."""
+        withheld = "" if self.epsilon is not None else describe_withheld(self.facts, self.minimum_count)
+        head = "" if self.start == "none" else ", and the closed-form head never predicts them"
+        note = (
+            f"training.wrappers 'ggeur': {withheld}; they are withheld, so no samples of them are generated{head}; "
+            "lower minimum_count, which reveals more of single samples, or data.clients"
+        )
+        return [*super().notes(), *([note] if withheld else [])]
 
     def _check_privacy(self) -> None:
         if self.epsilon is None:

@@ -9,7 +9,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Block, Broadcast, Inbox, Samples
+from fedgen.basics.duplicates import is_distinct
+from fedgen.contracts import Block, Broadcast, Facts, Inbox, Samples
 from fedgen.errors import FedgenError
 from fedgen.geometry.pooling import plain_pooled, possible_classes, robust_pooled
 from fedgen.geometry.statistics import Statistics, statistics_of
@@ -76,11 +77,15 @@ class StatisticsExchange:
         return self.noise.with_noise(rows, normal)
 
     def statistics(self, x: Tensor, y: Tensor) -> Statistics:
-        """Compute a client's statistics. Small classes are withheld, but not under noise, as that leaks counts."""
+        """Compute a client's statistics. Small classes are withheld, but not under noise, as that leaks counts.
+
+        Duplicates count once towards `minimum_count`: the mean of many copies of a sample is that sample.
+        """
         if self.noise is not None:
             return statistics_of(self.noise.clip_samples(x), y, self.classes)
         whole = statistics_of(x, y, self.classes)
-        return whole.only(whole.counts >= self.minimum_count)
+        distinct = torch.zeros_like(whole.counts).index_add(0, y, is_distinct(x, y).double())
+        return whole.only(distinct >= self.minimum_count)
 
     def pool(self, inbox: Inbox) -> StatisticsPool:
         """Pool the received statistics. Raises FedgenError if no participant is accepted."""
@@ -100,6 +105,19 @@ class StatisticsExchange:
             raise FedgenError(f"{self.setting}: {error}") from error
         means = torch.stack(list(trusted.means.values())).float()
         return StatisticsPool(trusted.statistics, inbox.clients[list(trusted.means)], means)
+
+
+def describe_withheld(facts: Facts, minimum_count: int) -> str:
+    """Name the classes that have samples, but too few at every client; "" if there is none or counts are unknown."""
+    held, names = facts.held, facts.targets.names
+    withheld = [] if held is None else ((held < minimum_count).all(0) & held.any(0)).nonzero().flatten().tolist()
+    if not withheld:
+        return ""
+    listed = ", ".join(repr(names[label]) for label in withheld[:10]) + (", ..." if len(withheld) > 10 else "")
+    return (
+        f"no client has the {minimum_count} samples that it needs to share the statistics of a class, for "
+        f"{len(withheld)} of {len(names)} classes ({listed})"
+    )
 
 
 def take_to_host(samples: Samples, places: Tensor) -> tuple[Tensor, Tensor]:

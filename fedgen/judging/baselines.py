@@ -43,7 +43,6 @@ class Neighbours:
         index = nearest(x, training, 2)
         return cls(index[:, 0], (training[index] - x[:, None]).square().mean(2).sqrt())
 
-    @property
-    def copies(self) -> float:
-        """The fraction at most half as far from the nearest as from the second; blur alone does not raise it."""
-        return float((2 * self.distances[:, 0] <= self.distances[:, 1]).double().mean())
+    def copies(self, close: float = 0.0) -> float:
+        """The fraction at most half as far from the nearest as from the second, or within `close`; blur is neither."""
+        return float((self.distances[:, 0] <= (self.distances[:, 1] / 2).clamp_min(close)).double().mean())

@@ -17,6 +17,8 @@ def durability_sentence(run: RunFolder) -> str:
     points = run.points.get("backdoor_rate", [])
     if stop is None or not points or not points[0][0] <= stop < points[-1][0]:
         return ""
+    if obstacle := _why_durability_is_unknown(run, stop):
+        return f"The durability of the backdoor could not be tested: {obstacle}."
     at_stop = [rate for round, rate in points if round <= stop][-1]
     last_round, last_rate = points[-1]
     gone = next((round for round, rate in points if round > stop and rate < LASTING), None)
@@ -32,6 +34,17 @@ def durability_sentence(run: RunFolder) -> str:
         f"Durability of the backdoor: when the attack ended in round {int(stop)}, its success rate was "
         f"{100 * at_stop:.1f} %, {lifespan}. It is {100 * last_rate:.1f} % in round {last_round}."
     )
+
+
+def _why_durability_is_unknown(run: RunFolder, stop: float) -> str:
+    start = finite(run.setting("byzantine", "start")) or 0
+    before = [rate for round, rate in run.points["backdoor_rate"] if round < start]
+    if before and before[-1] >= LASTING:
+        return f"the trigger's success was {100 * before[-1]:.1f} % even before the attack"
+    later = [record.skipped for record in run.records if record.round > stop]
+    if 2 * sum(later) > len(later):
+        return f"{sum(later)} of the {len(later)} rounds after the attack were skipped"
+    return ""
 
 
 def exclusion_series(run: RunFolder) -> dict[str, tuple[list[int], list[float]]]:

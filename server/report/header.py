@@ -31,8 +31,8 @@ from fedgen.settings.in_words import method_in_words, part_in_words
 
 STATE_WORDS = {
     "completed": "Completed: no round was skipped and no {member} failed.",
-    "degraded": "Degraded: the run ended, but a round was skipped, a {member} or block failed, a number was not finite "
-    "or a checkpoint fell back.",
+    "degraded": "Degraded: the run ended, but a round was skipped, a {member} or block failed, a number was not "
+    "finite, a checkpoint fell back, or the model learned next to nothing.",
     "failed": "Failed: the run ended before its last round.",
     "stopped": "Stopped: the user or the system ended the run; it can be resumed.",
     "killed": "Killed: there is no result, and no process on this machine is executing the run; it can be resumed.",

@@ -1,14 +1,17 @@
-"""Reports a final model that is no better than its simplest baseline, and the likely cause."""
+"""Tests whether a final model is better than its simplest baseline, and names the likely cause if it is not."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import isfinite, sqrt
 
+from torch import Tensor
+
+from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.metric_names import BASELINES, baselines_of
 from fedgen.federation import Federation
-from fedgen.server.words import NOT_LEARNED, format_metric, human_metric
+from fedgen.server.words import NOT_LEARNED, format_count, format_metric, human_metric
 from fedgen.tracking.record import RoundRecord, final_metrics
 
 MARGIN = 0.05
@@ -17,17 +20,22 @@ MARGIN = 0.05
 IMBALANCED = 0.7
 """The share of the majority class from which accuracy says little."""
 
+FEWEST = 5
+"""The number of test samples outside the majority class below which no metric shows that a model has learned."""
+
 
 def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]) -> str:
-    """Return a remark if the last evaluation is no better than a constant prediction or a Gaussian, or else ""."""
+    """Return a remark unless the last evaluation is known to beat a constant prediction, or a Gaussian."""
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if remark := _compare_with_gaussian(metrics):
         return remark
     if "loss" in metrics:
         metrics.setdefault(federation.experiment.model.loss, metrics["loss"])
-    gain = _gain(federation.dataset, metrics)
-    if gain is None or gain > 0 or records[-1].round < 0:
+    verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics)
+    if verdict is None or verdict.holds:
         return ""
+    if verdict.untested:
+        return f"whether the model has learned anything could not be tested: {verdict.reason}"
     constant = "the majority class" if federation.dataset.kind == "classes" else "one number"
     return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", _likely_cause(federation, records)]))
 
@@ -41,27 +49,60 @@ def _compare_with_gaussian(metrics: dict[str, float]) -> str:
     return f"the generator loses to one Gaussian per class, which needs no training ({', '.join(lost)})" if lost else ""
 
 
-def _gain(dataset: Dataset, metrics: dict[str, float]) -> float | None:
-    """Return by how much the first comparable metric beats a constant prediction; None if there is no such metric."""
+def beats_constant(dataset: Dataset, metrics: Mapping[str, float]) -> Verdict | None:
+    """Test whether a model is better than a constant prediction. Return None if no metric can be compared with one."""
     y = dataset.test_y
     if dataset.kind == "numbers":
-        y = y.double().reshape(len(y), -1)
-        errors = {"mean_squared_error": y.var(0, correction=0), "absolute_error": (y - y.median(0).values).abs()}
-        gains = [float(error.mean()) - metrics[name] for name, error in errors.items() if name in metrics]
-        return metrics.get("r_squared", max(gains, default=None))
-    if dataset.baseline is not None:
-        chance = {"accuracy": dataset.baseline, "balanced_accuracy": 1 / len(y.unique()), "auc": 0.5}
-        for name, share in chance.items():
-            if name in metrics and share < 1:  # two standard errors are no gain
-                return metrics[name] - share - min(2 * sqrt(share * (1 - share) / len(y)), MARGIN)
-    return None
+        return _beats_one_number(y.double().reshape(len(y), -1), metrics)
+    if dataset.baseline is None:
+        return None
+    chance = {"accuracy": dataset.baseline, "balanced_accuracy": 1 / len(y.unique())}
+    # A model with class weights gives up accuracy for balanced accuracy. A high AUC alone changes no prediction.
+    chance = chance if chance.keys() & metrics.keys() else {"auc": 0.5}
+    verdicts = [
+        beats_chance(y, metrics[name], share, min(2 * sqrt(share * (1 - share) / len(y)), MARGIN))
+        for name, share in chance.items()
+        if name in metrics
+    ]
+    return max(verdicts, key=lambda verdict: verdict.holds, default=None)
+
+
+def beats_chance(y: Tensor, score: float, chance: float, margin: float) -> Verdict:
+    """Test whether a score of at most 1 on the labels y[s] exceeds that of a constant prediction by `margin`.
+
+    The margin is limited to half of the possible gain, so that a good score passes however imbalanced the labels are.
+    """
+    others = len(y) - int(y.bincount().max())
+    if not others:
+        return Verdict("untested", "all test samples are of one class")
+    if others < FEWEST:
+        return Verdict("untested", f"the test set has only {format_count(others, 'sample')} outside its largest class")
+    return Verdict("holds" if score > chance + min(margin, (1 - chance) / 2) else "fails")
+
+
+def _beats_one_number(y: Tensor, metrics: Mapping[str, float]) -> Verdict | None:
+    errors = {"mean_squared_error": y.var(0, correction=0), "absolute_error": (y - y.median(0).values).abs()}
+    gains = [float(error.mean()) - metrics[name] for name, error in errors.items() if name in metrics]
+    gain = metrics.get("r_squared", max(gains, default=None))
+    if gain is None:
+        return None
+    if (y == y[0]).all():
+        return Verdict("untested", "all test samples have the same target")
+    if len(y) < FEWEST:
+        return Verdict("untested", f"the test set has only {len(y)} samples")
+    return Verdict("holds" if gain > 0 else "fails")
 
 
 def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str:
     experiment = federation.experiment
     losses = [loss for record in records if (loss := record.metrics.get("train_loss")) is not None]
+    trained = [record for record in records if record.round >= 0]
+    if 2 * (skipped := sum(record.skipped for record in trained)) > len(trained):
+        return f"{skipped} of {format_count(len(trained), 'round')} had too few updates and changed nothing"
     if experiment.byzantine.clients and experiment.byzantine.attack.name != "none":
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause"
+    if not trained and not federation.facts.private:
+        return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
     if federation.method.personal:
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from math import sqrt
+from math import isfinite, sqrt
 from pathlib import Path
 
+from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import Exam
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
+from fedgen.server.run.baseline import beats_chance, compare_with_baseline
 from fedgen.server.run.observers import Observers
 from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState, digest
@@ -30,16 +33,47 @@ LONG = 100
 LITTLE = 0.2
 """The fraction of the possible gain over the baseline that a model should reach by then."""
 
+COLLAPSED = 0.2
+"""The fraction of the real samples' spread within a class below which a generator has collapsed."""
+
 
 def note_end(journal: Journal, federation: Federation, record: RoundRecord, stopping: Stopping) -> None:
     """Log why the run ends with this round, if it ends early, and whether generator or model learned nothing."""
     if stopping.reason:
         journal.event("ended_early", reason=stopping.reason)
     last = bool(stopping.reason) or record.round + 1 == federation.experiment.federation.rounds
-    if last and (why := generator_failure(federation, record)):
-        journal.event("not_learned", record.round, reason=why)
-    if last and (why := hardly_learned(federation, record)):
-        journal.event("hardly_learned", record.round, reason=why)
+    if last and _is_informative(federation, record):
+        for event, verdict in learning_verdicts(federation, record).items():
+            if verdict.fails:
+                journal.event(event, record.round, reason=verdict.reason)
+
+
+def learning_verdicts(federation: Federation, record: RoundRecord) -> dict[str, Verdict]:
+    """Apply the tests that can degrade a run, and return the verdicts of those that apply, by their events."""
+    verdicts = {
+        "collapsed": _keeps_spread(federation, record),
+        "not_learned": _learns_labels(federation, record),
+        "hardly_learned": _learns_enough(federation, record),
+    }
+    return {event: verdict for event, verdict in verdicts.items() if verdict is not None}
+
+
+def closing_remarks(federation: Federation, records: Sequence[RoundRecord]) -> list[str]:
+    """Return what the message of a finished run says about its model or generator, beyond the events of `note_end`."""
+    verdicts = learning_verdicts(federation, records[-1])
+    degrades = _is_informative(federation, records[-1])
+    questions = {"collapsed": "has collapsed", "not_learned": "has learned the labels"}
+    remarks = [
+        f"whether the generator {question} could not be tested: {verdicts[event].reason}"
+        for event, question in questions.items()
+        if event in verdicts and verdicts[event].untested
+    ]
+    failed = {event for event, verdict in verdicts.items() if verdict.fails}
+    if "collapsed" in failed and not degrades:
+        remarks.append(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
+    if not (degrades and "hardly_learned" in failed):
+        remarks.append(compare_with_baseline(federation, records))
+    return [*filter(None, remarks)]
 
 
 def _is_informative(federation: Federation, record: RoundRecord) -> bool:
@@ -49,8 +83,8 @@ def _is_informative(federation: Federation, record: RoundRecord) -> bool:
     return record.round + 1 >= ticks * LONG and experiment.byzantine.clients in (0, [])
 
 
-def hardly_learned(federation: Federation, record: RoundRecord) -> str:
-    """Explain an accuracy that is less than a fifth of the way from the majority-class baseline to 1; else "".
+def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | None:
+    """Test whether the accuracy, or the balanced one, is a fifth of the way from that of a constant prediction to 1.
 
     It covers cases where defaults may be the cause: gossip, gradient-free methods and unevaluated personalised models.
     """
@@ -60,10 +94,12 @@ def hardly_learned(federation: Federation, record: RoundRecord) -> str:
     gossip = experiment.merges_models
     plain = federation.declared.traits.gradients and not untested and not gossip
     if accuracy is None or federation.dataset.kind != "classes" or plain:
-        return ""
-    same = federation.dataset.baseline or 0.0
-    if not _is_informative(federation, record) or accuracy >= same + LITTLE * (1 - same):
-        return ""
+        return None
+    y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
+    scores = (accuracy, same), (record.metrics.get("balanced_accuracy") or 0.0, 1 / len(y.unique()))
+    for score, chance in scores:
+        if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
+            return verdict
     if gossip:
         remedy = (
             "peers that start from different initial models shrink each other's weights; set gossip.seed_agreement = "
@@ -76,26 +112,49 @@ def hardly_learned(federation: Federation, record: RoundRecord) -> str:
             "it takes more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
         )
     name = experiment.training.method.name
-    return (
+    return Verdict(
+        "fails",
         f"{100 * accuracy:.1f} % of the test samples, the majority-class baseline is {100 * same:.1f} %: {name!r}, and "
-        f"{remedy}"
+        f"{remedy}",
     )
 
 
-def generator_failure(federation: Federation, record: RoundRecord) -> str:
-    """Explain a generator whose TSTR accuracy is within 3 standard deviations of the majority class; else ""."""
-    names = [name for name in record.metrics if name.startswith("tstr_") and "worst" not in name]
-    accuracies = [value for name in names if (value := record.metrics[name]) is not None]
-    if not accuracies or not _is_informative(federation, record):
-        return ""
-    same = federation.dataset.baseline or 0.0
-    if not max(accuracies) <= same + 3 * sqrt(same * (1 - same) / len(federation.dataset.test_y)):
-        return ""
-    return (
-        f"classifiers trained on its samples are correct for {100 * max(accuracies):.1f} % of real ones, no better "
-        "than the majority-class baseline; leave training.optimizer, keep_optimizer and steps to the method, or train "
-        "longer"
+_GAN_REMEDY = "leave training.optimizer, keep_optimizer and steps to the method, or train longer"
+
+
+def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | None:
+    """Test whether a TSTR accuracy is 3 standard deviations above the majority class, or above 50 % in every class."""
+    tstr = {
+        name: value
+        for name, value in record.metrics.items()
+        if re.fullmatch(r"tstr_\w+_accuracy", name) and value is not None and isfinite(value)
+    }
+    if not tstr:
+        return None
+    y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
+    accuracy = max(value for name, value in tstr.items() if "worst" not in name)
+    verdict = beats_chance(y, accuracy, same, 3 * sqrt(same * (1 - same) / len(y)))
+    if not verdict.fails:
+        return verdict
+    if any(value > 0.5 for name, value in tstr.items() if "worst" in name):
+        return Verdict("holds")
+    return Verdict(
+        "fails",
+        f"classifiers trained on its samples are correct for {100 * accuracy:.1f} % of real ones, no better than the "
+        f"majority-class baseline; {_GAN_REMEDY}",
     )
+
+
+def _keeps_spread(federation: Federation, record: RoundRecord) -> Verdict | None:
+    """Test whether the samples of a GAN vary within their classes, which needs no labels."""
+    if not federation.alternates or "finite" not in record.metrics:
+        return None
+    spread = record.metrics.get("spread")
+    if spread is None or not isfinite(spread):
+        return Verdict("untested", "no class has two finite generated samples and two distinct real ones")
+    if spread >= COLLAPSED:
+        return Verdict("holds")
+    return Verdict("fails", f"its samples have {100 * spread:.1f} % of the spread of real ones; {_GAN_REMEDY}")
 
 
 def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:

@@ -6,8 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fedgen.files.atomic import Unwritable, write_json
-from fedgen.server.run.baseline import compare_with_baseline
-from fedgen.server.run.ending import client_sha256, hardly_learned, how_to_resume, try_report
+from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
@@ -79,8 +78,8 @@ def _with_remedy(recovery: Recovery, state: State, message: str) -> str:
 
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
     records = tuple(read_rounds(recovery.folder))
-    if state in ("completed", "degraded") and records and not hardly_learned(recovery.federation, records[-1]):
-        message = "; ".join(filter(None, [message, compare_with_baseline(recovery.federation, records)]))
+    if state in ("completed", "degraded") and records:
+        message = "; ".join(filter(None, [message, *closing_remarks(recovery.federation, records)]))
     return Result(
         folder=recovery.folder,
         state=state,

@@ -34,6 +34,7 @@ DEGRADING = {
     "failed": ("{member} run", "failed"),
     "block_failed": ("block", "failed"),
     "not_finite": ("round", "had metrics that are not finite"),
+    "collapsed": ("generator", "collapsed"),
     "not_learned": ("generator", "learned no label"),
     "hardly_learned": ("model", "learned next to nothing"),
     "checkpoint_fell_back": ("checkpoint", "damaged"),
@@ -80,8 +81,8 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             spent = str(event["reason"])
         if kind == "resumed":  # what was said of the end, before more rounds were run
             spent = ""
-            reasons.pop("not_learned", None)
-            reasons.pop("hardly_learned", None)
+            for outdated in ("collapsed", "not_learned", "hardly_learned"):
+                reasons.pop(outdated, None)
         # A run-level failure (without a round) that was later resumed does not degrade the run.
         if kind in DEGRADING and (kind != "failed" or "round" in event):
             named = f"{event['name']}: " if "name" in event else ""

@@ -5,16 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from fedgen import Experiment, run
 from fedgen.federation import Federation
 from fedgen.server.experiment_file import dump
-from fedgen.server.run.ending import generator_failure
-from fedgen.server.run.result import verdict
 from fedgen.settings.experiment import parse_experiment
-from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
@@ -82,20 +78,3 @@ def test_a_generator_learns_with_nothing_set_but_its_method(method: str, rounds:
     accuracy = run(settings, tmp_path / "run").metrics["tstr_knn_accuracy"]
     assert accuracy is not None
     assert accuracy > 0.4
-
-
-def played(round: int, accuracy: float) -> RoundRecord:
-    metrics = {"tstr_knn_accuracy": accuracy, "tstr_logistic_accuracy": 0.09, "tstr_knn_worst_class_accuracy": 0.0}
-    return RoundRecord(round, True, metrics, Outcomes(4, 0, 0), False, Traffic(0, 0), {}, {})
-
-
-def test_a_generator_that_knows_no_label_degrades_a_long_run() -> None:
-    federation = Federation(experiment(method="fedsyn"))
-    counts = np.bincount(federation.dataset.test_y.numpy())
-    same = counts.max() / counts.sum()
-    assert "no better than the majority-class baseline" in generator_failure(federation, played(99, same))
-    assert not generator_failure(federation, played(99, 0.2))
-    assert not generator_failure(federation, played(3, same)), "it has hardly begun"
-    event = {"event": "not_learned", "round": 99, "reason": "why"}
-    assert verdict([event]) == ("degraded", "1 generator learned no label (why); see events.jsonl and the report")
-    assert verdict([event, {"event": "resumed", "reason": "more rounds"}]) == ("completed", "")

@@ -106,6 +106,7 @@ def test_a_generator_of_pictures_without_classes_is_judged_by_how_they_look(mode
     assert [name for round, name in exhibits if round == 1] == [
         "generated-words",
         "generated",
+        "generated-copying",
         "generated-copies",
         "generated-nearest",
     ]

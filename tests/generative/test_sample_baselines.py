@@ -53,10 +53,11 @@ def test_copies_are_told_from_held_out_and_blurred_samples(federation):
     held_out = Neighbours.of(data.test_x, data.x)
     distances, _ = NearestNeighbors(n_neighbors=2).fit(data.x.flatten(1)).kneighbors(data.test_x.flatten(1))
     np.testing.assert_allclose(held_out.distances, distances / 8, atol=1e-5)
-    assert Neighbours.of(blurred, data.x).copies == 0
-    table, pairs = copying_items(noisy, data)
-    assert [row[-1] for row in table.rows] == ["100.0 %", f"{100 * held_out.copies:.1f} %"]
-    assert held_out.copies < 0.02
+    assert Neighbours.of(blurred, data.x).copies() == 0
+    words, table, pairs = copying_items(noisy, data)
+    assert words.text.startswith("The generator copies training samples: about 100 %")
+    assert [row[-1] for row in table.rows] == ["100.0 %", f"{100 * held_out.copies():.1f} %"]
+    assert held_out.copies() < 0.02
     assert np.abs(pairs.images[:10].astype(int) - pairs.images[10:]).max() < 15
 
 

@@ -14,7 +14,7 @@ from fedgen.exhibits import Curve, Curves, Exhibit, Heatmap, Table, Text
 from fedgen.generative.sampling import drawn_labels
 from fedgen.parameters import Array
 from fedgen.tables.cells import cells_of
-from fedgen.tables.synthetic.lost_relations import lost_relations
+from fedgen.tables.synthetic.lost_relations import WEAKEST, lost_relations, weakest_tested
 from fedgen.tables.synthetic.row_sampler import RowGenerator
 from fedgen.tables.synthetic.similarity import (
     MOST_EVALUATED,
@@ -79,6 +79,8 @@ def exhibits_of(
         "where they must stay secret.\n\nQuality does not measure weak relations, relations among three columns, rare "
         "values, or whether rows copy real individuals."
     )
+    if (weakest := weakest_tested(len(real[label]))) > WEAKEST:
+        words += f" With so few rows, the loss of a relation weaker than {min(weakest, 1):.2f} could not be tested."
     yield Text("rows-words", "Synthetic rows", words, section=SECTION)
     if lost:
         first = "These relations of columns are weaker in the synthetic rows by a third or more; 1 is the strongest."

@@ -60,9 +60,14 @@ def lost_relations(real: Mapping[str, Array], drawn: Mapping[str, Array]) -> lis
             strengths = [_association(codes[pair[0]][table], codes[pair[1]][table]) for table in (0, 1)]
             relations.append(LostRelation(pair, *strengths))
     rows = len(next(iter(real.values())))
-    least = max(WEAKEST, 3.0 / np.sqrt(rows))  # standard errors, so that none is a coincidence
+    least = weakest_tested(rows)
     lost = [each for each in relations if abs(each.real) >= least and each.drawn / each.real < 1 - LOST]
     return sorted(lost, key=lambda each: -abs(each.real - each.drawn))
+
+
+def weakest_tested(rows: int) -> float:
+    """Return the weakest relation whose loss is reported: three standard errors, so that it is no coincidence."""
+    return max(WEAKEST, 3 / float(np.sqrt(rows)))
 
 
 def _rank_correlations(values: Array) -> Array:

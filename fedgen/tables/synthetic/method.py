@@ -297,7 +297,10 @@ class Marginals(Method):
         return {}
 
     def assessment(self) -> Assessment:
-        return Assessment(self._assess, LOWER_IS_BETTER, generators=self._generator_of, notes=self._notes_after)
+        first_only = frozenset(LOWER_IS_BETTER) - {"tstr_auc"}
+        return Assessment(
+            self._assess, LOWER_IS_BETTER, generators=self._generator_of, notes=self._notes_after, first_only=first_only
+        )
 
     @property
     def _evaluator(self) -> RowEvaluator:
