@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run lint test extras extratest reference docs clean
+.PHONY: help setup run lint test extras extratest flowertest reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -22,7 +22,7 @@ ALIVE = while sleep $(EVERY) > /dev/null 2>&1 && kill -0 $$$$ 2> /dev/null; do \
 
 help: ## explain the targets (a bare make)
 	@echo "fedgen: make TARGET [VARIABLE=value]"
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, SLOW"
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
@@ -80,10 +80,21 @@ $(JOBS)/.installed: $(STAMP)
 	$(COMPILE) $(JOBS)/lib || true
 	@touch $@
 
+# constraints.txt has the oldest supported flwr. The tests of apps and one run of sites are repeated with the newest.
+FLOWER := .venv/flower
+$(FLOWER)/.installed: $(STAMP)
+	$(LAYERED)
+	$(FLOWER)/bin/pip install -qq --disable-pip-version-check --no-deps flwr==1.42.0
+	@touch $@
+
 MARKERS := (extra or slow or cluster or notebook or prometheus or site or track or transformers or triton) \
   and not (container or install or slurm)
 
-extras: $(EXTRAS)/.installed $(JOBS)/.installed
+extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
+
+flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites with the newest supported flwr
+	$(FLOWER)/bin/python -m pytest -k 'not example' tests/flower tests/methods/test_flower_clients.py tests/sites/superlink/test_envelope.py
+	$(FLOWER)/bin/python -m pytest -m extra tests/sites/superlink/test_superlink.py
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \

@@ -7,6 +7,7 @@ import inspect
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -33,9 +34,7 @@ def load_component(setting: str, path: str, server: bool = False) -> Any:
         cause = error.__cause__
         missing = cause.name.partition(".")[0] if isinstance(cause, ImportError) and cause.name else ""
         if missing == "flwr":
-            raise SettingError(
-                f"{error}, which was written for another version than flwr {private.SUPPORTED}"
-            ) from cause
+            raise SettingError(f"{error}, which was written for another version than flwr {version('flwr')}") from cause
         if not isinstance(cause, ModuleNotFoundError) or missing in sys.modules or not place_of(cause):
             raise
         raise SettingError(

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial, wraps
-from importlib.metadata import version
 from typing import Any
 
 from fedgen.errors import SettingError
+from fedgen.flower.versions import importing_flower
 
-SUPPORTED = "1.41"
-
-if not version("flwr").startswith(f"{SUPPORTED}."):
-    raise SettingError(
-        f"flwr {version('flwr')} is installed, but fedgen runs Flower apps only with flwr {SUPPORTED}, whose internals "
-        f"it uses; run `pip install 'flwr=={SUPPORTED}.*'`"
-    )
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+with importing_flower():
     from flwr.app import Message
     from flwr.client.mod import secaggplus_mod
     from flwr.clientapp import ClientApp
@@ -79,6 +69,7 @@ def observing() -> Iterator[list[Any]]:
 
 
 @cache
+@importing_flower()
 def install_hooks() -> None:
     """Replace parts of Flower before an app imports them. Outside `observing` they behave as before."""
     for kind in (Result, History, Server):

@@ -1,4 +1,4 @@
 """The transport over Flower's SuperLink, which queues messages, authenticates sites and checks heartbeats.
 
-Only these modules use private parts of flwr, which is why flwr is pinned to one minor version. May import `pools`.
+These modules use private parts of flwr, whose version `fedgen.flower.versions` checks. May import `pools`.
 """

@@ -10,7 +10,6 @@ import json
 import os
 import ssl
 import threading
-import warnings
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,14 +18,14 @@ from typing import TypeVar
 
 import httpx
 
+from fedgen.flower.versions import importing_flower
 from fedgen.sites.client.request import Answer
 from fedgen.version import __version__
 
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+with importing_flower():
     from flwr.app import ConfigRecord, Message, RecordDict
     from flwr.app.message.arraychunk import ArrayChunk
     from flwr.common.constant import ErrorCode

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -16,14 +15,14 @@ from typing import TypeVar
 import httpx
 
 from fedgen.errors import FedgenError
+from fedgen.flower.versions import importing_flower
 from fedgen.machine.memory import free_heap, share_heap
 from fedgen.server.pools.pool import WorkLost
 from fedgen.sites.client.keys import public_key, read_certificate
 from fedgen.sites.client.request import Answer, Request
 from fedgen.sites.superlink.envelope import Body, HeartbeatThread, PackedMessage, answer_in, client_of, push_parts
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+with importing_flower():
     from flwr.app import Message
     from flwr.cli.build import build_fab_from_files
     from flwr.common.serde import fab_to_proto, message_from_proto, run_from_proto

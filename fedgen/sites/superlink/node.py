@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import httpx
 
+from fedgen.flower.versions import importing_flower
 from fedgen.machine.memory import share_heap
 from fedgen.sites.client.keys import private_key, read_certificate
 from fedgen.sites.client.request import Answer
@@ -26,8 +26,7 @@ from fedgen.sites.superlink.envelope import (
 )
 from fedgen.version import __version__
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+with importing_flower():
     from flwr.app import Message
     from flwr.common.serde import message_from_proto
     from flwr.proto.fleet_pb2 import (

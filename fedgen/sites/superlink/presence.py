@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 from datetime import datetime
 
+from fedgen.flower.versions import importing_flower
 from fedgen.sites.superlink.link import reaching
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+with importing_flower():
     from flwr.proto.control_pb2 import ListNodesRequest
     from flwr.supercore.constant import NodeStatus
     from flwr.supercore.control import ControlHttpClient

@@ -236,12 +236,6 @@ def test_there_are_ten_nodes_by_default(app):
     assert load_experiment(app).data.clients == 10
 
 
-def test_another_version_of_flower_is_refused(monkeypatch):
-    monkeypatch.setattr("importlib.metadata.version", lambda name: "1.42.0")
-    with pytest.raises(fedgen.SettingError, match=r"1\.42\.0 is installed.*flwr 1\.41"):
-        runpy.run_path(private.__file__)
-
-
 @pytest.mark.extra
 def test_a_sweep_varies_the_run_config_and_the_nodes(app, tmp_path):
     varied = ["--run-config", "num-server-rounds=1,2", "--set", "data.clients=3,5", "--runs-at-once", "1"]

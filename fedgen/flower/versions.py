@@ -1,0 +1,43 @@
+"""The versions of flwr whose private names fedgen is tested with, for apps and for sites."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.metadata import version
+from logging import getLogger
+
+from fedgen.errors import SettingError
+
+OLDEST, NEWEST = (1, 41), (1, 42)
+TESTED = "flwr {}.{} to {}.{}".format(*OLDEST, *NEWEST)
+INSTALL = "run `pip install 'flwr=={}.{}.*'`".format(*NEWEST)
+
+_warned: set[str] = set()
+
+
+@contextmanager
+def importing_flower() -> Iterator[None]:
+    """Guard imports of flwr, and warn once if it is newer than the tested versions.
+
+    Raises:
+        SettingError: flwr is older than the tested versions, or is newer and lacks a name that the block needs.
+    """
+    installed = version("flwr")
+    release = tuple(map(int, re.findall(r"\d+", installed)[:2]))
+    if release < OLDEST:
+        raise SettingError(f"flwr {installed} is installed, but fedgen uses the internals of {TESTED}; {INSTALL}")
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # flwr's own imports
+            yield
+    except (ImportError, AttributeError) as error:
+        if release <= NEWEST:
+            raise
+        raise SettingError(f"flwr {installed} lacks a name that fedgen needs ({error}); {INSTALL}") from error
+    if release > NEWEST and installed not in _warned:
+        _warned.add(installed)
+        message = "warning: flwr %s is installed, and fedgen is tested with %s; if something fails, %s"
+        getLogger("fedgen").warning(message, installed, TESTED, INSTALL)
