@@ -7,6 +7,7 @@ import sys
 import sysconfig
 from collections.abc import Mapping
 from functools import cache
+from importlib.metadata import PathDistribution
 from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType
@@ -42,7 +43,17 @@ def is_user_code(file: str) -> bool:
     path = Path(file)
     if file.startswith("<") or {"site-packages", "dist-packages"} & set(path.parts):
         return False
-    return not any(path.is_relative_to(root) for root in _library_roots())
+    if any(path.is_relative_to(root) for root in _library_roots()):
+        return False
+    tops = (each for each in (path, *path.parents) if str(each.parent) in sys.path)
+    return not any(top.name in _installed_in(top.parent) for top in tops)
+
+
+@cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Return the top-level names that pip has installed into a folder, as with --target."""
+    records = folder.glob("*.dist-info")
+    return frozenset(file.parts[0] for record in records for file in PathDistribution(record).files or ())
 
 
 @cache

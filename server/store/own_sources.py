@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from symtable import SymbolTable, symtable
@@ -215,7 +216,7 @@ def _imports(source: bytes, package: str) -> Iterator[str]:
 
 
 def _file_of(name: str) -> Path | None:
-    """The file of one of the user's own modules, else None. Looking it up executes its package."""
+    """The file of one of the user's own modules, else None."""
     top = name.partition(".")[0]
     if top in sys.stdlib_module_names or top == "fedgen" or (home := _origin(top)) is None or not is_user_code(home):
         return None
@@ -224,12 +225,24 @@ def _file_of(name: str) -> Path | None:
 
 
 def _origin(name: str) -> str | None:
-    """The file of a module, or the first folder of a package without a file."""
+    """The file of a module, or the first folder of a package without a file. No package is executed."""
     try:
-        spec = find_spec(name)
-    except Exception:  # unknown module or failing package; reported when it is imported
+        spec = _spec_of(name)
+    except Exception:  # a failing finder; reported when the module is imported
         return None
     if spec is None:
         return None
     folders = list(spec.submodule_search_locations or ())
     return spec.origin if spec.has_location else folders[0] if folders else None
+
+
+def _spec_of(name: str) -> ModuleSpec | None:
+    package, _, last = name.rpartition(".")
+    if not package or name in sys.modules or package in sys.modules:
+        return find_spec(name)
+    parent = _spec_of(package)
+    folders = list(parent.submodule_search_locations or ()) if parent else []
+    spec = PathFinder.find_spec(last, folders)  # by its last name, as a namespace package would look up its parent
+    if spec is not None and not spec.has_location:
+        spec.submodule_search_locations = [str(Path(folder, last)) for folder in folders]
+    return spec
