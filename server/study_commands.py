@@ -10,7 +10,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fedgen.basics.json_types import Table
@@ -85,14 +85,34 @@ def add_json_option(parser: argparse.ArgumentParser) -> None:
 
 
 def add_run_config(parser: argparse.ArgumentParser) -> None:
-    """Add Flower's option --run-config, as a short form of --set."""
+    """Add the options of `flwr run`, as short forms of --set."""
     help = """values for a Flower app's configuration, such as "lr=0.1 epochs=2", or a TOML file of them"""
-    parser.add_argument(
-        "--run-config", dest="set", action="extend", default=[], type=_run_config, metavar="CONFIG", help=help
-    )
+    as_set: dict[str, Any] = {"dest": "set", "action": "extend", "default": [], "metavar": "CONFIG"}
+    parser.add_argument("-c", "--run-config", type=_run_config, help=help, **as_set)
+    help = """Flower's simulation settings; "num-supernodes=20" sets data.clients"""
+    parser.add_argument("--federation-config", type=_federation_config, help=help, **as_set)
+    parser.add_argument("--stream", action="store_true", help="as in `flwr run`; an app's logs are always shown")
+
+
+def _federation_config(text: str) -> list[str]:
+    settings = []
+    for pair in _config_pairs(text):
+        key, _, value = pair.partition("=")
+        name = key.removeprefix("options.").replace("_", "-")
+        if name == "num-supernodes":
+            settings.append(f"data.clients={value}")
+        elif name.startswith(("client-resources", "init-args", "backend", "verbose")):
+            print(f"note: {key} has no effect; runtime.workers sets the number of workers", file=sys.stderr)
+        else:
+            raise argparse.ArgumentTypeError(f"expected num-supernodes or another of Flower's keys, got {key!r}")
+    return settings
 
 
 def _run_config(text: str) -> list[str]:
+    return [f"training.method.run_config.{pair}" for pair in _config_pairs(text)]
+
+
+def _config_pairs(text: str) -> list[str]:
     from fedgen.files.toml_json import toml_value
 
     if text.endswith(".toml") and "=" not in text:
@@ -106,7 +126,7 @@ def _run_config(text: str) -> list[str]:
         pairs = re.findall(r"""(?:'[^']*'|"[^"]*"|\S)+""", text)
     if wrong := [pair for pair in pairs if not re.match("[^=]+=.", pair)]:
         raise argparse.ArgumentTypeError(f"expected KEY=VALUE pairs separated by spaces, got {wrong[0]!r}")
-    return [f"training.method.run_config.{pair}" for pair in pairs]
+    return pairs
 
 
 def add_cost_options(parser: argparse.ArgumentParser) -> None:
