@@ -284,6 +284,7 @@ def _check(experiment: Experiment) -> int:
         if not federation.declared.traits.own_server and (plan := memory_plan(federation)):
             print("", *(f"# {line}" for line in plan.lines()), sep="\n", flush=True)
         remarks = [federation.engine_reason, *deployment.notes(federation)]
+        remarks += deployment.loop(experiment).dry_run(federation)
     for note in filter(None, remarks):
         print(f"note: {note}", file=sys.stderr)
     if not coordinates_on_host(federation.experiment):

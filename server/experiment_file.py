@@ -32,7 +32,7 @@ def load_experiment(path: str | Path, overrides: Mapping[str, object] | None = N
 
 def read_text(path: str | Path) -> str:
     """Return the text of the file, or the experiment that runs a Flower app. Raises SettingError."""
-    if Path(path).is_dir() or Path(path).name == APP_FILE:
+    if Path(path).is_dir() or Path(path).name == APP_FILE or Path(path).suffix == ".py":
         return _to_toml(registry.plugin("flower_app")(Path(path) / APP_FILE if Path(path).is_dir() else Path(path)))
     try:
         return text.read_text(path).content

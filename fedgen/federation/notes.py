@@ -114,7 +114,8 @@ def _defence_note(federation: Federation) -> str:
     traits = federation.declared.traits
     section = experiment.byzantine
     attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
-    if not attacks or experiment.aggregation.f or not federation.rule.linear or traits.replicated or traits.once:
+    has_own_rule = traits.replicated or traits.once or traits.own_server
+    if not attacks or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
         return ""
     rule = experiment.aggregation.rule.name
     return f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto"'
@@ -345,6 +346,8 @@ def low_f_note(federation: Agreement) -> str:
     named = experiment.byzantine.clients
     byzantine = len(set(named)) if isinstance(named, list) else named
     if not byzantine or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
+        return ""
+    if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
     return _in_inboxes(federation) if experiment.federation.mode == "gossip" else _in_cohorts(federation, byzantine)
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from importlib.machinery import PathFinder
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -51,8 +53,8 @@ def load_component(setting: str, path: str, server: bool = False) -> Any:
 
 
 @contextmanager
-def importing(seed: int, afresh: bool) -> Iterator[None]:
-    """Import from the app's folder and its src/ first, with seeded generators.
+def importing(path: str, seed: int, afresh: bool) -> Iterator[None]:
+    """Import from the app's folder first, with seeded generators; also from its src/, if that has the module of `path`.
 
     afresh: forget the modules of the last app, whose globals may cache the data partitions of another run.
     """
@@ -62,8 +64,10 @@ def importing(seed: int, afresh: bool) -> Iterator[None]:
             del sys.modules[name]
         _imported.clear()
     for folder in registry.search_folders()[:1]:
-        first = [folder, *map(str, Path(folder).glob("src"))]
-        sys.path[:] = [*first, *(each for each in sys.path if each not in first)]
+        sources, top = [*map(str, Path(folder).glob("src"))], re.split("[.:]", path)[0]
+        is_in_src = top != "src" and PathFinder.find_spec(top, sources)
+        first = [folder, *(sources if is_in_src else ())]
+        sys.path[:] = dict.fromkeys([*first, *sys.path, *(sources if top != "src" else ())])
     before = set(sys.modules)
     try:
         with own_global_generators():

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, NoReturn
+from io import BytesIO
+from linecache import getline
+from math import prod
+from traceback import walk_tb
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -19,22 +23,14 @@ from fedgen.parameters import Tensors
 WEIGHTS = ("num-examples", "num_examples")
 """The names under which the Message API and `client_fn` apps report their number of examples."""
 
-
-class MissingKey(KeyError):
-    """An app has read a key that its run config lacks."""
-
-
-class RunConfig(dict[str, Any]):
-    """A run config whose missing keys can be told from other KeyErrors."""
-
-    def __missing__(self, key: str) -> NoReturn:
-        raise MissingKey(key)
+LONG_TEXT = 100
+"""The number of characters from which a string in a reply may be a serialised vector."""
 
 
 def context_of(client: int, clients: int, state: RecordDict, run_config: Mapping[str, Any], run_id: int = 1) -> Context:
     """Build the context that a client has in Flower's simulation."""
     node_config: dict[str, Any] = {"partition-id": client, "num-partitions": clients}
-    return Context(run_id, private.FIRST_NODE + client, node_config, state, RunConfig(run_config))
+    return Context(run_id, private.FIRST_NODE + client, node_config, state, dict(run_config))
 
 
 def call(app: ClientApp, message: Message, context: Context, seed: int) -> Message:
@@ -75,11 +71,25 @@ def arrays_of(content: RecordDict) -> dict[str, Array]:
 
 
 def decode_array(array: Array) -> np.ndarray:
-    """Return the values of an array, or its bytes if they are not NumPy's numbers."""
-    with suppress(TypeError, ValueError, EOFError):
-        if (values := array.numpy()).dtype.kind in "biuf":
-            return values
-    return np.frombuffer(bytearray(array.data), np.uint8)
+    """Return a read-only view of an array's values, or of its bytes if they are not numbers in NumPy's .npy format."""
+    with suppress(ValueError, KeyError):
+        stream = BytesIO(array.data)
+        readers = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
+        shape, is_fortran, dtype = readers[np.lib.format.read_magic(stream)](stream)
+        if dtype.kind in "biuf":
+            values = np.frombuffer(array.data, dtype, prod(shape), stream.tell())
+            return values.reshape(shape, order="F" if is_fortran else "C")
+    return np.frombuffer(array.data, np.uint8)
+
+
+def vectors_beside_arrays(content: RecordDict) -> Iterator[tuple[str, str]]:
+    """Yield (kind, name) of the entries of config and metric records that can carry a vector."""
+    records: list[Mapping[str, Any]] = [*content.config_records.values(), *content.metric_records.values()]
+    for name, value in (item for record in records for item in record.items()):
+        if isinstance(value, bytes | list) and value:
+            yield "bytes" if isinstance(value, bytes) else "list", name
+        elif isinstance(value, str) and len(value) >= LONG_TEXT:
+            yield "text", name
 
 
 def payload_bytes(message: Message) -> int:
@@ -120,7 +130,9 @@ def train(app: ClientApp, tensors: Tensors, config: dict[str, Any], context: Con
         reply = call(
             app, Message(content, context.node_id, "train", group_id=str(config["server-round"])), context, seed
         )
-    except MissingKey as key:
+    except KeyError as key:
+        if not _is_missing_from(context.run_config, key):
+            raise
         raise FedgenError(
             f"the ClientApp reads {key} from its run config; add it to training.method.run_config"
         ) from key
@@ -135,6 +147,13 @@ def train(app: ClientApp, tensors: Tensors, config: dict[str, Any], context: Con
     examples = metrics.pop(WEIGHTS[0])
     named = {train_metric(name): metrics[name] for name in sorted(metrics, key=lambda name: name.startswith("train_"))}
     return Reply(trained, float(examples), named, _tree(context.state))
+
+
+def _is_missing_from(run_config: object, error: KeyError) -> bool:
+    """Return whether the line that raised a KeyError has read the run config, by that name or by a variable."""
+    *_, (frame, number) = walk_tb(error.__traceback__)
+    names = ["run_config", *(name for name, value in frame.f_locals.items() if value is run_config)]
+    return any(f"{name}[" in getline(frame.f_code.co_filename, number) for name in names)
 
 
 def _name_arrays(arrays: list[torch.Tensor], state_dict: Tensors) -> Tensors:

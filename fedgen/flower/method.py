@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib import import_module
 from math import isfinite
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import AfterValidator, Field
@@ -159,6 +160,10 @@ class FlowerApp(LocalSgd):
     run_config: Annotated[Config, Field(description="values that replace those of `app_config`")] = field(
         default_factory=dict
     )
+    replies: Annotated[
+        Literal["auto", "weights", "deltas"],
+        Field(description="whether training replies hold weights or their changes; by default, fedgen observes it"),
+    ] = "auto"
     traits: ClassVar[Traits] = Traits(gradients=False, own_data=True, own_server=True, implied=_implied_settings)
 
     def __post_init__(self) -> None:
@@ -177,18 +182,31 @@ class FlowerApp(LocalSgd):
         return flatten_config(self.app_config) | flatten_config(self.run_config)
 
     @lazy_property
-    def client(self) -> Any:
-        """The ClientApp, imported once per run and process."""
+    def _loaded(self) -> dict[str, Any]:
+        return {}
+
+    def load_client(self) -> Any:
+        """Return the ClientApp. It is imported once per run, and again in a fork of the ServerApp's process."""
         from fedgen.flower.loading import importing, load_component
 
-        with importing(self.facts.streams.seed_for("import", 0), afresh=True):
-            return load_component("the ClientApp", self.client_app)
+        if self._loaded.get("server's process", os.getpid()) != os.getpid():
+            self._loaded.clear()
+            torch.set_grad_enabled(True)
+            torch.set_default_dtype(torch.float32)
+        if "client" not in self._loaded:
+            with importing(self.client_app, self.facts.streams.seed_for("import", 0), afresh=True):
+                self._loaded["client"] = load_component("the ClientApp", self.client_app)
+        return self._loaded["client"]
 
-    @lazy_property
-    def server(self) -> Any:
-        """The ServerApp, which shares its modules with `client`."""
+    def load_server(self) -> Any:
+        """Import the ServerApp. As in Flower's simulation, its process has imported the ClientApp too."""
         from fedgen.flower.loading import importing, load_component
 
-        _ = self.client
-        with importing(self.facts.streams.seed_for("import", 1), afresh=False):
+        self.load_client()
+        with importing(self.server_app, self.facts.streams.seed_for("import", 1), afresh=False):
             return load_component("the ServerApp", self.server_app, server=True)
+
+    def start_server(self) -> Any:
+        """Return the ServerApp that will run in this process. Workers should have been started before."""
+        self._loaded["server's process"] = os.getpid()
+        return self.load_server()

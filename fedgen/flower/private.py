@@ -21,10 +21,13 @@ with importing_flower():
     from flwr.compat.common import recorddict_compat as compat
     from flwr.server import History, Server, SimpleClientManager
     from flwr.server import server as legacy_server
+    from flwr.server import strategy as legacy_strategies
     from flwr.server.workflow.constant import MAIN_PARAMS_RECORD
-    from flwr.serverapp.strategy import Result
+    from flwr.serverapp import strategy as strategies
+    from flwr.serverapp.strategy import Result, Strategy
     from flwr.supercore.run import Run as Run
     from flwr.supercore.task_identity import TaskIdentity
+    from flwr.supercore.utils import get_flwr_home as get_flwr_home
 
 SERVER_NODE, FIRST_NODE = SUPERLINK_NODE_ID, SUPERLINK_NODE_ID + 1
 SECURE_AGGREGATION, WORKFLOW_ARRAYS = RECORD_KEY_CONFIGS, MAIN_PARAMS_RECORD
@@ -33,6 +36,14 @@ SECURE_AGGREGATION, WORKFLOW_ARRAYS = RECORD_KEY_CONFIGS, MAIN_PARAMS_RECORD
 LEGACY_INSTRUCTIONS = {"train": "fitins", "evaluate": "evaluateins"}
 LEGACY_METRICS = ("fitres.metrics", "evaluateres.metrics")
 """The prefixes of the records that a `client_fn` app receives, and the config records that hold its metrics."""
+
+NOISY_STRATEGIES = tuple(
+    value
+    for module in (strategies, legacy_strategies)
+    for name, value in vars(module).items()
+    if name.startswith(("DifferentialPrivacy", "DPFedAvg"))
+)
+"""The wrappers for differential privacy, whose noise is calibrated for a mean."""
 
 _observed: list[list[Any]] = []
 
@@ -60,7 +71,7 @@ def masks_replies(app: ClientApp) -> bool:
 
 @contextmanager
 def observing() -> Iterator[list[Any]]:
-    """Collect every `Result`, `History` and `Server` that is created, as they hold the metrics and the arrays."""
+    """Collect the strategies in use, and every `Result`, `History` and `Server`, which hold metrics and arrays."""
     _observed.append(created := list[Any]())
     try:
         yield created
@@ -74,6 +85,10 @@ def install_hooks() -> None:
     """Replace parts of Flower before an app imports them. Outside `observing` they behave as before."""
     for kind in (Result, History, Server):
         _replace(kind, "__init__", None)
+    _replace(Strategy, "start", None)
+    for kind in NOISY_STRATEGIES:
+        for name in {"configure_train", "aggregate_train", "configure_fit", "aggregate_fit"} & set(dir(kind)):
+            _replace(kind, name, None)
     _replace(SimpleClientManager, "wait_for", _wait_for)
     fit = partial(_send, "train", compat.fitins_to_recorddict, partial(compat.recorddict_to_fitres, keep_input=False))
     _replace(legacy_server, "fit_clients", fit)
@@ -87,7 +102,7 @@ def _replace(owner: object, name: str, substitute: Callable[..., Any] | None) ->
 
     @wraps(original)
     def hook(*arguments: Any, **keywords: Any) -> Any:
-        if _observed and substitute is None:
+        if _observed and substitute is None and all(each is not arguments[0] for each in _observed[-1]):
             _observed[-1].append(arguments[0])
         return (substitute if _observed and substitute else original)(*arguments, **keywords)
 

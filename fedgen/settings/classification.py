@@ -294,7 +294,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_part(
         "method",
         "flower_app",
-        "server_app client_app app_config run_config",
+        "server_app client_app app_config run_config replies",
         PolicyRow(never(f"{SIMULATED}; choose another one")),
     ),
     **_part("method", "fedsyn", "classifiers judged sync noise ema", encoder=NO_ENCODER),

@@ -103,9 +103,9 @@ _OTHER = "choose another method, or leave {them} out"
 _RULES, _NOISE = _keys("aggregation", "rule wrappers f"), _keys("privacy", "release epsilon")
 _MODEL = any_set("training.wrappers", "model.name", "model.weights")
 _MARGINALS, _QUESTION, _FEDNOVA = method("marginals"), method("question"), method("fednova")
-_SCREENING = any_set("byzantine.attack", "aggregation.rule", "aggregation.wrappers") | equals(
-    "aggregation.weights", "equal"
-)
+_ANY_RULE = _keys("aggregation", "rule wrappers") | equals("aggregation.weights", "equal")
+_SCREENING = any_set("byzantine.attack") | _ANY_RULE
+_LIMITS = _keys("aggregation", "norm_limit statistics_limit")
 _SPARSE = part_is(
     "training.compression",
     "top_k",
@@ -157,7 +157,7 @@ TABLE: tuple[Combination, ...] = (
     *_rows(
         "unused", Stage.BUILD,
         (_RULES, f.SPSA, "its robustness is set in training.method: clip, group, audit_every, bounded"),
-        (_keys("aggregation", "norm_limit statistics_limit"), f.SPSA,
+        (_LIMITS, f.SPSA,
          "its clients send directional derivatives, not weights"),
         (any_set("training.proximal", "training.clip_norm", "training.keep_optimizer", "federation.finetune_steps"),
          f.SPSA, "it computes no gradients"),
@@ -272,8 +272,10 @@ TABLE: tuple[Combination, ...] = (
          "fedgen does not control what the app samples, sends and computes", f"use Flower's mods, or {_CLIENT_APP}"),
         (f.RESUMING, f.FLOWER_APP, "the state of a ServerApp cannot be saved", "run the app again"),
         (f.MODEL_COMMANDS, f.FLOWER_APP, "only the app knows its model", "load model.safetensors with the app's code"),
-        (_SCREENING, f.MASKED_REPLIES, "the server sees only their sum"),
-        (_SCREENING, f.NO_MODEL_REPLIES, "decision trees and answers to queries are not model updates"),
+        (_SCREENING | _LIMITS, f.MASKED_REPLIES, "the server sees only their sum"),
+        (_SCREENING | _LIMITS, f.NO_MODEL_REPLIES, "encoded updates (quantised, sparse, flattened or serialised), "
+         "decision trees and answers to queries would bypass it", "send plain arrays, or leave {them} out"),
+        (_ANY_RULE, f.NOISY_MEAN, "their noise relies on the sensitivity of the mean"),
         (_SCREENING, f.SINGLE_REPLIES, "they need all replies of a round", "send its messages in one call"),
         (feature('`data.dataset = "app"`', lambda s: s["data.dataset"].name == "app"), f.NO_FLOWER_APP,
          "it holds no samples", "choose another data set"),

@@ -71,6 +71,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "gossip.signatures": (None,),
     "training.method.commutative": (None,),
     "training.method.encoder": (None,),
+    "training.method.replies": ("auto",),
     "model.objective.adjusted": (False,),
     **dict.fromkeys(("model.objective.penalty", "model.objective.guidance"), (0.0,)),
     "training.method.limit": (16.0,),

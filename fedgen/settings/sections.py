@@ -513,7 +513,11 @@ class ByzantineSection(Section):
             ("attack",),
             ", as {start} and {federation.rounds}: no round is left to attack in",
             "lower byzantine.start",
-            lambda values: values["clients"] and values["start"] >= max(values["federation.rounds"], 1),
+            lambda values: (
+                values["clients"]
+                and values["data.dataset"].name != "app"  # which decides the number of rounds itself
+                and values["start"] >= max(values["federation.rounds"], 1)
+            ),
         ),
     )
     attack: Annotated[Choice, PartKind("attack", "none")] = _component("none", "attack of the Byzantine clients")

@@ -57,6 +57,11 @@ class Plan:
         """The planned total number of rounds."""
         return self.experiment.federation.rounds
 
+    @property
+    def is_open_ended(self) -> bool:
+        """Whether `rounds` is a placeholder, as for a Flower app whose configuration does not name its rounds."""
+        return self.experiment.data.dataset.name == "app" and self.rounds == 1
+
 
 class Observer:
     """Base class of callbacks that watch a run. A subclass overrides the methods it needs.

@@ -317,7 +317,9 @@ def _what_was_run(table: RunTable) -> list[str]:
     configs = [run.config for run in table.runs]
     member = members_of(get(configs[0], "federation.mode"))[:-1]
     words = []
-    for key, noun in (("data.dataset", ""), ("model", ""), ("data.clients", member), ("federation.rounds", "round")):
+    nouns = {"data.dataset": "", "model": "", "data.clients": member, "federation.rounds": "round"}
+    is_app = any("app" in (get(config, "data.dataset"), get(config, "data.dataset.name")) for config in configs)
+    for key, noun in [("data.clients", member)] if is_app else nouns.items():  # an app has its own data and rounds
         values = {get(config, f"{key}.name") or get(config, key) for config in configs}
         if len(values) == 1 and (value := values.pop()) is not None:
             kind = "data set" if key == "data.dataset" else key

@@ -61,6 +61,7 @@ class StressResult:
         state: "completed", or "failed" if a run failed or was refused.
         inconclusive: Why the scores allow no conclusion: a baseline cannot show harm. Otherwise "".
         undefended: Attack -> the score of the mean without any defence, which shows whether the attack does harm.
+        coverage: For a Flower app, what the attacks and rules cover in its replies, and what bypasses them.
     """
 
     folder: Path
@@ -76,6 +77,7 @@ class StressResult:
     state: str
     inconclusive: str = ""
     undefended: Mapping[str, Score] = field(default_factory=dict)
+    coverage: str = ""
 
     @property
     def page(self) -> Path:
@@ -301,6 +303,8 @@ class StressResult:
             )
         if rules := [rule for rule, of in self.scores.items() if any(score.outnumbered for score in of.values())]:
             notes.append(f"Some rounds had more Byzantine updates than aggregation.f of {join_words(rules)}.")
+        if self.coverage:
+            notes.append(f"Note: {self.coverage}.")
         if self.partial:
             notes.append("This is a partial test. The whole suite, or more rounds, may show further weaknesses.")
         return notes

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from statistics import median
 
+from fedgen.evaluation.metric_names import in_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
@@ -61,12 +62,13 @@ def subtitle(run: RunFolder) -> str:
     attack = _choice(run.setting("byzantine", "attack"))
     is_app = _is_app(run)
     has_model = run.setting("federation", "rounds") and not is_app
+    rule = _choice(run.setting("aggregation", "rule"))
     parts = [
         method_in_words(method, run.config),
         _choice(run.setting("federation", "mode")),
         "" if is_app else part_in_words("data.dataset", _choice(run.setting("data", "dataset"))),
         part_in_words("model", _choice(run.setting("model", "name"))) if has_model else "",
-        part_in_words("aggregation.rule", _choice(run.setting("aggregation", "rule"))),
+        "the app's strategy" if is_app and rule == "mean" else part_in_words("aggregation.rule", rule),
     ]
     if attack and attack != "none" and run.setting("byzantine", "clients") not in (0, []):
         parts.append(f"under {part_in_words('byzantine.attack', attack)}")
@@ -76,6 +78,17 @@ def subtitle(run: RunFolder) -> str:
 def _is_app(run: RunFolder) -> bool:
     """Return whether the run is of a whole Flower app, which has its own data and model."""
     return _choice(run.setting("data", "dataset")) == "app"
+
+
+def app_notes(run: RunFolder) -> list[str]:
+    """Return the last note on each subject that readers of an app's numbers need, such as a metric's source."""
+    notes = {str(event["about"]): event.get("reason") for event in run.events if "about" in event}
+    return [f"Note: {printable(note)}." for note in notes.values()]
+
+
+def metric_title(run: RunFolder, name: str) -> str:
+    """Name a metric with its data split, unless an app has measured it on data that fedgen does not know."""
+    return in_words(name) if _is_app(run) else metric_words(name)
 
 
 def _choice(value: object) -> str:
@@ -91,7 +104,7 @@ def headline(run: RunFolder) -> list[tuple[str, str, str]]:
     if name is not None:
         beside = beside_baseline(name, finite(run.result.get("baseline")), run.metrics)
         remark = "; ".join(filter(None, [meaning(name), beside]))
-        shown.append((metric_words(name), human_metric(name, run.metrics[name]), remark))
+        shown.append((metric_title(run, name), human_metric(name, run.metrics[name]), remark))
     planned = finite(run.setting("federation", "rounds"))
     done = finite(run.result.get("rounds"))
     rounds = len([number for number in run.rounds if number >= 0]) if done is None else int(done)

@@ -19,6 +19,7 @@ from fedgen.server.report.figures import draw
 from fedgen.server.report.header import (
     STATE_WORDS,
     admitted_sentence,
+    app_notes,
     best_sentence,
     chosen_sentence,
     commands,
@@ -92,7 +93,7 @@ def _header(run: RunFolder) -> dict[str, object]:
         "state_words": state_words(run),
         "members": run.members,
         "message": clip_text(str(run.result.get("message") or "")),
-        "notices": run.notices,
+        "notices": [*run.notices, *app_notes(run)],
         "headline": headline(run),
     }
 

@@ -10,6 +10,7 @@ from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.drawing.canvas import ACTIVITY_COLOURS, PHASE_COLOURS, colours_of
 from fedgen.server.report.clients import refuses_clients
+from fedgen.server.report.header import metric_title
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import COLUMNS
 from fedgen.server.store.stored_run import Record
@@ -45,7 +46,7 @@ def metric_rows(run: RunFolder) -> list[tuple[str, ...]]:
         best = None if metric.split == "test" else run.best(name)
         at_chosen = run.with_round(human_metric(name, chosen.value), chosen.round) if chosen else ""
         at_best = run.with_round(human_metric(name, best[1]), best[0]) if best else ""
-        rows.append((metric_words(name), final, at_chosen, at_best))
+        rows.append((metric_title(run, name), final, at_chosen, at_best))
     return rows
 
 
@@ -148,6 +149,8 @@ def event_rows(run: RunFolder) -> list[tuple[str, str, str]]:
     for event in run.events:
         kind = event.get("event", "event")
         if kind in ("admitted", "aggregated", "backend") or (kind in OUTCOMES and refuses_clients(event)):
+            continue
+        if "about" in event:  # the header shows it
             continue
         words = _event_words(run, event)
         if kind == "bound_broken":

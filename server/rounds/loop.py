@@ -159,7 +159,7 @@ class Control:
 
     run_rounds: Callable[[], None]
     commit: Callable[[RoundRecord], None]
-    note: Callable[[str], None]
+    note: Callable[..., None]
 
 
 class Loop(ABC):
@@ -176,6 +176,10 @@ class Loop(ABC):
         with reporting_conflicts(federation.experiment, federation):
             _ = federation.devices  # reads the trace
         check_combinations(federation.experiment, federation, Stage.RUN)
+
+    def dry_run(self, federation: Federation) -> Sequence[str]:
+        """For `--check`, make the checks that a run leaves until it has begun, and return its notes."""
+        return ()
 
     @abstractmethod
     def initial_state(self, federation: Federation) -> Tensors:

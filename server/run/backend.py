@@ -37,6 +37,8 @@ def backend_of(federation: Federation, environment: Mapping[str, str] = os.envir
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
     if on_gpu and not gpus() and _has_joined_ray():
         return Backend("ray", "this program has joined Ray, and has no GPU itself")
+    if federation.declared.traits.own_server and not _has_joined_ray():  # clients must not share the server's process
+        return Backend("ray" if on_gpu else "processes")
     if blocks_a_round(federation) < 2:
         return Backend("serial", "a round is one block, which one worker would train alone")
     if _has_joined_ray():

@@ -69,6 +69,7 @@ class PlainView(ProgressView):
         self._said_at = self._unsaid = None
         resumed = f", from {round_name(plan.first_round)}" if plan.first_round > 0 else ""
         rounds = format_count(plan.rounds, "round") if plan.rounds else "without rounds"
+        rounds = "the app decides the number of rounds" if plan.is_open_ended else rounds
         if (eta := self.tally.eta_s) is not None and eta >= REPORT_EVERY_S:
             rounds += f", about {human_seconds(eta)}"
         self._say(f"{plan.title}: {rounds}{resumed}, folder {plan.folder}")

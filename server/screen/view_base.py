@@ -85,7 +85,7 @@ class Tally:
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.clock = clock
         self.directions: Directions = {}
-        self.rounds = 0
+        self.rounds, self._is_open_ended = 0, False
         self.members = "clients"
         self._empty()
 
@@ -109,7 +109,7 @@ class Tally:
     def begin(self, plan: Plan) -> None:
         # Unlearning cleans only the last model, so no other round may be named as the best.
         self.directions = {} if plan.experiment.aggregation.unlearning_samples else plan.directions
-        self.rounds = plan.rounds
+        self.rounds, self._is_open_ended = plan.rounds, plan.is_open_ended
         self.members = members_of(plan.experiment.federation.mode)
         self._empty()
         self.forecast_s = plan.round_s
@@ -165,6 +165,8 @@ class Tally:
         """The finished and planned rounds (or setup exchanges, without rounds), and the clients of a long round."""
         done, clients = self.finished
         within = f", {done}/{clients} {self.members}" if clients and self.clock() - self.stamps[-1] >= LONG_S else ""
+        if self._is_open_ended:
+            return f"{format_count(self.done, 'round')}{within}"
         if self.rounds == 0:
             return f"{format_count(self.exchanges, 'exchange')}{within}"
         return f"{round_name(-1) + ', ' if self.at < 0 else ''}{self.done}/{self.rounds} rounds{within}"

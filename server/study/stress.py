@@ -14,7 +14,7 @@ from typing import Any, Literal
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.basics.own_code import notebook
-from fedgen.errors import SettingError
+from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
@@ -30,7 +30,8 @@ from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
 from fedgen.server.study.plan import id_of
-from fedgen.server.study.stress_suite import QUICK_ROUNDS, VERSION, Cases, cases_of
+from fedgen.server.study.stress_app import Schedule, note_about, refusal_of
+from fedgen.server.study.stress_suite import MEAN, QUICK_ROUNDS, VERSION, Cases, cases_of, check_names
 from fedgen.server.study.study import NotebookStudyView, Study
 from fedgen.server.study.sweep import AtOnce, study_of, tables_from
 from fedgen.server.study.table import SEED, parse_sweep
@@ -38,6 +39,9 @@ from fedgen.server.words import NOT_LEARNED, format_count, human_metric, join_wo
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 Split = Literal["test", "validation"]
+
+Case = tuple[str, str]
+"""(rule, attack)."""
 
 SCORES = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
 """Names of metrics that are better when higher, if they declare no direction. Others are taken to be errors."""
@@ -125,19 +129,32 @@ def run_stress(
         experiment = experiment_of(
             deepcopy(with_overrides(tables, source, {"federation.rounds": QUICK_ROUNDS})), source
         )
-    if experiment.byzantine.start >= experiment.federation.rounds:
+    if experiment.byzantine.start >= experiment.federation.rounds and not has_own_rounds:
         raise SettingError(f"byzantine.start leaves no round of {experiment.federation.rounds} to attack; lower it")
     wanted = list(request.seeds) if isinstance(request.seeds, Sequence) else request.seeds
     checked = parse_sweep({"seeds": wanted}, source).seeds or [experiment.experiment.seed]
     seeds = list(range(checked) if isinstance(checked, int) else dict.fromkeys(checked))
-    cases = cases_of(experiment, request.rules, request.attacks, request.quick)
-    ids = {case: [_id(tables, source, case, cases, seed) for seed in seeds] for case in cases.settings}
-    points = [{"label": _label(*case), **settings} for case, settings in cases.settings.items()]
     out = request.out or Path("runs") / f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
-    swept = {**tables, "sweep": {"list": points, "seeds": seeds}}
-    tuning = request.split == "validation"
-    study = study_of(swept, source, out, runs_at_once, search_path, view, accept_code, by_label=True, hides_test=tuning)
-    result = _result(study, ids, cases, request, _conditions(experiment, cases, request, seeds))
+
+    def run_cases(cases: Mapping[Case, Table], hides_test: bool) -> tuple[Study, dict[Case, list[Run]]]:
+        ids = {case: [_id(tables, source, case, cases[case], seed) for seed in seeds] for case in cases}
+        points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
+        swept = {**tables, "sweep": {"list": points, "seeds": seeds}}
+        study = study_of(
+            swept, source, out, runs_at_once, search_path, view, accept_code, by_label=True, hides_test=hides_test
+        )
+        return study, _runs_of(study, ids)
+
+    schedule = None
+    if has_own_rounds:
+        check_names(request.attacks)
+        _, first = run_cases({("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}, True)
+        if broken := [run for run in first["", ATTACK_FREE] if not run.counts]:
+            raise FedgenError(f"the app does not run without an attack: {broken[0].message}")
+        schedule = Schedule.of(first["", ATTACK_FREE], experiment)
+    cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule)
+    study, runs = run_cases(cases.settings, request.split == "validation")
+    result = _result(study, runs, cases, request, _conditions(experiment, cases, request, seeds))
     result.write()
     return result
 
@@ -170,18 +187,21 @@ def _check(experiment: Experiment, request: StressRequest) -> None:
         raise SettingError("a stress test needs simulated clients that train for at least one round")
 
 
-def _id(tables: Table, source: str, case: tuple[str, str], cases: Cases, seed: int) -> str:
+def _id(tables: Table, source: str, case: Case, settings: Table, seed: int) -> str:
     where = f"{source}, rule {case[0]}" if case[0] else source
-    experiment = experiment_of(deepcopy(tables), where, deepcopy({**cases.settings[case], SEED: seed}))
+    experiment = experiment_of(deepcopy(tables), where, deepcopy({**settings, SEED: seed}))
     return id_of(experiment, experiment.federation.rounds)
 
 
 def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, seeds: Sequence[int]) -> str:
     named, everyone = cases.threat.clients, experiment.data.clients
     attackers = f"{len(set(named)) if isinstance(named, list) else named} of {everyone} clients attack"
-    if experiment.cohort_size < everyone:
+    cohort, rounds = experiment.cohort_size, experiment.federation.rounds
+    if cases.schedule is not None:
+        cohort, rounds = cases.schedule.cohort, cases.schedule.rounds
+    if cohort < everyone:
         about = "about " if cases.threat.per_cohort is None else ""
-        attackers += f", {about}{cases.threat.per_round} in a cohort of {experiment.cohort_size}"
+        attackers += f", {about}{cases.threat.per_round} in a cohort of {cohort}"
     # In gossip, the number of Byzantine neighbours depends on the graph, so the test does not choose f.
     unset = [
         rule
@@ -191,23 +211,31 @@ def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, se
     hint = ""
     if unset and experiment.federation.mode == "gossip":
         hint = f" f = 0 for {join_words(unset)}; set aggregation.f to the number of Byzantine neighbours."
+    if cases.schedule is not None:
+        clean = {rule: settings for (rule, attack), settings in cases.settings.items() if attack == NO_ATTACK}
+        bounds = [f"f = {f} for {rule}" for rule, settings in clean.items() if (f := settings["aggregation.f"])]
+        hint = f" The mean stands for the app's own strategy{'; ' if bounds else ''}{', '.join(bounds)}."
+    split = f"{request.split} data" if cases.schedule is None else "the app's data"
     return (
-        f"Suite {VERSION}{' (quick)' if request.quick else ''}: {attackers}. Scores on {request.split} data after "
-        f"{format_count(experiment.federation.rounds, 'round')}, with seed{'s' if len(seeds) > 1 else ''} "
+        f"Suite {VERSION}{' (quick)' if request.quick else ''}: {attackers}. Scores on {split} after "
+        f"{format_count(rounds, 'round')}, with seed{'s' if len(seeds) > 1 else ''} "
         f"{join_words(map(str, seeds))}.{hint}"
     )
 
 
-def _result(
-    study: Study, ids: Mapping[tuple[str, str], Sequence[str]], cases: Cases, request: StressRequest, conditions: str
-) -> StressResult:
-    """Collect the scores of a finished study, given the run ids for each (rule, attack)."""
+def _runs_of(study: Study, ids: Mapping[Case, Sequence[str]]) -> dict[Case, list[Run]]:
     named = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in named.items()}
     by_id |= {id: named[name] for id, name in study.index.longer.items() if name in named}
-    runs = {case: [by_id[id] for id in of_seeds] for case, of_seeds in ids.items()}
+    return {case: [by_id[id] for id in of_seeds] for case, of_seeds in ids.items()}
+
+
+def _result(
+    study: Study, runs: Mapping[Case, Sequence[Run]], cases: Cases, request: StressRequest, conditions: str
+) -> StressResult:
+    """Collect the scores of a finished study, given the runs of each case."""
     clean = runs["", ATTACK_FREE][0]
-    leading = leading_metric({name: value for name, value in clean.metrics.items() if "backdoor_rate" not in name})
+    leading = leading_metric(name for name in clean.metrics if not re.search("backdoor|poison|attack", name))
     metric, backdoor = (str(MetricName.of(name).on(request.split)) for name in (leading or "loss", "backdoor_rate"))
     asked, _, better = request.metric.partition(":")
     metric = asked or (leading if leading and metric not in clean.metrics and request.split == "test" else metric)
@@ -221,6 +249,11 @@ def _result(
     baselines = {name: undefended.pop(name) for name in (ATTACK_FREE, HONEST_ONLY)}
     # An attack may well end a run of the undefended mean.
     needed = [run for (rule, attack), of_case in runs.items() if rule or attack in baselines for run in of_case]
+    coverage = ""
+    if cases.schedule is not None:
+        fullest = sorted(runs, key=lambda case: (not case[0], case[1] == NO_ATTACK))  # with a rule and an attack first
+        coverage = note_about("coverage", [runs[case][0] for case in fullest])
+        conditions += f" The {source}." if (source := note_about(metric, [clean])) else ""
     return StressResult(
         folder=study.folder,
         name=study.index.name,
@@ -235,6 +268,7 @@ def _result(
         state="completed" if all(run.counts for run in needed) else "failed",
         inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
         undefended=undefended,
+        coverage=coverage,
     )
 
 
@@ -279,6 +313,8 @@ def _obstacle(runs: Sequence[Run]) -> str:
     for run in runs:
         if not run.counts and run.state != "failed":
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
+        if refusal := refusal_of(run):
+            return refusal
         if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
             return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
     return ""

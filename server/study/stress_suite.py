@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from math import ceil
 from typing import Any
@@ -18,9 +19,10 @@ from fedgen.federation.checks import check_targets
 from fedgen.machine.process import process_kept
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.compare.stress_result import UNDEFENDED
+from fedgen.server.study.stress_app import Schedule
 from fedgen.server.study.table import flat
 from fedgen.settings.conflicts import check_combinations
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, experiment_of
 from fedgen.settings.sections import AggregationSection
 
 VERSION = 1
@@ -60,6 +62,8 @@ SUITE: Mapping[str, Entry] = {
     "dba": Entry("dba", {"share": 0.5, "parts": 4}),
 }
 
+MEAN: Table = {"aggregation.rule": "mean", "aggregation.wrappers": [], "aggregation.f": 0}
+
 TRIGGER = ("target", "size", "corner", "value", "words", "raw")
 """The parameters that the suite takes from the experiment's own backdoor, if it has one."""
 
@@ -73,16 +77,17 @@ class Threat:
     per_cohort: int | None
 
     @classmethod
-    def of(cls, experiment: Experiment) -> Threat:
+    def of(cls, experiment: Experiment, schedule: Schedule | None = None) -> Threat:
         """Take the experiment's attackers; otherwise f of a round's updates, or a fifth if f is not set."""
-        section, everyone, cohort = experiment.byzantine, experiment.data.clients, experiment.cohort_size
+        section, everyone = experiment.byzantine, experiment.data.clients
+        cohort = experiment.cohort_size if schedule is None else schedule.cohort
         if section.clients:
             count = len(set(section.clients)) if isinstance(section.clients, list) else section.clients
             return cls(section.clients, section.per_cohort or ceil(count * cohort / everyone), section.per_cohort)
         if cohort < 3:
             raise SettingError(f"a stress test needs at least 3 clients in a round, not {cohort}; raise the cohort")
         per_round = experiment.aggregation.f or max(1, cohort // 5)
-        fixed = cohort < everyone and experiment.privacy.epsilon is None
+        fixed = cohort < everyone and experiment.privacy.epsilon is None and schedule is None
         return cls(per_round * everyone // cohort, per_round, per_round if fixed else None)
 
 
@@ -96,17 +101,29 @@ class Cases:
     settings: dict[tuple[str, str], Table]
     skipped: dict[str, str]
     threat: Threat
+    schedule: Schedule | None = None
 
 
-def cases_of(experiment: Experiment, rules: Sequence[object], attacks: Sequence[str], quick: bool) -> Cases:
-    """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
+def check_names(attacks: Sequence[str]) -> None:
+    """Raise SettingError if the suite lacks one of these attacks."""
     for name in attacks:
         if name not in (*SUITE, NO_ATTACK):
             raise SettingError(f"attacks: the suite has no {name!r}; {suggest(name, [*SUITE, NO_ATTACK])}")
-    threat = Threat.of(experiment)
-    defences = _defences(experiment, rules, threat)
+
+
+def cases_of(
+    experiment: Experiment,
+    rules: Sequence[object],
+    attacks: Sequence[str],
+    quick: bool,
+    schedule: Schedule | None = None,
+) -> Cases:
+    """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
+    check_names(attacks)
+    threat = Threat.of(experiment, schedule)
+    defences = _defences(experiment, rules, threat, schedule)
     tables = {name: _attack_table(entry, experiment, threat) for name, entry in SUITE.items()}
-    unfit = _unfit(experiment, tables)
+    unfit = _unfit(experiment, tables, schedule)
     if refused := [f"attacks: {name} does not apply: {unfit[name]}" for name in attacks if name in unfit]:
         raise SettingError("\n".join(refused))
     wanted = [name for name, entry in SUITE.items() if (name in attacks if attacks else entry.quick or not quick)]
@@ -117,7 +134,7 @@ def cases_of(experiment: Experiment, rules: Sequence[object], attacks: Sequence[
     # A backdoor without attackers measures the success rate that the trigger has on a clean model.
     trigger = "none" if "model_replacement" in unfit else {"name": "backdoor", **_trigger(experiment)}
     clean = {"byzantine.attack": trigger, "byzantine.clients": 0}
-    mean: Table = {"aggregation.rule": "mean", "aggregation.wrappers": [], "aggregation.f": 0}
+    mean = dict(MEAN)
     if experiment.aggregation.unlearning_samples:  # the baselines have no defence
         lr = AggregationSection().unlearning_lr
         mean |= {"aggregation.unlearning_samples": 0, "aggregation.unlearning_lr": lr}
@@ -132,7 +149,7 @@ def cases_of(experiment: Experiment, rules: Sequence[object], attacks: Sequence[
         for name in wanted:
             if name not in unfit:
                 settings[rule, name] = {**defence, "byzantine.attack": tables[name], **attackers, **in_gossip}
-    return Cases(settings, {name: unfit[name] for name in wanted if name in unfit}, threat)
+    return Cases(settings, {name: unfit[name] for name in wanted if name in unfit}, threat, schedule)
 
 
 def _trigger(experiment: Experiment) -> Table:
@@ -152,7 +169,7 @@ def _attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table
     return {"name": entry.attack, **entry.parameters, **boost, **trigger}
 
 
-def _unfit(experiment: Experiment, tables: Mapping[str, Table]) -> dict[str, str]:
+def _unfit(experiment: Experiment, tables: Mapping[str, Table], schedule: Schedule | None) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
     with process_kept(), planning():
         federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
@@ -167,15 +184,18 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table]) -> dict[str, str
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {attack.name!r}").lstrip(": ")
             continue
-        has_statistics = federation.method.layout.statistics or federation.declared.traits.own_server  # which may
-        if attack.name == "statistics" and not has_statistics:
+        if attack.name == "statistics" and schedule is not None:
+            reasons |= {} if schedule.has_statistics else {name: "the replies have no weights named running_..."}
+        elif attack.name == "statistics" and not federation.method.layout.statistics:
             reasons[name] = "the model has no running statistics"
         elif _is_backdoor(attack.name) and "accuracy" not in federation.learner.model.metrics:
             reasons[name] = 'the success of a backdoor needs "accuracy" among model.metrics'
     return reasons
 
 
-def _defences(experiment: Experiment, rules: Sequence[object], threat: Threat) -> dict[str, Table]:
+def _defences(
+    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: Schedule | None
+) -> dict[str, Table]:
     """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own."""
     section = experiment.aggregation
     wrappers = [each.model_dump() for each in section.wrappers]
@@ -183,6 +203,7 @@ def _defences(experiment: Experiment, rules: Sequence[object], threat: Threat) -
     own: Table = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": wrappers}
     own["label"] = "+".join(each.name for each in (*reversed(section.wrappers), section.rule))
     defences: dict[str, Table] = {}
+    attackers = schedule.most_attackers(experiment.replace(byzantine={"clients": threat.clients})) if schedule else 0
     for named in given or [own]:
         label = str(named.pop("label"))
         if label in (*defences, UNDEFENDED, ""):
@@ -190,7 +211,17 @@ def _defences(experiment: Experiment, rules: Sequence[object], threat: Threat) -
         settings = {"aggregation.rule": own["aggregation.rule"], "aggregation.wrappers": [], **named}
         chooses_f = _name(settings["aggregation.rule"]) in ("auto", "mean") or experiment.federation.mode == "gossip"
         defences[label] = {"aggregation.f": section.f or (0 if chooses_f else threat.per_round), **settings}
+        if schedule is not None and (_name(settings["aggregation.rule"]) != "mean" or settings["aggregation.wrappers"]):
+            defences[label]["aggregation.f"] = _bound_for_app(experiment, label, settings, attackers, schedule)
     return defences
+
+
+def _bound_for_app(experiment: Experiment, label: str, settings: Table, attackers: int, schedule: Schedule) -> int:
+    """Return the f of a rule for an app that samples at most so many attackers in a round."""
+    if _name(settings["aggregation.rule"]) == "auto":
+        attackers = max(attackers, (schedule.fewest - 1) // 4)
+    defended = experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(settings))
+    return schedule.bound_for(label, defended, attackers)
 
 
 def _settings(rule: Any) -> Table:

@@ -1,7 +1,10 @@
 """Whole Flower apps: `fedgen run`, `sweep` and `stress` of an app's folder."""
 
+import html
 import json
+import re
 import runpy
+import sys
 from itertools import count
 
 import numpy as np
@@ -48,9 +51,8 @@ def arrays_of(result):
 
 def test_the_command_runs_a_folder_and_records_the_apps_metrics(app, tmp_path, capsys):
     out = tmp_path / "out"
-    assert (
-        main(["run", str(app), "--out", str(out), "--run-config", 'num-server-rounds=3 fault="a b" solver.rate=1']) == 0
-    )
+    config = ["--run-config", 'num-server-rounds=3 fault="a b"', "-c", "solver.rate=1", "--stream"]
+    assert main(["run", str(app), "--out", str(out), *config]) == 0
     result = fedgen.Result.open(out)
     assert "3/3 rounds" in capsys.readouterr().out
     assert [record.metrics["train_calls"] for record in result.records] == pytest.approx([1, 2, 3])
@@ -59,7 +61,8 @@ def test_the_command_runs_a_folder_and_records_the_apps_metrics(app, tmp_path, c
     assert result.records[0].clients.admitted == 5
     page = result.report.read_text()
     assert "eval acc" in page
-    assert not any(word in page for word in ("Data partition", "Data set", "fedgen resume"))
+    assert "accuracy is the app's 'eval_acc', from the clients' replies to evaluate" in html.unescape(page)
+    assert not any(word in page for word in ("Data partition", "Data set", "fedgen resume", "test accuracy"))
     for command, reason in ((["resume"], "cannot be saved"), (["export", "--out", str(out / "x")], "knows its model")):
         assert main([*command, str(out)]) == 2
         assert reason in capsys.readouterr().err
@@ -231,9 +234,98 @@ def test_a_bad_folder_is_refused(app, file, old, new, message, capsys):
     assert message in capsys.readouterr().err
 
 
-def test_there_are_ten_nodes_by_default(app):
-    (app / "pyproject.toml").write_text(PROJECT.partition("[tool.flwr.federations]")[0])
-    assert load_experiment(app).data.clients == 10
+@pytest.mark.parametrize(
+    ("in_project", "in_config", "options", "note"),
+    [
+        (True, True, [], "5 nodes, from num-supernodes in pyproject.toml"),
+        (False, True, [], "4 nodes, from num-supernodes in .*config.toml"),
+        (False, False, [], "10 nodes, the default"),
+        (True, True, ["--set", "data.clients=7"], "7 nodes, from data.clients"),
+        (True, False, ["--federation-config", "num-supernodes=8 client-resources-num-cpus=1"], "8 nodes, from data"),
+    ],
+)
+def test_a_note_names_the_source_of_the_nodes(app, tmp_path, in_project, in_config, options, note, capsys):
+    if not in_project:
+        (app / "pyproject.toml").write_text(PROJECT.partition("[tool.flwr.federations]")[0])
+    if in_config:
+        (tmp_path / "config.toml").write_text(
+            '[superlink]\ndefault = "b"\na.address = ""\nb.options.num-supernodes = 4'
+        )
+    assert main(["run", str(app), "--check", *options]) == 0
+    printed = capsys.readouterr()
+    assert re.search(f"note: {note}", printed.err)
+    assert f"clients = {note.split()[0]}\n" in printed.out
+
+
+@pytest.mark.parametrize("name", ["main.py", ""])
+def test_a_script_is_told_how_to_become_an_app(tmp_path, name, capsys):
+    (tmp_path / "main.py").write_text("import flwr as fl\nfl.simulation.start_simulation(client_fn=None)")
+    assert main(["run", str(tmp_path / name)]) == 2
+    assert re.search("calls start_simulation.*ClientApp.*ServerApp.*pyproject.toml", capsys.readouterr().err)
+
+
+def test_the_run_config_is_a_plain_dict(app, run):
+    source = (app / "copied_app.py").read_text()
+    for call in ("    partitions.append(", "    start(grid, context"):
+        source = source.replace(call, f"    assert type(context.run_config) is dict\n{call}")
+    (app / "copied_app.py").write_text(source)
+    assert run().state == "completed"
+
+
+LEAKING_SERVER = """
+import torch
+import copied_app
+from copied_app import server
+
+copied_app.partitions.append("cached by the server")
+torch.set_grad_enabled(False)
+"""
+
+
+@pytest.mark.parametrize("starts_early", [True, False])
+def test_clients_share_no_state_with_the_server_by_default(app, run, starts_early, monkeypatch):
+    """A worker that replaces a dead one is forked late."""
+    if not starts_early:
+        monkeypatch.setattr("fedgen.flower.server.loop.start_workers", lambda session: None)
+    (app / "leaking.py").write_text(LEAKING_SERVER)
+    check = "    assert sys.modules['torch'].is_grad_enabled()\n    partitions.append("
+    (app / "copied_app.py").write_text((app / "copied_app.py").read_text().replace("    partitions.append(", check))
+    assert run({"runtime.backend": "auto", "training.method.server_app": "leaking:server"}).state == "completed"
+
+
+def test_a_package_named_src_hides_no_library(app, run):
+    (app / "src").mkdir()
+    (app / "src/tabnanny.py").write_text("raise ImportError")
+    (app / "src/app.py").write_text((app / "copied_app.py").read_text() + "\nimport tabnanny")
+    sys.modules.pop("tabnanny", None)
+    result = run({"training.method.server_app": "src.app:server", "training.method.client_app": "src.app:client"})
+    assert result.state == "completed"
+
+
+def test_no_module_is_executed_that_the_app_does_not_import(app, run, tmp_path, monkeypatch):
+    for package in ("own/unused/deeper", "installed", "installed-1.dist-info"):
+        (tmp_path / "libraries" / package).mkdir(parents=True)
+    for module in ("own/unused/__init__.py", "own/unused/deeper/kernels.py", "installed/__init__.py"):
+        (tmp_path / "libraries" / module).write_text(f"open({str(tmp_path / 'executed')!r}, 'w').close()")
+    (tmp_path / "libraries/installed-1.dist-info/RECORD").write_text("installed/__init__.py,,")
+    monkeypatch.syspath_prepend(tmp_path / "libraries")
+    with (app / "copied_app.py").open("a") as file:
+        file.write("def rarely():\n    import own.unused.deeper.kernels, installed\n")
+    hashed = json.loads((run().folder / "environment.json").read_text())["code"]
+    assert hashed.keys() == {"copied_app", "own.unused", "own.unused.deeper.kernels"}
+    assert not (tmp_path / "executed").exists()
+
+
+def test_an_app_may_name_its_rounds_in_any_way(app, tmp_path, capsys):
+    for file in (app / "pyproject.toml", app / "copied_app.py"):
+        file.write_text(file.read_text().replace("num-server-rounds", "length"))
+    attack = ["--set", "byzantine.attack=sign_flip", "--set", "byzantine.clients=1", "-c", "length=3", *QUIET]
+    for start in (2, 3):
+        options = ["--out", str(tmp_path / str(start)), "--set", f"byzantine.start={start}"]
+        assert main(["run", str(app), *attack, *options]) == 0
+        printed = capsys.readouterr().out
+        assert "toy: the app decides the number of rounds" in printed
+        assert ("no effect" in printed) == (start == 3)
 
 
 @pytest.mark.extra
@@ -264,3 +356,22 @@ def test_a_stress_test_scores_the_apps_metric_and_lists_what_it_left_out(app, tm
         result = json.loads(capsys.readouterr().out.splitlines()[-1])
         assert (result["metric"], result["lower_is_better"]) == (metric, lower)
         assert "poisons training data" in result["skipped"]["constrained_backdoor"]
+
+
+@pytest.mark.extra
+def test_a_stress_test_takes_cohort_and_rounds_from_the_attack_free_run(app, tmp_path):
+    for file in (app / "pyproject.toml", app / "copied_app.py"):
+        file.write_text(
+            file.read_text().replace("num-server-rounds", "length").replace("supernodes = 5", "supernodes = 30")
+        )
+    config = {"training.method.run_config": {"fraction": 0.2, "length": 3}, "byzantine.start": 1}
+    options = {"attacks": "sign_flip", "overrides": config | {"runtime.backend": "serial"}, "out": tmp_path / "test"}
+    result = fedgen.stress(app, rules=["median", "auto"], runs_at_once=1, **options)
+    assert re.search("5 of 30 clients attack, about 1 in a cohort of 6.*after 3 rounds", result.conditions)
+    assert not any(any(run.skipped) for run in fedgen.Study.open(result.folder).runs)
+    assert result.coverage.startswith("the attack and the rule cover the weights")
+    assert result.coverage in str(result)
+    with pytest.raises(
+        fedgen.SettingError, match="bulyan needs 7 updates for f = 1, but the app has a cohort of only 6"
+    ):
+        fedgen.stress(app, rules="bulyan", runs_at_once=1, **options)

@@ -31,6 +31,8 @@ def write_app(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Create the folder. The search paths that a run extends are restored after the test."""
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(registry, "_SEARCHED", [])
+    monkeypatch.setenv("FLWR_HOME", str(folder.parent))
+    sys.modules.pop("copied_app", None)  # of another test
     folder.mkdir()
     shutil.copy(Path(__file__).with_name("toy_app.py"), folder / "copied_app.py")
     (folder / "pyproject.toml").write_text(PROJECT)

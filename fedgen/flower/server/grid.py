@@ -47,7 +47,7 @@ def handle_message(federation: Federation, run_id: int, delivery: NodeMessage) -
     """Run the ClientApp, and return its reply, its state and the traceback of its exception, if any."""
     method = cast(FlowerApp, federation.method)
     private.enter_run(run_id)
-    app, message = method.client, pickle.loads(delivery.message)
+    app, message = method.load_client(), pickle.loads(delivery.message)
     context = context_of(delivery.client, method.facts.clients, pickle.loads(delivery.state), method.config, run_id)
     try:
         return pickle.dumps(call(app, message, context, delivery.seed)), pickle.dumps(context.state), ""
@@ -55,6 +55,16 @@ def handle_message(federation: Federation, run_id: int, delivery: NodeMessage) -
         raise
     except (Exception, SystemExit) as error:
         return pickle.dumps(error_reply(message, format_exception(error))), delivery.state, traceback.format_exc()
+
+
+def _do_nothing(federation: Federation, shared: None, item: int) -> None:
+    pass
+
+
+def start_workers(session: Session) -> None:
+    """Start the workers now, so that forked ones inherit nothing that the ServerApp imports or changes."""
+    workers = min(len(session.pool.nodes), session.federation.facts.clients)
+    list(session.pool.map(_do_nothing, range(workers), None))
 
 
 def error_reply(message: Message, reason: str) -> Message:

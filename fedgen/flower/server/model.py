@@ -53,7 +53,7 @@ class Model:
         for name, array in arrays.items():
             wanted = self.arrays[name]
             try:
-                values[name] = value = array.numpy()
+                values[name] = value = array.numpy().view()  # a zip file has no view
             except Exception as error:  # what a sender says of its bytes may be wrong in any way
                 raise ValueError(f"array {name!r} cannot be decoded ({type(error).__name__}: {error})") from error
             fits = value.dtype.kind == "f" if _floating(wanted) else str(value.dtype) == wanted.dtype
@@ -85,5 +85,8 @@ def _floating(array: SentArray) -> bool:
 
 def flat_row(layout: Layout, values: Mapping[str, Array]) -> Tensor:
     """Concatenate the arrays that the layout names."""
-    parts = [torch.from_numpy(np.ravel(values[name])).to(layout.dtype) for name in layout.shapes]
-    return torch.cat(parts) if parts else torch.zeros(0, dtype=layout.dtype)
+    row = torch.empty(layout.size, dtype=layout.dtype)
+    with np.errstate(over="ignore"):
+        for name, view in layout.view(row).items() if layout.shapes else ():
+            view.numpy()[...] = values[name]
+    return row

@@ -2,77 +2,82 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
 from flwr.app import Array, Context
 from flwr.server import History, Server
-from flwr.serverapp.strategy import Result
+from flwr.serverapp.strategy import Result, Strategy
 
-from fedgen.flower.messages import WEIGHTS, train_metric
-from fedgen.flower.private import WORKFLOW_ARRAYS
-
-Measured = dict[str, dict[str, float]]
-"""{"server", "clients" or "train": {metric: value}}: central evaluation, federated evaluation and training."""
-
-ALIASES = {"accuracy": r"(^|[-_/ ])acc(uracy)?($|[-_/ ])", "loss": r"loss($|[-_/ ])"}
-"""The metrics that tables and stress tests look for -> the names that apps give them."""
+from fedgen.flower.private import NOISY_STRATEGIES, WORKFLOW_ARRAYS
+from fedgen.flower.server.series import Key
 
 
 class ServerOutputs:
     """The metrics and arrays of a ServerApp. `created` is the list that `private.observing` fills."""
 
     def __init__(self, created: Sequence[Any], context: Context) -> None:
-        self.created, self._context = created, context
+        self._created, self._context = created, context
         self._seen: set[tuple[int, int]] = set()
 
-    def take_metrics(self) -> Iterator[tuple[str, str, float]]:
-        """Yield (source, name, value) of the newest round, unless they were taken before."""
+    @property
+    def has_strategy(self) -> bool:
+        """Whether a strategy of Flower runs the rounds, rather than a loop of the app."""
+        return any(isinstance(each, Result | History | Server) for each in self._created)
+
+    @property
+    def adds_noise(self) -> bool:
+        """Whether one of Flower's wrappers for differential privacy aggregates the replies."""
+        return any(isinstance(each, NOISY_STRATEGIES) for each in self._created)
+
+    @property
+    def averages_weights(self) -> bool:
+        """Whether only Flower's own code has sent the model and aggregates the replies."""
+        methods: list[Any] = []
+        for each in self._created:
+            if isinstance(each, Strategy):
+                methods += [each.configure_train, each.aggregate_train]
+            elif isinstance(each, Server):
+                methods += [each.fit, each.fit_round, each.strategy.configure_fit, each.strategy.aggregate_fit]
+        return bool(methods) and all(str(getattr(each, "__module__", "")).startswith("flwr.") for each in methods)
+
+    def take_metrics(self) -> tuple[dict[Key, float], dict[Key, float]]:
+        """Return the metrics of the newest round and those of the initial model, unless they were taken before."""
+        newest: dict[Key, float] = {}
+        initial: dict[Key, float] = {}
         for source, series, round, metrics in self._newest():
-            if round and (id(series), round) not in self._seen:
+            if (id(series), round) not in self._seen:
                 self._seen.add((id(series), round))
-                yield from ((source, name, float(value)) for name, value in metrics.items() if isinstance(value, Real))
+                scalars = {(source, name): float(value) for name, value in metrics.items() if isinstance(value, Real)}
+                (newest if round else initial).update(scalars)
+        return newest, initial
 
     def _newest(self) -> Iterator[tuple[str, object, int, Mapping[str, Any]]]:
-        for each in self.created:
+        """Yield (source, series, round, metrics) of round 0 and of the newest round of each series."""
+        for each in self._created:
             if isinstance(each, Result):
                 records = each.train_metrics_clientapp, each.evaluate_metrics_clientapp, each.evaluate_metrics_serverapp
-                for source, rounds in zip(("train", "clients", "server"), records, strict=True):
-                    yield from [(source, rounds, *next(reversed(rounds.items())))] if rounds else ()
+                for source, rounds in zip(("train", "evaluate", "server"), records, strict=True):
+                    yield from (
+                        (source, rounds, round, rounds[round]) for round in {0, max(rounds, default=0)} & {*rounds}
+                    )
             elif isinstance(each, History):
                 histories: dict[str, Mapping[str, Any]] = {
                     "train": each.metrics_distributed_fit,
-                    "clients": {"loss": each.losses_distributed, **each.metrics_distributed},
+                    "evaluate": {"loss": each.losses_distributed, **each.metrics_distributed},
                     "server": {"loss": each.losses_centralized, **each.metrics_centralized},
                 }
                 for source, named in histories.items():
-                    yield from (
-                        (source, past, past[-1][0], {name: past[-1][1]}) for name, past in named.items() if past
-                    )
+                    for name, past in named.items():
+                        first = [entry for entry in past[:1] if entry[0] == 0]
+                        yield from ((source, past, round, {name: value}) for round, value in (*first, *past[-1:]))
 
     def arrays(self) -> Mapping[str, Array]:
         """Return the global arrays; none if the ServerApp keeps them in variables of its own."""
-        for each in reversed(self.created):
+        for each in reversed(self._created):
             if isinstance(each, Result) and each.arrays:
                 return each.arrays
             if isinstance(each, Server) and (held := each.parameters).tensors:
                 return {str(number): Array("", (), held.tensor_type, data) for number, data in enumerate(held.tensors)}
         return self._context.state.array_records.get(WORKFLOW_ARRAYS, {})
-
-
-def name_metrics(measured: Measured, central: set[str]) -> dict[str, float | None]:
-    """Name a round's metrics for metrics.jsonl. `central` holds the names of the server's own metrics.
-
-    >>> name_metrics({"server": {"loss": 1.0}, "clients": {"loss": 2.0, "eval_acc": 0.5}, "train": {}}, {"loss"})
-    {'loss': 1.0, 'client_loss': 2.0, 'eval_acc': 0.5, 'accuracy': 0.5}
-    """
-    of_clients = {f"client_{name}" if name in central else name: value for name, value in measured["clients"].items()}
-    named: dict[str, float | None] = {**measured["server"], **of_clients}
-    for alias, pattern in ALIASES.items():
-        candidates = [name for name in (*sorted(central), *of_clients) if re.search(pattern, name, re.IGNORECASE)]
-        if candidates and candidates[0] in named and alias not in central:
-            named.setdefault(alias, named[candidates[0]])
-    named |= {train_metric(name): value for name, value in measured["train"].items()}
-    return {name: value for name, value in named.items() if not name.endswith(WEIGHTS)}

@@ -1,0 +1,108 @@
+"""Fits a stress test to a Flower app, whose cohorts and rounds only its attack-free runs show."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median_low
+from typing import Any
+
+import torch
+
+from fedgen.errors import SettingError
+from fedgen.federation import Federation
+from fedgen.machine.process import process_kept
+from fedgen.server.compare.runs import Run
+from fedgen.server.store.file_names import EVENTS
+from fedgen.server.store.journal import read_lines
+from fedgen.server.words import format_count
+from fedgen.settings.conflicts import check_situation
+from fedgen.settings.experiment import Experiment
+
+
+def _events(folder: Path) -> list[Mapping[str, Any]]:
+    return list(read_lines(folder / EVENTS))
+
+
+def note_about(subject: str, runs: Sequence[Run]) -> str:
+    """Return the last note on a subject of the first of these runs that has one, or ""."""
+    notes = (event for run in runs for event in reversed(_events(run.folder)) if event.get("about") == subject)
+    return next((str(note["reason"]) for note in notes), "")
+
+
+def refusal_of(run: Run) -> str:
+    """Return why fedgen has refused a run after it had begun, or ""."""
+    events = _events(run.folder) if run.state == "failed" else []
+    return next((str(event["reason"]) for event in events if event["event"] == "refused"), "")
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """Who trains when in the attack-free runs of an app.
+
+    Attributes:
+        cohorts: Seed -> round -> the clients that trained a model.
+        rounds: The number of rounds.
+        fewest: The fewest replies to one model in any round.
+        has_statistics: Whether the replies have running statistics.
+    """
+
+    cohorts: Mapping[int, Mapping[int, Sequence[int]]]
+    rounds: int
+    fewest: int
+    has_statistics: bool
+
+    @classmethod
+    def of(cls, runs: Sequence[Run], experiment: Experiment) -> Schedule:
+        """Read the runs. Raises SettingError if their replies hold no model."""
+        cohorts, rounds = {}, []
+        for run in runs:
+            admitted = [event for event in _events(run.folder) if event["event"] == "admitted"]
+            trained = [event for event in admitted if event["clients"] and event.get("models") != []]
+            cohorts[run.seed] = {event["round"]: event["clients"] for event in trained}
+            rounds += trained
+        if not rounds:
+            check_situation(experiment.replace(byzantine={"attack": "sign_flip"}), replies_without_model=True)
+        return cls(
+            cohorts,
+            rounds=max(len(run.skipped) for run in runs),
+            fewest=min(min(event.get("models", [len(event["clients"])])) for event in rounds),
+            has_statistics=any(event.get("statistics") for event in rounds),
+        )
+
+    @property
+    def cohort(self) -> int:
+        """The usual number of clients in a round."""
+        return median_low(len(clients) for rounds in self.cohorts.values() for clients in rounds.values())
+
+    def most_attackers(self, experiment: Experiment) -> int:
+        """Return the most attackers in a round of this experiment. Raises SettingError if a run would have none."""
+        most = []
+        for seed, rounds in self.cohorts.items():
+            federation = _federation(experiment.replace(experiment={"seed": seed}))
+            counts = (federation.byzantine_among(torch.tensor(each), round).sum() for round, each in rounds.items())
+            most.append(int(max(counts, default=0)))
+        if not all(most):
+            raise SettingError(
+                f"no attacker would train in an attacked one of the app's {format_count(self.rounds, 'round')}; lower "
+                "byzantine.start, raise byzantine.clients or run more rounds"
+            )
+        return max(most)
+
+    def bound_for(self, label: str, experiment: Experiment, attackers: int) -> int:
+        """Return `aggregation.f` if it is set, else the f nearest to `attackers` with which no round is skipped."""
+        rule, given = _federation(experiment).rule, experiment.aggregation.f
+        bounds = [given] if given else range(attackers, 0, -1)
+        if f := next((f for f in bounds if rule.minimum(f) <= self.fewest), 0):
+            return f
+        raise SettingError(
+            f"{label} needs {rule.minimum(bounds[-1])} updates for f = {bounds[-1]}, but the app has a cohort of only "
+            f"{self.fewest} for a model in a round; let it sample more clients, lower aggregation.f or choose another "
+            "rule"
+        )
+
+
+def _federation(experiment: Experiment) -> Federation:
+    with process_kept():
+        return Federation(experiment, on_host=True)
