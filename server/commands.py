@@ -250,7 +250,7 @@ def _export(parsed: argparse.Namespace) -> int:
 
     folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
     if (folder / CODE).exists():
-        print(f"Wrote {folder}. It needs torch alone; {folder / README} has the lines that use it.")
+        print(f"Wrote {folder}. {folder / README} says what it needs, and has the lines that use it.")
         return 0
     if parsed.adapter or (folder / "config.json").exists():
         print(f"Wrote {folder}. {folder / README} has the lines that load it with Hugging Face's libraries.")

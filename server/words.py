@@ -164,10 +164,11 @@ NOT_LEARNED = "the model is no better than always predicting"
 """The beginning of the message of a run that has learned nothing."""
 
 
-def beside_baseline(name: str, baseline: float | None, metrics: Mapping[str, object]) -> str:
-    """Format the majority-class baseline of an accuracy, or the baselines of a TSTR metric. Return "" without any."""
+def beside_baseline(name: str, baseline: float | None, metrics: Mapping[str, object], initial: object = None) -> str:
+    """Format what a metric is compared with: its `initial` value, and the majority-class or TSTR baselines."""
     known = {words: finite(metrics.get(metric)) for words, metric in baselines_of(name).items()}
     known = {"majority-class baseline": baseline} if name == "accuracy" else known
+    known = {"before training": numbers(initial).get(name), **known}
     return ", ".join(f"{words} {human_metric(name, value)}" for words, value in known.items() if value is not None)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from importlib import import_module
 from math import prod
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
@@ -74,7 +74,8 @@ class Preparation:
     """The preprocessing of a model's inputs and the meaning of its outputs.
 
     `shape` and `dtype` describe one sample as the model sees it, and `answer` is the shape of one target. For a table,
-    `target` and `unit` name the predicted column and its unit.
+    `target` and `unit` name the predicted column and its unit. With `unit_norm`, each sample is divided by its L2 norm
+    after the scaling.
     """
 
     intake: Intake
@@ -85,6 +86,7 @@ class Preparation:
     answer: tuple[int, ...] = ()
     target: str = ""
     unit: str = ""
+    unit_norm: bool = False
 
     @classmethod
     def of(cls, dataset: Dataset) -> Preparation:
@@ -108,8 +110,16 @@ class Preparation:
         if tuple(x.shape[1:]) != self.shape:
             raise SettingError(f"samples are {[*x.shape[1:]]}, and the model takes {[*self.shape]}")
         if self.scaling is None:
-            return x.to(self.dtype)
-        return self.scaling.scaled(x.to(self.scaling.mean.dtype))
+            return self.normalise(x.to(self.dtype))
+        return self.normalise(self.scaling.scaled(x.to(self.scaling.mean.dtype)))
+
+    def normalise(self, x: Tensor) -> Tensor:
+        """Apply the last step of the preprocessing to scaled samples x[s, ...]."""
+        return nn.functional.normalize(x.flatten(1)).view(x.shape) if self.unit_norm else x
+
+    def with_wrappers(self, wrappers: Iterable[Mapping[str, Any]]) -> Preparation:
+        """Add the preprocessing that the tables of `training.wrappers` apply in training and evaluation."""
+        return replace(self, unit_norm=any(each["name"] == "ggeur" and each.get("normalise") for each in wrappers))
 
     @property
     def alike(self) -> Dataset:
@@ -140,6 +150,7 @@ class Preparation:
                 "column": self.target,
                 "unit": self.unit,
             },
+            **({"unit_norm": True} if self.unit_norm else {}),
         }
 
     @classmethod
@@ -160,6 +171,7 @@ class Preparation:
                 tuple(targets["shape"]),
                 targets["column"],
                 targets["unit"],
+                bool(record.get("unit_norm")),
             )
         except (KeyError, TypeError, ValueError) as error:
             raise SettingError(

@@ -351,33 +351,38 @@ class Model:
         with torch.no_grad(), own_generator(), evaluating(self.module):
             return trace_last_layer(partial(self.forward, self.layout.view(row), self.arrange(x)))[1]
 
-    def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
-        def measures(outputs: Tensor, y: Tensor) -> Tensors:
-            return {name: measure(outputs, y).double() for name, measure in self.measures.items()}
+    def evaluate_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
+        """Return what `evaluate` does, for a module of this architecture that has its own weights."""
+        with torch.no_grad(), own_generator(), evaluating(module):
+            return self._measure(module, module, x, y)
 
+    def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
         if len(rows) > 1 and takes(self.module, self.layout, x):
             for outputs in outputs_of_many(self.module, self.layout, rows, x):
                 seed_generator(self.seed)
-                yield measures(outputs, y)
+                yield self._of_outputs(outputs, y)
             return
         for row in rows:
             tensors = self.layout.view(row)
             forward = partial(self.forward, {**tensors, **singular_vectors(self.module, tensors)})
-            at_once = samples_at_once(forward, x, bool(self.remembers))
-            seed_generator(self.seed)  # for a module that draws in evaluation too
-            if self.answers is None:
-                yield measured_in_parts(forward, measures, x, y, at_once)
-                continue
-            order = scored_lengths(y).argsort(stable=True)  # so that each part has little padding
-            by_length = measured_in_parts(
-                lambda x: x, partial(self._of_part, forward, measures), x[order], y[order], at_once
-            )
-            writer = partial(generate, self.module, forward, x.shape[-1], device=x.device)
-            generated = {name: metric(writer, x, y) for name, metric in self.answers.generated.items()}
-            yield {name: values[order.argsort()] for name, values in by_length.items()} | generated
+            yield self._measure(self.module, forward, x, y)
 
-    def _of_part(self, call: Call, measures: Callable[[Tensor, Tensor], Tensors], x: Tensor, y: Tensor) -> Tensors:
-        return measures(*self._scored(call, x, y))
+    def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
+        at_once = samples_at_once(forward, x, bool(self.remembers))
+        seed_generator(self.seed)  # for a module that draws in evaluation too
+        if self.answers is None:
+            return measured_in_parts(forward, self._of_outputs, x, y, at_once)
+        order = scored_lengths(y).argsort(stable=True)  # so that each part has little padding
+        by_length = measured_in_parts(lambda x: x, partial(self._of_part, forward), x[order], y[order], at_once)
+        writer = partial(generate, module, forward, x.shape[-1], device=x.device)
+        generated = {name: metric(writer, x, y) for name, metric in self.answers.generated.items()}
+        return {name: values[order.argsort()] for name, values in by_length.items()} | generated
+
+    def _of_outputs(self, outputs: Tensor, y: Tensor) -> Tensors:
+        return {name: measure(outputs, y).double() for name, measure in self.measures.items()}
+
+    def _of_part(self, call: Call, x: Tensor, y: Tensor) -> Tensors:
+        return self._of_outputs(*self._scored(call, x, y))
 
 
 def _make_with_buffers(make: Callable[[], nn.Module], buffers: Tensors) -> nn.Module:

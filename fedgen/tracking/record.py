@@ -164,6 +164,13 @@ def strict(value: object) -> Json:
     raise TypeError(f"{type(value).__name__} is no JSON")
 
 
+def parse_metrics(stored: object) -> Metrics | None:
+    """Undo `strict` for an object of metrics; None for any other value."""
+    if not isinstance(stored, Mapping):
+        return None
+    return {name: None if value is None else float(value) for name, value in stored.items()}
+
+
 def final_metrics(records: Sequence[RoundRecord]) -> Metrics:
     """Return the metrics of the last evaluated round, with None for those that were undefined in it."""
     last = next((record for record in reversed(records) if record.evaluated), None)

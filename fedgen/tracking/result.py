@@ -40,11 +40,15 @@ class RunReader(Protocol):
 
 @dataclass(frozen=True)
 class Best:
-    """The round with the best validation metric, whose model is best.safetensors, and its metrics."""
+    """The round with the best validation metric, whose model is best.safetensors, and its metrics.
+
+    `saved_metrics` are those of that file, if the saved models of the run differ from the ones that it evaluated.
+    """
 
     round: int
     by: str
     metrics: Metrics
+    saved_metrics: Metrics | None = None
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,9 @@ class Result:
         report: The path of the report; None if none was written.
         privacy: Epsilon, delta and the releases that they account for, as in privacy.json; None without noise.
         baseline: The test accuracy of always predicting the majority class; None without classes.
+        saved_metrics: The held-out metrics of model.safetensors, loaded as `predict` loads it; None if it was not
+            scored. In gossip it is the mean of the peers' models, whereas `metrics` are means over the peers.
+        initial_metrics: The held-out metrics of given or pretrained weights before training; None for random ones.
 
     >>> Result.open("runs/digits").history["accuracy"].max()  # doctest: +SKIP
     0.9722222222222222
@@ -85,6 +92,8 @@ class Result:
     report: Path | None = None
     privacy: Mapping[str, Json] | None = None
     baseline: float | None = None
+    saved_metrics: Metrics | None = None
+    initial_metrics: Metrics | None = None
 
     @classmethod
     def open(cls, folder: str | Path) -> Result:
@@ -181,9 +190,11 @@ class Result:
             "client_sha256": self.client_sha256,
             "seconds": self.seconds,
             "message": self.message,
-            "best": None if self.best is None else {**vars(self.best), "metrics": strict(self.best.metrics)},
+            "best": None if self.best is None else strict(vars(self.best)),
             "privacy": self.privacy,
             "baseline": self.baseline,
+            "saved_metrics": strict(self.saved_metrics),
+            "initial_metrics": strict(self.initial_metrics),
         }
 
 

@@ -166,7 +166,8 @@ class Model:
                 raise ValueError(f"samples are {[*x.shape[1:]]}; the model takes {self.preparation['shape']}")
             if incomplete := (~x.isfinite().flatten(1).all(1)).nonzero().flatten().tolist():
                 raise ValueError(f"sample {incomplete[0] + 1} has NaN or infinite values; fill them, or leave it out")
-        return self._standardise(x)
+        x = self._standardise(x)
+        return nn.functional.normalize(x.flatten(1)).view(x.shape) if self.preparation.get("unit_norm") else x
 
     def _images(self, samples: Any, intake: Mapping[str, Any]) -> Tensor:
         """Return the pixels from 0 to 1 of arrays, of image files or of Pillow images."""

@@ -14,7 +14,9 @@ import torch
 from safetensors.torch import save
 from torch import Tensor, nn
 
+from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.contracts import Method
 from fedgen.contracts.intake import Intake
 from fedgen.data.images import ImageIntake
 from fedgen.data.preparation import Preparation
@@ -22,16 +24,20 @@ from fedgen.data.prompts import Prompts
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
+from fedgen.files.keys import get
 from fedgen.models.pretrained import text_generator
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.server.exports.alone import Model
+from fedgen.server.exports.example import example_of
 from fedgen.server.exports.excerpt import excerpt
-from fedgen.server.exports.pretrained import files_of, remark_on
+from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
-from fedgen.server.exports.readme import LIMIT, lines_of, model_of_mlflow, page_of, readme_of, remark_of
+from fedgen.server.exports.prompted import PromptedExport
+from fedgen.server.exports.readme import LIMIT, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.result import Result
+from fedgen.server.run.scoring import differing
 from fedgen.server.run.trained_model import TrainedModel, trained_model
 from fedgen.server.store.file_names import (
     CARD,
@@ -43,6 +49,7 @@ from fedgen.server.store.file_names import (
     KIND,
     MLFLOW,
     NO_METRICS,
+    PARTITION,
     PREPARATION,
     PROGRAM,
     READING,
@@ -94,7 +101,8 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
     result = Result.open(run)
     stored = StoredRun(run)
     privacy = model_guarantee(stored.privacy, of_client=client is not None)
-    metrics = final_metrics(result, best) if client is None else _metrics_of(run, str(client))
+    is_gossip = stored.setting("federation", "mode") == "gossip"
+    metrics = _model_metrics(result, best, is_gossip) if client is None else _metrics_of(run, str(client), result)
     return {
         "client": client,
         "notice": NOTICE_OF_NOISE if privacy else NOTICE_OF_OWN if model_guarantee(stored.privacy) else NOTICE,
@@ -163,6 +171,12 @@ def write_model(
     if isinstance(trained.module, Pretrained):
         files |= files_of(trained.module, trained.preparation)
         remark += remark_on(trained.module, trained.preparation)
+    else:
+        files |= tokenizer_files(trained.preparation)
+    prompted = PromptedExport.of(trained)
+    if prompted:
+        files |= prompted.files()
+        remark += prompted.remark()
     card: dict[str, Json] = {
         "format": FORMAT,
         "kind": KIND,
@@ -172,13 +186,15 @@ def write_model(
         **origin,
         "files": digests_of(files),
     }
-    files[README] = readme_of(card, lines_of(trained.preparation, schema), remark).encode()
+    files[README] = readme_of(card, example_of(trained.preparation, schema), remark).encode()
     write_files(folder, files)
     write_json(folder / CARD, card)
     with verifying(folder):
         verify_network(folder, trained)
         if isinstance(trained.module, Pretrained):
             verify_pretrained(folder, trained.module, trained.preparation)
+        if prompted:
+            prompted.verify(folder)
     return folder
 
 
@@ -218,13 +234,19 @@ def standard_network(trained: TrainedModel) -> tuple[dict[str, bytes], dict[str,
     return files, described
 
 
-def _metrics_of(run: Path, client: str) -> dict[str, Json]:
-    """Return the metrics of a client's own model, if the run has evaluated it without fine-tuning."""
-    if not (run / CLIENTS).exists() or Recorded.read(run).experiment({}).federation.finetune_steps:
+def _metrics_of(run: Path, client: str, result: Result) -> dict[str, Json]:
+    """Return the metrics of a client's own model: on its local test set, or else those of a peer in the last round."""
+    experiment = Recorded.read(run).experiment({})
+    if (run / CLIENTS).exists() and not experiment.federation.finetune_steps:
+        lines = [*csv.DictReader((run / CLIENTS).read_text("utf-8").splitlines())]
+        line = next((line for key in ("name", "client") for line in lines if line.get(key) == client), {})
+        return {name: float(cell) for name, cell in line.items() if name not in NO_METRICS and cell}
+    may_be_personal = registry.declared_class("method", experiment.training.method.name).personal is not Method.personal
+    if may_be_personal or not result.records:
         return {}
-    lines = [*csv.DictReader((run / CLIENTS).read_text("utf-8").splitlines())]
-    line = next((line for key in ("name", "client") for line in lines if line.get(key) == client), {})
-    return {name: float(cell) for name, cell in line.items() if name not in NO_METRICS and cell}
+    names = StoredRun(run).contents(PARTITION).get("owners", [])
+    peer = names.index(client) if client in names else int(client)
+    return {name: values[peer] for name, values in result.records[-1].peers.items() if values[peer] is not None}
 
 
 def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
@@ -233,6 +255,20 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     data = {**recorded.environment["data"], "sha256": recorded.publishable_sha256(experiment, bool(result.privacy))}
     rounds = result.best.round + 1 if best and result.best else result.rounds
     return {"data": data, "training": training_of(experiment, rounds, state=result.state, sha256=result.sha256)}
+
+
+def _model_metrics(result: Result, best: bool, is_gossip: bool) -> dict[str, Json]:
+    """Return the metrics of the model that is exported. Those of the logs count only if they describe that model."""
+    saved = result.best.saved_metrics if best and result.best else result.saved_metrics
+    logged = result.best.metrics if best and result.best else result.metrics
+    if saved is not None:
+        metrics = saved if differing(saved, logged) else {**logged, **saved}
+    elif is_gossip and (result.saved_metrics is None or differing(result.saved_metrics, result.metrics)):
+        metrics = {}
+    else:
+        has_ended = bool(result.sha256)  # else the model is that of a checkpoint
+        metrics = logged if best or (has_ended and all(record.evaluated for record in result.records[-1:])) else {}
+    return {name: value for name, value in metrics.items() if value is not None}
 
 
 def final_metrics(result: Result, best: bool) -> dict[str, Json]:
@@ -292,6 +328,7 @@ def open_model(folder: Path, client: str | int | None = None, best: bool = False
         if not (folder / name).is_file() or sha256((folder / name).read_bytes()).hexdigest() != entry["sha256"]:
             raise SettingError(f"{folder / name} is missing, or not the file of {CARD}; export the run again")
     preparation = Preparation.read(read_object(folder / PREPARATION), str(folder / PREPARATION))
+    preparation = preparation.with_wrappers(get(card, "training.experiment.training.wrappers", ()))  # of older exports
     if preparation.targets.kind == "tokens" and "config.json" in card["files"]:
         if isinstance(preparation.intake, Prompts):
             intake = replace(preparation.intake, tokenizer="transformers", parameters={"folder": str(folder)})

@@ -53,7 +53,7 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
         if isinstance(preparation.intake, Prompts):
             _save_chat_format(preparation.intake, scratch)
         elif not isinstance(module, ImageOutputs):
-            _save_tokenizer(module, preparation, scratch)
+            _save_tokenizer(module.home, preparation, scratch)
         elif hasattr(config, "pretrained_cfg"):
             config.pretrained_cfg = {**config.pretrained_cfg, **_timm_transform(module.form)}
         else:
@@ -61,7 +61,7 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
         config.save_pretrained(scratch)
         if isinstance(module, LanguageModel):  # save_pretrained refuses settings that from_pretrained accepts
             generation_config_of(module, preparation).to_json_file(Path(scratch, "generation_config.json"))
-        return {path.name: path.read_bytes() for path in sorted(Path(scratch).iterdir())}
+        return read_files(scratch)
 
 
 def _image_processor(form: ImageFormat) -> dict[str, Any]:
@@ -108,9 +108,23 @@ def loader_of(module: Pretrained) -> str:
     return f"AutoModelFor{'Image' if isinstance(module, ImageOutputs) else 'Sequence'}Classification"
 
 
-def _save_tokenizer(module: Pretrained, preparation: Preparation, folder: str) -> None:
+def tokenizer_files(preparation: Preparation) -> dict[str, bytes]:
+    """Return the files of the data's pretrained tokenizer, for a model that is not one of transformers; else {}."""
+    intake = preparation.intake
+    if not isinstance(intake, Tokens) or intake.learned or not isinstance(used := intake.built(), SavedTokenizer):
+        return {}
+    with TemporaryDirectory() as scratch:
+        _save_tokenizer(used.home, preparation, scratch)
+        return read_files(scratch)
+
+
+def read_files(folder: str) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in sorted(Path(folder).iterdir())}
+
+
+def _save_tokenizer(home: str, preparation: Preparation, folder: str) -> None:
     """Save the tokenizer of the data; that of a classifier truncates, pads and ends texts as in training."""
-    intake, home = preparation.intake, module.home
+    intake = preparation.intake
     if isinstance(intake, Tokens):
         used = build_component("tokenizer", "data.dataset.tokenizer", intake.tokenizer, intake.parameters)
         home = used.home if isinstance(used, SavedTokenizer) else home

@@ -8,33 +8,28 @@ from contextlib import suppress
 from platform import python_version
 from typing import Any
 
-from fedgen.contracts.intake import Intake
-from fedgen.data.embeddings import EncodedIntake
 from fedgen.data.images import ImageIntake
-from fedgen.data.intake import ArrayIntake
 from fedgen.data.preparation import Preparation
-from fedgen.data.prompts import Prompts
-from fedgen.data.text_pairs import TokenPairs
-from fedgen.data.texts import Embedded, Tokens
 from fedgen.evaluation.metric_names import in_words
+from fedgen.server.exports.example import Example
 from fedgen.server.store.file_names import CODE
 from fedgen.server.words import human_metric, markdown, printable
 from fedgen.settings.in_words import method_in_words, part_in_words
 from fedgen.settings.sections import ModelSection
 
-UNMEASURED = "None were measured."
+UNMEASURED = "None were measured for this model."
 LIMIT = "Metrics are those of held-out samples of the same data; other data may be harder."
 
 
-def readme_of(card: Mapping[str, Any], lines: str, remark: str) -> str:
-    """Write the README, with the example program `lines` and a `remark` on its samples."""
+def readme_of(card: Mapping[str, Any], example: Example, remark: str) -> str:
+    """Write the README, with an example program and a `remark` on its samples."""
     owner = f" of client {card['client']}" if card["client"] is not None else ""
     network = card["network"]
     torch = "torch" if network.keys() & {"layers", "source"} else needed_torch(network)
     also = f"`model.pt2` is for {needed_torch(network)}.\n" if "program" in network and "layers" in network else ""
     usage = [
-        f"A trained model{_text(owner)}. It needs {torch}, and neither fedgen nor the training data. In this folder:\n",
-        f"```python\n{lines}```\n",
+        f"A trained model{_text(owner)}. It needs {torch}, {example.needs}. In this folder:\n",
+        f"```python\n{example.code}```\n",
         *([remark] if remark else []),
         "`preparation.json` says what a sample goes through before the model, and `model.py` does it.\n",
         *([also] if also else []),
@@ -145,29 +140,6 @@ def _text(value: object) -> str:
     return markdown(printable(value))
 
 
-def lines_of(preparation: Preparation, schema: Mapping[str, Any]) -> str:
-    """Write an example program for the exported folder. `schema` is a table's columns.json."""
-    intake = preparation.intake
-    shape = ", ".join(map(str, preparation.shape))
-    head = "from model import load\n\nmodel = load()\n"
-    if row := intake.example_row(schema):
-        return f"{head}print(model.predict([{json.dumps(row, ensure_ascii=False)}]))\n"
-    head = f"import torch\n{head}"
-    if isinstance(intake, TokenPairs | Prompts):
-        rows = "the tokens of a pair, and below them their token types" if len(preparation.shape) == 2 else "tokens"
-        return f"{head}x = torch.ones(1, {shape}, dtype=torch.int64)  # {rows}\nprint(model.predict(x))\n"
-    samples = _samples(preparation.intake, preparation)
-    if isinstance(intake, Tokens | EncodedIntake) and intake.learned:
-        return f"{head}print(model.predict({samples}))\n"
-    if isinstance(intake, Tokens):
-        function = _encode(intake.tokenizer, "[[1, 2, 3] for each in samples]")
-        return f"{head}{function}print(model.predict({samples}, encode))\n"
-    if isinstance(intake, Embedded | EncodedIntake):
-        function = _encode(intake.encoder, f"torch.zeros(len(samples), {shape})")
-        return f"{head}{function}print(model.predict({samples}, encode))\n"
-    return f"{head}print(model.predict({samples}))\n"
-
-
 def remark_of(preparation: Preparation) -> str:
     """Explain how cells are written or images are scaled; "" if there is nothing to say."""
     intake = preparation.intake
@@ -181,19 +153,6 @@ def remark_of(preparation: Preparation) -> str:
     if intake.exported_code is None:
         return ""
     return "Cells are values of Python, or texts as the file of the training data has them.\n"
-
-
-def _encode(named: str, made: str) -> str:
-    return f"\n\ndef encode(samples):  # put {json.dumps(named)} here, as in training\n    return {made}\n\n\n"
-
-
-def _samples(intake: Intake, preparation: Preparation) -> str:
-    if isinstance(intake, EncodedIntake):
-        return _samples(intake.inner, preparation)
-    if isinstance(intake, ImageIntake | ArrayIntake):
-        dtype = ", dtype=torch.int64" if isinstance(intake, ArrayIntake) and intake.whole_numbers else ""
-        return f"torch.zeros(1, {', '.join(map(str, intake.shape))}{dtype})"
-    return '["a text"]'
 
 
 def model_of_mlflow(preparation: Mapping[str, Any]) -> str:

@@ -73,7 +73,7 @@ def _inputs(module: object, preparation: Preparation) -> Tensor:
     if (
         isinstance(module, Pretrained)
         and isinstance(intake := preparation.intake, Tokens)
-        and (texts := _texts(intake))
+        and (texts := example_texts(intake))
     ):
         data = [*zip(texts, texts[::-1], strict=True)] if isinstance(intake, TokenPairs) else texts
         return torch.from_numpy(intake.take(data, False, data_folder(None)).x)
@@ -86,7 +86,7 @@ def _call_seeded(call: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
     return call(x.clone())
 
 
-def _texts(intake: Tokens | Prompts) -> list[str]:
+def example_texts(intake: Tokens | Prompts) -> list[str]:
     """Return short texts of several lengths from the vocabulary of a pretrained tokenizer; none for another one."""
     tokenizer = intake.built() if isinstance(intake, Tokens) else intake.chat_format().tokenizer
     if not isinstance(tokenizer, PretrainedTokenizer):
@@ -114,7 +114,7 @@ def verify_pretrained(folder: Path, module: Pretrained, preparation: Preparation
         x = tokens[-min(8, x.shape[-1]) :].expand(1, *x.shape[1:-1], -1).contiguous()
         inputs = {"input_ids": x[:, 0], "labels": x[:, 1]} if x.dim() == 3 else {"input_ids": x}
         _verify_generation(folder, module, preparation)
-    elif isinstance(intake, Tokens) and (texts := _texts(intake)):
+    elif isinstance(intake, Tokens) and (texts := example_texts(intake)):
         second = texts[::-1] if isinstance(intake, TokenPairs) else None
         tokenizer = from_folder("AutoTokenizer", str(folder))
         inputs = dict(tokenizer(texts, second, padding=True, truncation=True, return_tensors="pt"))
@@ -132,7 +132,7 @@ def _verify_generation(folder: Path, module: LanguageModel, preparation: Prepara
     if stop != (expected := generation_config_of(module, preparation).eos_token_id):
         raise SettingError(f"transformers ends an answer at the tokens {stop}, and the run at {expected}")
     if isinstance(prompts := preparation.intake, Prompts) and not module.is_encoder_decoder:
-        prompt = Conversation("a test", ({"role": "user", "content": _texts(prompts)[1]},))
+        prompt = Conversation("a test", ({"role": "user", "content": example_texts(prompts)[1]},))
         tokenizer = from_folder("AutoTokenizer", str(folder))
         tokens = tokenizer.apply_chat_template([*prompt.messages], add_generation_prompt=True)["input_ids"]
         if tokens != prompts.chat_format().prompt_tokens(prompt):

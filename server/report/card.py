@@ -29,7 +29,7 @@ from fedgen.server.words import (
     metric_label,
     round_name,
 )
-from fedgen.tracking.record import RoundRecord, final_metrics
+from fedgen.tracking.record import RoundRecord, final_metrics, parse_metrics
 from fedgen.tracking.result import Best, Result, RunReader
 
 MIDDLE = {
@@ -90,7 +90,8 @@ def card_of(result: Result) -> Card:
     leading = "" if name is None else format_metric(name, metrics[name])
     title = [leading, format_count(result.rounds, "round"), human_seconds(result.seconds)]
     best = result.best
-    lines = [beside_baseline(name or "", result.baseline, metrics), result.message, str(result.folder)]
+    beside = beside_baseline(name or "", result.baseline, metrics, result.initial_metrics)
+    lines = [beside, result.message, str(result.folder)]
     if best is not None and name in best.metrics:
         lines = [f"best {round_name(best.round)}: {human_metric(name, measures(best.metrics)[name])}", *lines]
     return Card(
@@ -144,8 +145,10 @@ class FolderReader(RunReader):
                 privacy=run.privacy or None,
                 report=folder / REPORT if (folder / REPORT).exists() else None,
                 baseline=ended.get("baseline"),
+                saved_metrics=parse_metrics(ended.get("saved_metrics")),
+                initial_metrics=parse_metrics(ended.get("initial_metrics")),
             )
-        except (KeyError, TypeError) as error:
+        except (KeyError, TypeError, ValueError) as error:
             raise SettingError(f"{folder / RESULT} is damaged ({type(error).__name__}: {error})") from error
 
     def pictures(self, folder: Path) -> Mapping[str, bytes]:
@@ -178,4 +181,4 @@ def _best(stored: Mapping[str, Any] | None, records: Sequence[RoundRecord]) -> B
     if stored is None:
         return None
     metrics = next((record.metrics for record in records if record.round == stored["round"]), {})
-    return Best(stored["round"], stored["by"], dict(metrics))
+    return Best(stored["round"], stored["by"], dict(metrics), parse_metrics(stored.get("saved_metrics")))

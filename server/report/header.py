@@ -102,7 +102,9 @@ def headline(run: RunFolder) -> list[tuple[str, str, str]]:
     shown = []
     name = leading_metric(run.metrics)
     if name is not None:
-        beside = beside_baseline(name, finite(run.result.get("baseline")), run.metrics)
+        beside = beside_baseline(
+            name, finite(run.result.get("baseline")), run.metrics, run.result.get("initial_metrics")
+        )
         remark = "; ".join(filter(None, [meaning(name), beside]))
         shown.append((metric_title(run, name), human_metric(name, run.metrics[name]), remark))
     planned = finite(run.setting("federation", "rounds"))

@@ -5,12 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from fedgen.errors import FedgenError
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.result import Result, State
+from fedgen.server.run.scoring import is_scored, read_initial_metrics, with_saved_metrics
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
@@ -39,6 +41,8 @@ def finish(
         result = _result(recovery, run_state, state, message)
         loop.write_model(folder / file_names.MODEL, federation, run_state, {"sha256": result.sha256})
         recovery.best.write(run_state)
+        if state in ("completed", "degraded") and is_scored(federation):
+            result = _score(recovery, result, journal, observers)
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
             result = replace(result, report=try_report(folder, observers))
@@ -49,6 +53,18 @@ def finish(
             write_json(folder / file_names.RESULT, result.to_json())
     observers.end(result)
     return result
+
+
+def _score(recovery: Recovery, result: Result, journal: Journal, observers: Observers) -> Result:
+    """Score the saved model. An obstacle becomes a note, as it must not fail a run that has ended."""
+    try:
+        return with_saved_metrics(result, recovery.federation, recovery.interrupt)
+    except FedgenError as error:
+        reason = f"the saved model was not scored: {error}"
+        journal.event("note", reason=reason)
+        journal.flush()
+        observers.note(reason)
+        return result
 
 
 def _close_logs(
@@ -93,4 +109,5 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         privacy=with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None,
         records=records,
         baseline=recovery.federation.dataset.baseline,
+        initial_metrics=read_initial_metrics(recovery.folder),
     )

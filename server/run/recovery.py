@@ -39,7 +39,7 @@ class Recovery:
         self.best = BestModel(folder, federation, self.loop)
         self.given_up: dict[tuple[int, int], str] = {}
         self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
-        self._interrupt = interrupt
+        self.interrupt = interrupt
         self._began = began
         self._deployment = deployment
         self._earlier_seconds = 0.0
@@ -111,7 +111,7 @@ class Recovery:
 
     def save(self, run_state: RunState, journal: Journal) -> None:
         """Write a checkpoint, with the best model so far and the privacy ledger."""
-        with self.schedule.writing(), self._interrupt.postpone():
+        with self.schedule.writing(), self.interrupt.postpone():
             self.best.write(run_state, final=False)
             facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds())
             checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)

@@ -36,13 +36,14 @@ from fedgen.server.run.opening import Opening
 from fedgen.server.run.recorded import record_of, tries_before, write_privacy
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
+from fedgen.server.run.scoring import INITIAL_METRICS, read_initial_metrics, score_initial_weights
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.guarantee import with_epsilon
 from fedgen.server.store.journal import Journal, read_lines, read_rounds
-from fedgen.server.words import format_count, members_of, round_name
-from fedgen.tracking.record import Event, RoundRecord, final_metrics
+from fedgen.server.words import format_count, format_metric, leading_metric, members_of, round_name
+from fedgen.tracking.record import Event, RoundRecord, final_metrics, strict
 
 REPLAYS = 5
 """The maximum number of times that a round is re-run after its results were lost with a machine."""
@@ -148,6 +149,7 @@ class Runner:
             spare = Spare(common=backend.name == "processes")
             given_up, stopping = self.recovery.given_up, self.recovery.stopping
             session = Session(self.federation, pool, run_state, journal, given_up, spare, stopping)
+            self._score_start(session)
             run_rounds, commit = partial(self._rounds, session), partial(self._commit, session)
             self.loop.run(session, Control(run_rounds, commit, partial(self._note, journal, "note")))
             if not self._rounds_left(run_state):
@@ -159,6 +161,15 @@ class Runner:
                 if run_state.is_remote:
                     self.recovery.retrieve(run_state, journal)
         return self._verdict(journal)
+
+    def _score_start(self, session: Session) -> None:
+        """Log the metrics of given or pretrained weights, once and before the first exchange."""
+        if session.run_state.round > -self.federation.method.setup_rounds or read_initial_metrics(self.folder):
+            return
+        metrics = score_initial_weights(session)
+        if name := leading_metric(metrics):
+            reason = f"before training: {format_metric(name, metrics[name])}"
+            self._note(session.journal, INITIAL_METRICS, reason, metrics=strict(metrics))
 
     def _rounds(self, session: Session) -> None:
         """Run the remaining rounds. After the loss of a node, repeat the round, or those since the last checkpoint."""

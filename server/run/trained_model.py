@@ -264,6 +264,16 @@ def trained_model(folder: Path, client: str | int | None = None, best: bool = Fa
     else:  # the run is in progress, or was killed
         stored = StoredModels.of(folder, experiment, preparation.alike)
         tensors = stored.agreement.to_state_dict(stored.row())
+    return _model_with(folder, experiment, preparation, tensors)
+
+
+def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> TrainedModel:
+    """Load what `trained_model` does from the files of a run that has ended, given its experiment."""
+    tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.apart)
+    return _model_with(folder, experiment, _read_preparation(folder, experiment), tensors)
+
+
+def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
     module = module_with(experiment, preparation.alike, tensors, str(folder))
     return TrainedModel(module, preparation, data_folder(experiment.runtime.data_dir))
 
@@ -291,7 +301,7 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
     """Load the preprocessing of a run. For runs of earlier versions, recompute it from the data."""
     path = recorded.folder / file_names.PREPARATION
     if path.exists():
-        return Preparation.read(read_object(path), str(path))
+        return _read_preparation(recorded.folder, experiment)
     try:
         federation = Federation(experiment)
         recorded.check(federation)
@@ -299,7 +309,17 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
         raise SettingError(
             f"{path} is missing, as in runs of earlier versions, so that the data of the run are needed: {error}"
         ) from error
-    return Preparation.of(federation.dataset)
+    return Preparation.of(federation.dataset).with_wrappers(wrappers_of(experiment))
+
+
+def _read_preparation(folder: Path, experiment: Experiment) -> Preparation:
+    path = folder / file_names.PREPARATION
+    return Preparation.read(read_object(path), str(path)).with_wrappers(wrappers_of(experiment))
+
+
+def wrappers_of(experiment: Experiment) -> list[dict[str, Any]]:
+    """Return `training.wrappers` as the tables that files and model cards have."""
+    return [wrapper.model_dump() for wrapper in experiment.training.wrappers]
 
 
 def _read_weights(path: Path, apart: bool) -> Tensors:

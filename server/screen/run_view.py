@@ -157,7 +157,7 @@ def end_line(result: Result) -> str:
     if result.best is not None and name in result.best.metrics:
         best = human_metric(name, measures(result.best.metrics)[name])
         remarks.insert(0, f"best {round_name(result.best.round)}: {best}")
-    if beside := beside_baseline(name or "", result.baseline, metrics):
+    if beside := beside_baseline(name or "", result.baseline, metrics, result.initial_metrics):
         remarks.insert(0, beside)
     return printable(f"{text} ({'; '.join(remarks)})")
 

@@ -6,6 +6,7 @@ pairs, and PAIRS_SEED draws another sample.
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -17,12 +18,15 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from paired import FEATURES, KINDS, UNPAIRED_KEYS, UNPAIRED_KINDS, experiment_of, keys_of
 
 import fedgen
 from fedgen import Experiment, Result, registry
+from fedgen.federation import Federation
+from fedgen.server.exports.program import layers_of, program_of
 from fedgen.training.trainer import Trainer
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -68,7 +72,29 @@ def run(names: Names, rounds: int = ROUNDS, resume: bool = False) -> Outcome:
         assert not (outcome.refusal and outcome.plan), f"refused after training began: {outcome.refusal}"
         if outcome.copy and outcome.copy.exists():
             outcome.resumed = fedgen.resume(outcome.copy)
+        if resume and outcome.result:
+            check_saved_model(outcome.plan.experiment, outcome.result)
     return outcome
+
+
+def check_saved_model(experiment: Experiment, result: Result) -> None:
+    """The run, its export and the card agree on the accuracy, and the run says so if its headline is another."""
+    if "accuracy" not in result.metrics:
+        return
+
+    def program_if_needed(module: Any, x: Any) -> Any:
+        return None if layers_of(module, x) else program_of(module, x)  # tracing takes longer than the run
+
+    with patch("fedgen.server.exports.folder.program_of", program_if_needed):
+        exported = fedgen.export(result.folder, result.folder.with_name("exported"))
+    stated = json.loads((exported / "card.json").read_text())["metrics"]["accuracy"]
+    assert stated == result.saved_metrics["accuracy"]
+    assert stated == pytest.approx(result.metrics["accuracy"]) or f"{100 * stated:.2f} %" in result.message
+    data = Federation(experiment).dataset
+    x = data.test_x if data.scaling is None else data.scaling.restored(data.test_x)
+    for folder in (result.folder, exported):
+        predicted = fedgen.predict(folder, x).probabilities.argmax(1)
+        assert (predicted == data.test_y.numpy()).mean() == pytest.approx(stated)
 
 
 @cache

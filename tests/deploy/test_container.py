@@ -108,6 +108,7 @@ def test_two_containers_are_a_cluster(podman: Podman, nodes: None, tmp_path: Pat
         network = f"--network=ns:/run/netns/{NODES[number - 1]}"
         examples = f"--volume={QUICKSTART.parent}:/examples:ro"
         options = [*LIMITS, *AS_SHIPPED, *environment, examples, "--entrypoint=sh"]
+        # Ray gives up if a busy machine is too slow.
         again = f"until python -m fedgen.server.ray_start {' '.join(words)} --block; do sleep 1; done"
         podman("run", "--detach", f"--name={name}", network, *options, "fedgen:test", "-c", again)
 

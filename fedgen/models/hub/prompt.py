@@ -50,6 +50,8 @@ class LabelWords(nn.Module):
     def __init__(self, model: Any, words: Sequence[int]) -> None:
         super().__init__()
         whole = model.get_output_embeddings()
+        self.words = tuple(words)
+        self.had_bias = whole.bias is not None
         self.weight = nn.Parameter(torch.zeros(len(words), whole.in_features))
         self.bias = nn.Parameter(torch.zeros(len(words)))
         self.register_buffer("known", CERTAINTY * whole.weight.detach()[[*words]])
@@ -59,12 +61,18 @@ class LabelWords(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         return functional.linear(x - self.mean, self.known + self.weight / self.deviation, self.bias)
 
+    def as_linear(self) -> tuple[Tensor, Tensor]:
+        """Return the weight [c, h] and the bias [c] of the linear layer that gives the same scores."""
+        weight = (self.known + self.weight / self.deviation).detach()
+        return weight, self.bias.detach() - weight @ self.mean
+
 
 class Prompted(nn.Module):
     """The label words' scores at the mask position after each text int64[b, t], from a masked or causal model.
 
     A text begins with `first` special tokens and may finish with `end`. `before` and `after` are the prompt's tokens
-    around it, with the mask at position `gap` of `after`.
+    around it, with the mask at position `gap` of `after`. The class `loader` of transformers has read the model from
+    the folder `home`.
     """
 
     before: Tensor
@@ -73,6 +81,8 @@ class Prompted(nn.Module):
     def __init__(
         self,
         model: Any,
+        home: str,
+        loader: str,
         padding: int,
         first: int,
         end: int | None,
@@ -82,6 +92,8 @@ class Prompted(nn.Module):
     ) -> None:
         super().__init__()
         self.model = model
+        self.home = home
+        self.loader = loader
         self.last = narrow_to_mask(model)
         self.first = first
         self.padding = padding
@@ -169,7 +181,7 @@ def load_prompted_model(
     end = tokenizer.eos_token_id if mask is None else tokenizer.sep_token_id
     plain = tokens("a")
     first = tokenizer("a")["input_ids"].index(plain[0])
-    module = Prompted(model, filler(tokenizer), first, end, tokens(before), row, gap)
+    module = Prompted(model, folder, loader, filler(tokenizer), first, end, tokens(before), row, gap)
     if (folder, prompt) not in MEASURED:
         MEASURED[folder, prompt] = module.measured([tokenizer(word)["input_ids"] for word in _common_words(tokenizer)])
     label_words.mean, label_words.deviation = (each.clone() for each in MEASURED[folder, prompt])

@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -388,8 +389,11 @@ def test_texts_need_the_encoder_of_the_training(tiny: Tiny, tmp_path: Path) -> N
     data = {"dataset": {"name": "text", **named, "encoder": f"{__name__}:Letters"}, "clients": 2}
     result = run(tiny(data=data, runtime={"data_dir": str(tmp_path)}, federation={"cohort": 2}), tmp_path / "run")
     exported = fedgen.export(result.folder, tmp_path / "exported")
-    done = forked.python(ELSEWHERE + lines_of(exported), exported)
-    assert (done.returncode, "'prediction': " in done.stdout) == (0, True), done.stderr
+    printed = []
+    with chdir(exported):
+        exec(lines_of(exported), {"print": printed.append})
+    assert printed == [result.predict(["a text"]).table()]
+    assert "and fedgen for" in (exported / "README.md").read_text()
     texts = ["a kiwi", "an ibex"]
     chances = [[*each["probabilities"].values()] for each in load(exported).predict(texts, Letters().encode)]
     np.testing.assert_allclose(chances, result.predict(texts).probabilities, atol=1e-5)

@@ -1,6 +1,7 @@
 """transformers and timm give the run's predictions from an exported folder."""
 
 import json
+import re
 import shutil
 from importlib.util import find_spec
 
@@ -14,6 +15,7 @@ from safetensors.torch import save_file
 from saved_models import save_models
 
 import fedgen
+from fedgen.server.exports.alone import Model
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
 
@@ -67,6 +69,49 @@ def test_texts_are_truncated_padded_and_ended_as_in_training(name, train):
     expected = result.predict(TEXTS)
     answers = pipeline(TEXTS, truncation=True, top_k=None, batch_size=3)
     np.testing.assert_allclose(scores(answers, expected.classes), expected.probabilities, atol=1e-5)
+
+
+def run_card(exported, samples, monkeypatch):
+    """Execute the programs of a model card for other samples, and return what each printed."""
+    monkeypatch.chdir(exported)
+    printed = []
+    for code in re.findall("```python\n(.*?)```", (exported / "README.md").read_text(), re.DOTALL):
+        code = code.replace("from model import load\n", "").replace('"a text"', repr(samples))
+        exec(code, {"print": printed.append, "load": lambda: Model(exported)})
+    return printed
+
+
+@pytest.mark.parametrize("name", ["masked", "gpt"])
+def test_a_prompted_model_predicts_in_transformers_and_with_model_py(name, folder, train, monkeypatch):
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    masked = transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=8, initializer_range=0.5, **sizes))
+    masked.save_pretrained(folder / "masked")
+    transformers.AutoTokenizer.from_pretrained(folder / "bert").save_pretrained(folder / "masked")
+    texts = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "label": "two", "length": 6}
+    result, exported = train(texts, name, prompt="a {text} the {gap} a", words=["cat", "the"])
+    assert result.initial_metrics["loss"] > result.saved_metrics["loss"] == pytest.approx(result.metrics["loss"])
+    for text, expected in zip(TEXTS, result.predict(TEXTS).probabilities, strict=True):
+        (of_model_py,), of_transformers = run_card(exported, text, monkeypatch)
+        for found in (of_model_py["probabilities"], of_transformers):
+            np.testing.assert_allclose([found["x"], found["y"]], expected, atol=1e-4)
+
+
+class BagOfTokens(torch.nn.Sequential):
+    def __init__(self):
+        super().__init__(torch.nn.Embedding(400, 2), torch.nn.Flatten(), torch.nn.Linear(12, 2))
+
+
+@pytest.mark.parametrize("model", ["distilbert", None])
+def test_the_card_tokenises_as_the_run(model, folder, tiny, run_in, tmp_path, monkeypatch):
+    texts = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "label": "two", "length": 6}
+    texts |= {} if model else {"tokenizer": str(folder / "gpt")}
+    network = {"name": str(folder / model)} if model else {"name": f"{__name__}:BagOfTokens"}
+    data = {"dataset": texts, "clients": 4, "validation": 0.0}
+    result = run_in(tiny(data=data, model=network, runtime={"data_dir": str(folder)}))
+    exported = fedgen.export(result.folder, tmp_path / "exported")
+    for text, expected in zip(TEXTS[:2], result.predict(TEXTS[:2]).probabilities, strict=True):
+        (found,), *_ = run_card(exported, text, monkeypatch)
+        np.testing.assert_allclose([*found["probabilities"].values()], expected, atol=1e-5)
 
 
 def test_wide_images_are_not_cropped(folder, train):

@@ -1,0 +1,83 @@
+"""Writes the example program of a model card, which predicts with the exported folder."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fedgen.contracts.intake import Intake
+from fedgen.data.embeddings import EncodedIntake
+from fedgen.data.hub import COMMIT
+from fedgen.data.images import ImageIntake
+from fedgen.data.intake import ArrayIntake
+from fedgen.data.preparation import Preparation
+from fedgen.data.prompts import Prompts
+from fedgen.data.text_pairs import TokenPairs
+from fedgen.data.texts import Embedded, PretrainedTokenizer, Tokens
+from fedgen.server.exports.alone import LEARNED
+from fedgen.server.words import markdown, printable
+
+ALONE = "neither fedgen nor the training data"
+LOAD = "from model import load\n\nmodel = load()\n"
+TOKENIZER = f'from transformers import AutoTokenizer\n{LOAD}tokenizer = AutoTokenizer.from_pretrained(".")\n'
+
+
+@dataclass(frozen=True)
+class Example:
+    """A program, and what it needs besides torch."""
+
+    code: str
+    needs: str = f"and {ALONE}"
+
+
+def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> Example:
+    """Write the example for a model with this preparation. `schema` is a table's columns.json."""
+    intake = preparation.intake
+    if row := intake.example_row(schema):
+        return Example(f"{LOAD}print(model.predict([{json.dumps(row, ensure_ascii=False)}]))\n")
+    if isinstance(intake, Prompts):
+        tokens = f"x = torch.ones(1, {', '.join(map(str, preparation.shape))}, dtype=torch.int64)  # tokens\n"
+        return Example(f"import torch\n{LOAD}{tokens}print(model.predict(x))\n")
+    if isinstance(intake, Tokens) and not intake.learned and isinstance(intake.built(), PretrainedTokenizer):
+        return Example(_tokenising(intake), f"`transformers` for its tokenizer, and {ALONE}")
+    if isinstance(intake, Embedded) and COMMIT.fullmatch(revision := str(intake.parameters.get("revision"))):
+        encoder = f"encoder = SentenceTransformer({intake.encoder!r}, revision={revision!r})\n"
+        predict = 'print(model.predict(["a text"], encoder.encode))\n'
+        code = f"from sentence_transformers import SentenceTransformer\n{LOAD}{encoder}{predict}"
+        return Example(code, f"`sentence-transformers` for its encoder, and {ALONE}")
+    samples = _samples(intake)
+    imports = "import torch\n" if "torch" in samples else ""
+    if part := _missing_part(intake):
+        code = f'{imports}import fedgen\n\nprint(fedgen.predict(".", {samples}).table())\n'
+        return Example(code, f"and fedgen for {markdown(printable(repr(part)))}, which prepares its samples")
+    return Example(f"{imports}{LOAD}print(model.predict({samples}))\n")
+
+
+def _tokenising(intake: Tokens) -> str:
+    if not isinstance(intake, TokenPairs):
+        return f'{TOKENIZER}print(model.predict(["a text"], lambda texts: tokenizer(texts)["input_ids"]))\n'
+    return (
+        f"import torch\n{TOKENIZER}"
+        'pair = tokenizer("a text", "another text", truncation=True, padding="max_length")\n'
+        f'token_types = pair.get("token_type_ids", [0] * {intake.length})\n'
+        'print(model.predict(torch.tensor([[pair["input_ids"], token_types]])))\n'
+    )
+
+
+def _missing_part(intake: Intake) -> str:
+    """Return the name of the encoder or tokenizer if model.py cannot compute it; else ""."""
+    if not isinstance(intake, Tokens | Embedded | EncodedIntake):
+        return ""
+    name = intake.tokenizer if isinstance(intake, Tokens) else intake.encoder
+    return "" if name in LEARNED and not isinstance(intake, Embedded) and intake.learned else name
+
+
+def _samples(intake: Intake) -> str:
+    if isinstance(intake, EncodedIntake):
+        return _samples(intake.inner)
+    if isinstance(intake, ImageIntake | ArrayIntake):
+        dtype = ", dtype=torch.int64" if isinstance(intake, ArrayIntake) and intake.whole_numbers else ""
+        return f"torch.zeros(1, {', '.join(map(str, intake.shape))}{dtype})"
+    return '["a text"]'

@@ -1,0 +1,162 @@
+"""Scores the initial weights and the saved model of a run on its held-out samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from math import isclose, isnan
+from pathlib import Path
+
+import torch
+
+from fedgen.basics.amounts import human_bytes
+from fedgen.basics.own_code import format_exception
+from fedgen.clients.evaluate import SampleRange, evaluate_state
+from fedgen.data.hub import LARGE
+from fedgen.errors import FedgenError, SettingError
+from fedgen.evaluation.measure import BLOCK, finish_metric
+from fedgen.federation import Federation
+from fedgen.federation.learning import is_pretrained
+from fedgen.federation.probing import count_parameters
+from fedgen.federation.samples import Evaluation, with_domain_means
+from fedgen.machine.device import HOST, on_host
+from fedgen.parameters import Tensors
+from fedgen.rows import columns_of
+from fedgen.server.pools.limits import free_bytes
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.rounds.loop import Session
+from fedgen.server.run.trained_model import TrainedModel, saved_model
+from fedgen.server.store.file_names import EVENTS
+from fedgen.server.store.journal import read_lines
+from fedgen.server.words import format_metric, leading_metric
+from fedgen.tracking.record import Metrics, parse_metrics
+from fedgen.tracking.result import Result
+
+INITIAL_METRICS = "initial_metrics"
+"""The event with the metrics of the initial weights."""
+
+SAME = 1e-4
+"""The relative difference up to which two values of a metric are equal but for rounding."""
+
+INPUT_NUMBERS = 1 << 25
+"""The number of input values that scoring the saved model holds at a time."""
+
+
+def is_scored(federation: Federation) -> bool:
+    """Return whether the coordinator has a model that predicts the targets of its held-out samples."""
+    traits, experiment = federation.declared.traits, federation.experiment
+    stays_at_sites = experiment.apart and experiment.federation.mode == "gossip"
+    return traits.predicts and not traits.own_server and not stays_at_sites
+
+
+def score_initial_weights(session: Session) -> Metrics:
+    """Evaluate given or pretrained weights on the workers. Return {} if the run starts from random ones."""
+    federation = session.federation
+    section = federation.experiment.model
+    if not is_scored(federation) or (section.weights is None and not is_pretrained(section)):
+        return {}
+
+    def measure(number: int, evaluation: Evaluation) -> list[Tensors]:
+        parts = [SampleRange(number, part) for part in columns_of(len(evaluation.y), BLOCK)]
+        return session.evaluated(evaluate_initial_state, parts, None)
+
+    return _reduce(federation, measure)
+
+
+def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -> Tensors:
+    """A task that builds the initial state itself, so that a coordinator need not hold a large model."""
+    return evaluate_state(federation, federation.method.initial_state(0), part)
+
+
+def read_initial_metrics(folder: Path) -> Metrics | None:
+    """Return the logged metrics of the initial weights, if there are any."""
+    events = (event for event in read_lines(folder / EVENTS) if event.get("event") == INITIAL_METRICS)
+    return parse_metrics(next(events, {}).get("metrics"))
+
+
+def with_saved_metrics(result: Result, federation: Federation, interrupt: Interrupt) -> Result:
+    """Add the metrics of the saved models to a result, and a remark if they differ from its headline."""
+    saved = score_saved_model(result.folder, federation, interrupt)
+    best = result.best
+    if best is not None and differing(saved, result.metrics):  # else the logs describe the best model too
+        is_last = best.round == result.records[-1].round
+        of_best = saved if is_last else score_saved_model(result.folder, federation, interrupt, best=True)
+        best = replace(best, saved_metrics=of_best)
+    message = "; ".join(filter(None, [result.message, _describe_difference(federation, saved, result.metrics)]))
+    return replace(result, saved_metrics=saved, best=best, message=message)
+
+
+def score_saved_model(folder: Path, federation: Federation, interrupt: Interrupt, best: bool = False) -> Metrics:
+    """Load the final or the best model as `predict` does, and evaluate it. Raises FedgenError with the obstacle."""
+    _check_resources(federation)
+    try:
+        trained = saved_model(folder, federation.experiment, best)
+        trained.module.to(federation.learner.device)
+        return _reduce(federation, lambda _, evaluation: _measure(federation, trained, evaluation, interrupt))
+    except FedgenError:
+        raise
+    except Exception as error:  # custom modules and metrics may raise anything
+        raise FedgenError(format_exception(error)) from error
+
+
+def _check_resources(federation: Federation) -> None:
+    """Free the weights of training, and raise SettingError if this process is too small for the saved model."""
+    model = federation.learner.model
+    parameters = count_parameters(model)
+    if parameters < LARGE:
+        return
+    if federation.learner.device == HOST and federation.experiment.training.device != "cpu":
+        raise SettingError(f"it has {parameters:,} parameters, and the coordinator uses no GPU")
+    model.release()
+    needed, free = 2 * 4 * parameters, free_bytes()  # float32, in the file's tensors and in the module
+    if free is not None and needed > free:
+        raise SettingError(f"loading it takes {human_bytes(needed)}, and {human_bytes(free)} are free")
+
+
+def _measure(
+    federation: Federation, trained: TrainedModel, evaluation: Evaluation, interrupt: Interrupt
+) -> Iterable[Tensors]:
+    """Yield {metric: float64[b, ...]} block by block. Samples are already standardised, as `predict` would do."""
+    at_once = min(BLOCK, max(1, INPUT_NUMBERS // max(1, evaluation.x.shape[1:].numel())))
+    for part in columns_of(len(evaluation.y), at_once):
+        interrupt.check()
+        x = trained.preparation.normalise(evaluation.x[part])
+        values = federation.learner.model.evaluate_module(trained.module, x, evaluation.y[part])
+        yield {name: on_host(value) for name, value in evaluation.wanted(values).items()}
+
+
+def _reduce(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
+    """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
+    measures = federation.learner.model.measures
+    metrics: dict[str, float] = {}
+    for number, evaluation in enumerate(federation.evaluations):
+        blocks = list(measure(number, evaluation))
+        for name in blocks[0]:
+            values = torch.cat([block[name] for block in blocks])
+            metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
+    return {**with_domain_means(federation.evaluations, metrics)}
+
+
+def differing(saved: Metrics, logged: Metrics) -> Sequence[str]:
+    """Return the metrics in which the saved model differs from what the run logged, by more than rounding."""
+
+    def agree(ours: float | None, theirs: float | None) -> bool:
+        if ours is None or theirs is None or isnan(ours) or isnan(theirs):
+            return (ours is None or isnan(ours)) == (theirs is None or isnan(theirs))
+        return isclose(ours, theirs, rel_tol=SAME, abs_tol=SAME / 10)
+
+    return [name for name in saved if name in logged and not agree(saved[name], logged[name])]
+
+
+def _describe_difference(federation: Federation, saved: Metrics, logged: Metrics) -> str:
+    """Say what the saved model scores if that is not the run's headline number; else ""."""
+    name = leading_metric(logged.keys() & saved.keys())
+    if name is None or name not in differing(saved, logged):
+        return ""
+    score = format_metric(name, saved[name])
+    if federation.experiment.federation.mode == "gossip":
+        return (
+            f"the saved model is the mean of the peers' models and has {score}, whereas the run's metrics are means "
+            "over the peers; `fedgen export --client NUMBER` exports a single peer's model"
+        )
+    return f"the saved model, which `predict` and `export` use, has {score}"
