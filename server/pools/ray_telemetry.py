@@ -29,7 +29,8 @@ def without_telemetry() -> Iterator[None]:
     def start_if_needed(node: Node, *, include_dashboard: bool | None, **options: Any) -> None:
         if include_dashboard is False:
             return
-        with patch.dict(os.environ, _silent_environment(Path(node.get_session_dir_path()) / "home")):
+        session = node.get_session_dir_path()  # type: ignore[no-untyped-call]
+        with patch.dict(os.environ, _silent_environment(Path(session, "home"))):
             start_api_server(node, include_dashboard=include_dashboard, **options)
 
     with patch.object(Node, "start_api_server", start_if_needed):
