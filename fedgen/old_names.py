@@ -42,7 +42,36 @@ _TRAITS = ("in_turns", "gradients", "replicated", "running_mean", "suggested", "
 _CONTEXT = {name: name for name in ("clients", "round", "streams", "reference", "f", "layout", "root", "share")}
 _CONTEXT |= {"rule_memory": "memory"}
 
+_RENAMED = {
+    "aggregation.base": {"centred": "centre_gram", "refuse_broken": "check_finite"},
+    "aggregation.krum": {"Best": "BestRows", "Selection": "BestRows", "by_score": "krum_order"},
+    "data.dataset": {
+        **{name: f"fedgen.contracts.samples.{name}" for name in ("Change", "Making", "Samples")},
+        **{name: f"fedgen.contracts.dataset.{name}" for name in ("FAR", "MEASURED_NUMBERS", "Places")},
+        "twins": "count_duplicates",
+    },
+    "evaluation.measure": {"finished_each": "finish_metrics"},
+    "files.folders": {"located": "locate"},
+    "geometry.sampler": {"Augmented": "AugmentedSet"},
+    "geometry.shapes": {"truncated": "truncate_axes"},
+    "geometry.uploads": {
+        "Packed": "PackedUpload",
+        "Sums": "SumsUpload",
+        "joined": "join_exponents",
+        "packed": "pack_triangle",
+        "unpacked": "unpack_triangle",
+    },
+    "privacy.release": {"clipped": "clip_rows"},
+    "registry": {"declared": "declared_class", "imported": "import_object", "searched": "search_folders"},
+    "training.learner": {
+        **{name: f"fedgen.federation.learning.{name}" for name in ("engine_of", "learner_of")},
+        "tried_model": "fedgen.federation.learning.build_model",
+    },
+}
+"""Module -> old name of a function, class or constant -> its name in that module, or its full name."""
+
 OLD = (
+    *(OldName("function", f"fedgen.{home}", *pair) for home, names in _RENAMED.items() for pair in names.items()),
     OldName("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
     OldName("function", _OPTIMIZERS, "opened", "initial_server_state"),
     OldName("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),
@@ -54,12 +83,16 @@ OLD = (
     OldName("function", "fedgen.evaluation.measure", "finished", "finish_metric"),
     OldName("member", "ErrorCollector", "noted", "collecting"),
     OldName("member", "Experiment", "sealed", "end_to_end_encrypted"),
+    OldName("member", "Model", "arranged", "arrange"),
     OldName("member", "Model", "moved", "apply_update"),
     OldName("member", "Trainer", "slopes", "gradients"),
     OldName("argument", "run", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "resume", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "BaseAttack.__call__", "liars", "byzantine"),
     OldName("argument", "finish_metric", "said", "values"),
+    OldName("argument", "finish_metrics", "said", "values"),
+    OldName("argument", "to_draw", "held", "counts"),
+    OldName("argument", "Statistics.only", "kept", "chosen"),
     OldName("argument", "Replace", "lie", "replacement"),
     OldName("argument", "Distort", "lie", "replacement"),
     OldName("argument", "Weighing", "diagnostics", "by_row"),
@@ -137,7 +170,7 @@ class _OldMember:
 def with_old_members(part: Made) -> Made:
     """Give a class its renamed methods and properties under their old names."""
     for row in OLD:
-        if row.kind == "member" and row.of == part.__name__:
+        if row.kind == "member" and row.of == part.__name__ and hasattr(part, row.new):  # two are called Model
             setattr(part, row.old, _OldMember(row))
     return part
 

@@ -25,6 +25,7 @@ from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.errors import SettingError, nearest, suggest
+from fedgen.old_names import old_functions
 
 if TYPE_CHECKING:
     from fedgen.contracts.table import Tables
@@ -362,3 +363,7 @@ def of_function(kind: str, function: Maker) -> Any:
 def summary(member: Maker) -> str:
     """Return the first line of a component's docstring."""
     return (inspect.getdoc(member) or "").partition("\n")[0]
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

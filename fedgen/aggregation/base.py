@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -14,7 +15,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import apply_rule
 from fedgen.basics.forwarding import forward_to_inner
 from fedgen.contracts import Aggregation, Context, Diagnostics, GramWeights, Rows, Rule
-from fedgen.old_names import with_old_names
+from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import parameters
 from fedgen.rows import Combine, LocalRows
@@ -179,3 +180,7 @@ def equal_shares(chosen: Array, n: int) -> Array:
     shares = np.zeros(n)
     shares[chosen] = 1 / len(chosen)
     return shares
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, residual_of, squared_distances
 from fedgen.aggregation.distance_bounds import DistanceBounds, bound_distances, least_of
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
+from fedgen.old_names import old_functions
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.rows import SLICE, Combine, LocalRows, Take
@@ -141,3 +142,7 @@ def _split_by_bounds(bounded: DistanceBounds, f: int, count: int) -> tuple[Array
 def _copies(bounded: DistanceBounds, rows: Array) -> bool:
     """Return whether two of these rows may be equal, as attacks send them. Only float64 can break such a tie."""
     return int(np.count_nonzero(bounded.low[np.ix_(rows, rows)] == 0)) > len(rows)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +15,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.lazy_samples import LazySamples, Measurement, chunks, reader_of
 from fedgen.contracts.dataset import Dataset as Dataset
 from fedgen.contracts.dataset import identity_of, measured_on
+from fedgen.old_names import old_functions
 
 
 class Source(ABC):
@@ -51,8 +53,7 @@ def count_duplicates(x: Tensor, others: Tensor) -> int:
             return 0
 
         def measure() -> Measurement:
-            known, wanted = ([_hash_rows(part.flatten(1).numpy()) for part in chunks(each)] for each in (x, others))
-            return {"twins": np.array(np.isin(np.concatenate(wanted), np.concatenate(known)).sum())}
+            return {"twins": np.array(np.isin(sample_hashes(others), sample_hashes(x)).sum())}
 
         return int(measured_on(x, identity_of(others), measure)["twins"])
     first, second = (samples.reshape(len(samples), -1).numpy() for samples in (x, others))
@@ -62,6 +63,13 @@ def count_duplicates(x: Tensor, others: Tensor) -> int:
     if step == 1 or not alike.any():
         return int(alike.sum())
     return int(np.isin(_hash_rows(second[alike]), _hash_rows(first[np.isin(near, far[alike])])).sum())
+
+
+def sample_hashes(x: Tensor, by_fingerprint: bool = False) -> Array:
+    """Hash each sample of x[s, ...] to uint64[s]. `by_fingerprint` takes the hashes of a reader, and reads nothing."""
+    if by_fingerprint:
+        return _fingerprints(x)
+    return np.concatenate([_hash_rows(part.reshape(len(part), -1).numpy()) for part in chunks(x)])
 
 
 def _fingerprints(x: Tensor) -> Array:
@@ -82,3 +90,7 @@ def _hash_rows(samples: NDArray[np.float32]) -> NDArray[np.uint64]:
         products = bits[at : at + rows] * factors
         sums.append((products ^ (products >> np.uint64(32))).sum(1))  # low bits of floats are often 0
     return np.concatenate(sums)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -68,6 +68,7 @@ def finish_metric(measure: object, values: Tensor, targets: Tensor | None = None
     return float(mean(weights * values) / mean(weights))
 
 
+@with_old_names
 def finish_metrics(measure: object, values: Tensor, targets: Tensor) -> list[float]:
     """Apply `finish_metric` to the values[n, s, ...] of n models, vectorised for plain means."""
     if isinstance(measure, Measure) or declared_traits(measure).weigh is not None or values.dim() != 2:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 from unicodedata import normalize
 
 from pydantic import Field
@@ -12,6 +12,7 @@ from pydantic import Field
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.files.workbook import file_of
+from fedgen.old_names import old_functions
 
 
 def files_below(folder: Path) -> list[Path]:
@@ -62,3 +63,7 @@ def _find_existing(place: Path) -> Path | None:
         return None
     wanted = normalize("NFC", place.name)
     return next((each for each in place.parent.iterdir() if normalize("NFC", each.name) == wanted), None)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

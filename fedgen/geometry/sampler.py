@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from fedgen.geometry.shapes import Geometry
 from fedgen.geometry.statistics import checked_samples
 from fedgen.machine.device import HOST, on_host
 from fedgen.machine.generator import Noise
+from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import canonical
 
 Centre = Literal["sample", "mean"]
@@ -96,6 +97,7 @@ def augment(
     return AugmentedSet(out_x, out_y, len(y))
 
 
+@with_old_names
 def to_draw(counts: Sequence[int], geometry: Geometry, target: int | Sequence[int], centre: Centre) -> list[int]:
     """Count the samples that each class lacks; 0 for a class without statistics or without a centre."""
     targets = [target] * len(counts) if isinstance(target, int) else list(target)
@@ -166,3 +168,7 @@ class Recall:
         while len(self._made) > 1 and sum(each.result.x.nbytes for each in self._made.values()) > MOST_BYTES:
             self._made.popitem(last=False)
         return result
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

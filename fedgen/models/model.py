@@ -33,7 +33,7 @@ from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
 from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, travelling
 from fedgen.models.tensor_kinds import trained_of as trained_of
-from fedgen.old_names import warn
+from fedgen.old_names import warn, with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
@@ -57,6 +57,7 @@ class AnswerScoring:
     generated: Mapping[str, Callable[[Generate, Tensor, Tensor], Tensor]]
 
 
+@with_old_members
 @dataclass(frozen=True, eq=False)
 class Model:
     """A network as the training engines and evaluation see it. `make` builds a module from torch's generator.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from fedgen.models.model import Model
+from fedgen.old_names import old_functions
 from fedgen.training.server_optimizers import ServerOptimizer
 from fedgen.training.trainer import Trainer
 
@@ -28,3 +30,7 @@ def planned_steps(trainer: Trainer, counts: Tensor) -> Tensor:
         return torch.full_like(counts, steps, dtype=torch.float64)
     batches = counts // trainer.batch_size + (counts % trainer.batch_size >= trainer.model.smallest_batch)
     return (trainer.epochs or 1) * batches.clamp_min(1).double()
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -20,7 +20,7 @@ def test_the_old_name_gives_the_module_of_today(old: str, new: str, monkeypatch:
     assert f"{old} is now {new}" in [str(each.message) for each in warned]
 
 
-@pytest.mark.parametrize("row", [row for row in OLD if row.kind == "function"], ids=lambda row: row.old)
+@pytest.mark.parametrize("row", [row for row in OLD if row.kind == "function"], ids="{0.of}.{0.old}".format)
 def test_the_old_name_gives_the_renamed_function(row: OldName) -> None:
     module = import_module(row.of)
     with pytest.warns(FutureWarning, match=f"{row.old} is now {row.new}"):

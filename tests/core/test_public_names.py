@@ -1,8 +1,8 @@
 """Every public name of a released version still exists, with its arguments.
 
 tests/stored/public-names.txt has one `module:name[.member]` per line, followed by the names of its arguments: what
-`fedgen` and `fedgen.contracts` export, what the documents import, and the public members of these classes. Add the new
-names of each release, and remove none.
+`fedgen` and `fedgen.contracts` export, every public name of the modules that the documents import from, and the public
+members of these classes. Add the new names of each release, and remove none.
 """
 
 import inspect
@@ -62,4 +62,6 @@ def test_names_of_the_first_releases_work_and_warn():
     model, x, y = federation.learner.model, federation.dataset.x[:2], federation.dataset.y[:2]
     with pytest.warns(FutureWarning, match="masked_loss"):
         loss = model.masked_loss({}, x, y, torch.tensor([False, True]))
+    with pytest.warns(FutureWarning, match="Model.arranged is now arrange"):
+        assert model.arranged(x) is x
     assert loss == model.loss(model.forward({}, x=x), y)[1]
