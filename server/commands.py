@@ -194,7 +194,10 @@ def add_sample_commands(add: Add) -> None:
     )
     sample.add_argument("--seed", type=int, default=0, metavar="SEED", help="random seed (default: 0)")
     sample.add_argument(
-        "--out", required=True, metavar="FILE", help=".png (images), .csv, .xlsx or .parquet (a table), .npz (arrays)"
+        "--out",
+        required=True,
+        metavar="PATH",
+        help="a folder (one PNG per image, by class), .png (a grid), .csv, .xlsx or .parquet (a table), .npz (arrays)",
     )
     _add_format(sample, "the training data")
     sample.add_argument(

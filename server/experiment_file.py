@@ -9,13 +9,13 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.files import text
 from fedgen.files.toml_json import toml_key, toml_value
-from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.experiment import Experiment, parse_experiment, with_search_path
 
 APP_FILE = "pyproject.toml"
 
 
 def load_experiment(path: str | Path, overrides: Mapping[str, object] | None = None) -> Experiment:
-    """Read and validate an experiment file.
+    """Read and validate an experiment file. Custom modules and data files are also looked for beside it.
 
     Args:
         path: The TOML file.
@@ -27,7 +27,9 @@ def load_experiment(path: str | Path, overrides: Mapping[str, object] | None = N
     Raises:
         SettingError: The file is unreadable or invalid. The message names the key, the expected and the given value.
     """
-    return parse_experiment(read_text(path), str(path), overrides)
+    search_path = (home_of(Path(path)),)
+    registry.search_in(search_path)
+    return with_search_path(parse_experiment(read_text(path), str(path), overrides), search_path)
 
 
 def read_text(path: str | Path) -> str:

@@ -18,12 +18,14 @@ class Ready(ABC):
     """A generator that samples without the model and the data of its run.
 
     `output` is its `OutputForm` and `law`[classes] its label distribution, if known. With `even`, labels
-    are stratified (within one of the expected count) rather than drawn independently.
+    are stratified (within one of the expected count) rather than drawn independently. Unless it is `conditional`, a
+    sample does not depend on its label.
     """
 
     output: Literal["unit", "symmetric", "linear"] = "linear"
     law: Tensor | None = None
     even: bool = False
+    conditional: bool = True
 
     @property
     @abstractmethod

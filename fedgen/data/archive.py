@@ -29,15 +29,27 @@ DAMAGE = (OSError, EOFError, BadZipFile, zlib.error, MemoryError, RuntimeError, 
 """The exceptions that reading a damaged file, or one of another format, may raise."""
 
 
+SAMPLED = ("x", "y", "classes")
+"""The arrays that `fedgen sample` writes. They are read as x_train and y_train."""
+
+
 def read_arrays(path: Path, names: Sequence[str], optional: Sequence[str] = ()) -> Arrays:
     """Read the required and any optional arrays of an .npz file. Raises one of `DAMAGE`."""
     content = path.read_bytes()
     if not content.startswith(b"PK"):
         raise ValueError("it is of another format")  # numpy would advise to unpickle it
     with np.load(BytesIO(content)) as file:  # through memory: numpy leaves the file of a damaged archive open
+        if "x_train" in names and "x_train" not in file and {*SAMPLED} <= {*file}:
+            return _as_training_set(*(file[name] for name in SAMPLED))
         if lacking := [name for name in names if name not in file]:
             raise KeyError(f"no {' and no '.join(lacking)} among its arrays {', '.join(file)}")
         return {name: file[name] for name in (*names, *(name for name in optional if name in file))}
+
+
+def _as_training_set(x: Array, y: Array, classes: Array) -> Arrays:
+    if y.dtype.kind not in "iu" or classes.ndim != 1 or not ((y >= 0) & (y < len(classes))).all():
+        raise ValueError("its y are not indices into its classes")
+    return {"x_train": x, "y_train": classes[y]}
 
 
 def read_embeddings(folder: Path, name: Path, names: Sequence[str], what: str) -> Arrays:
@@ -69,6 +81,7 @@ def note_unused_arrays(path: Path, used: Collection[str]) -> tuple[str, ...]:
     """Return a note that names the other arrays of an .npz file, if there are any."""
     with ZipFile(path) as file:
         names = [name.removesuffix(".npy") for name in file.namelist()]
+    used = used if "x_train" in names else [*used, *SAMPLED]
     return note_unused(path.name, "arrays", (name for name in names if name not in used))
 
 

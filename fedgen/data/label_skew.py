@@ -18,7 +18,7 @@ from fedgen.registry import register
 
 Shares = NDArray[np.float64]
 Beta = Annotated[float, Field(gt=0, description="Dirichlet concentration; smaller is more non-IID")]
-Seed = Annotated[int | None, Field(ge=0, description="seed of the partition; default: experiment.seed")]
+Seed = Annotated[int | None, Field(ge=0, description="seed of the partition; default: data.split_seed")]
 
 
 @register("partition", "label_skew")

@@ -119,7 +119,7 @@ class Preparation:
 
     def with_wrappers(self, wrappers: Iterable[Mapping[str, Any]]) -> Preparation:
         """Add the preprocessing that the tables of `training.wrappers` apply in training and evaluation."""
-        return replace(self, unit_norm=any(each["name"] == "ggeur" and each.get("normalise") for each in wrappers))
+        return replace(self, unit_norm=has_unit_norm(wrappers))
 
     @property
     def alike(self) -> Dataset:
@@ -177,6 +177,11 @@ class Preparation:
             raise SettingError(
                 f"{where} is damaged ({type(error).__name__}: {error}); delete it, and it is rebuilt from the data"
             ) from error
+
+
+def has_unit_norm(wrappers: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether the tables of `training.wrappers` divide every sample by its L2 norm."""
+    return any(wrapper["name"] == "ggeur" and wrapper.get("normalise") for wrapper in wrappers)
 
 
 def _scaling(record: Mapping[str, Any] | None) -> Scaling | None:

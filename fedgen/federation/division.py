@@ -87,7 +87,7 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
         if not has_own_data(experiment):
             raise
     # The clients never read their shards, so a partition that fails is no obstacle.
-    training, held_out = _hold_out(experiment, dataset, None, Streams(experiment.experiment.seed))
+    training, held_out = _hold_out(experiment, dataset, None, Streams(experiment.split_seed))
     shards, tests = hold_out_local(0.0, [training[:1]] * experiment.data.clients, Streams(0))
     return dataset, Division(shards, tests, training, held_out, torch.ones(len(shards), dtype=torch.int64), None)
 
@@ -96,7 +96,7 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     section = experiment.data
     name = section.partition.name
     check_takes("data.partition", "partition", name, registry.find("partition", name), dataset.targets)
-    streams = Streams(experiment.experiment.seed)
+    streams = Streams(experiment.split_seed)
     owned = find_owners(experiment, dataset)
     owners = owned.names if owned is not None and len(owned.names) == section.clients else ()
     training, held_out = _hold_out(experiment, dataset, owned, streams)

@@ -31,6 +31,7 @@ from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.gaps import gaps_of
+from fedgen.streams import Streams
 
 
 class Federation(Agreement):
@@ -77,7 +78,7 @@ class Federation(Agreement):
         self.training = division.training
         self.owners = division.owners
         wanted = self.rule.root_samples if division.serves else 0
-        self.root, held_back = root_of(experiment, wanted, division.held_out, self.streams)
+        self.root, held_back = root_of(experiment, wanted, division.held_out, Streams(experiment.split_seed))
         self.trusted, self.validation = trusted_of(self, held_back)
         roots = [] if self.root is None else [self.root]
         here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
@@ -130,7 +131,7 @@ class Federation(Agreement):
             held, share = self.division.class_counts, self.experiment.data.synthetic.share
             assert held is not None
             drawn = self.synthetic.draw(held[clients], share, index.shape[1], self.streams, round, clients)
-            index = torch.where((drawn >= 0) & (index < len(self.dataset.y)), len(y) + drawn, index)
+            index = torch.where((drawn >= 0) & self._is_replaceable[index], len(y) + drawn, index)
             x, y = self._with_synthetic
         state = {name: value.to(device) for name, value in client_state.items()}
         start = start.to(device).expand(len(clients), -1)
@@ -144,6 +145,12 @@ class Federation(Agreement):
             return None
         pool: SyntheticPool = registry.plugin("synthetic")(section, self.dataset, self.streams.seed_for("synthetic"))
         return pool
+
+    @lazy_property
+    def _is_replaceable(self) -> Tensor:
+        """bool[s + 1]: the samples of the classes that the generator draws. The padding at the end is none of them."""
+        assert self.synthetic is not None
+        return torch.nn.functional.pad(torch.isin(self.dataset.y, self.synthetic.classes), (0, 1))
 
     @lazy_property
     def _with_synthetic(self) -> tuple[Tensor, Tensor]:

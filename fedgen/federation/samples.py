@@ -6,7 +6,6 @@ import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -79,30 +78,35 @@ def reusing_data() -> Iterator[None]:
 
 def load_dataset(experiment: Experiment) -> Loaded:
     data = experiment.data
-    source: Source = registry.build("dataset", data.dataset.name, data.dataset.params)
-    source.check_partition(data.partition.name, data.partition.params)
     folder = data_folder(experiment.runtime.data_dir)
     column = str(data.partition.params.get("by", ""))
     device = experiment.training.device, experiment.training.precision
     scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
+    _source(experiment).check_partition(data.partition.name, data.partition.params)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device])
     if _KEPT is not None and key in _KEPT:
         return _KEPT[key]
     if _KEPT is not None:
         _KEPT.clear()  # before the next one needs memory
     TAKEN.clear()
-    with encoding_for(*device):
-        dataset = _read(source, data.dataset.name, folder, column)
-    dataset = standardise_data(experiment, dataset)
-    samples = Loaded.of(dataset)
+    samples = Loaded.of(standardise_data(experiment, read_dataset(experiment)))
     if _KEPT is not None:
         _KEPT[key] = samples
     return samples
 
 
-def _read(source: Source, name: str, folder: Path, column: str) -> Dataset:
+def _source(experiment: Experiment) -> Source:
+    source: Source = registry.build("dataset", experiment.data.dataset.name, experiment.data.dataset.params)
+    return source
+
+
+def read_dataset(experiment: Experiment) -> Dataset:
+    """Read the data set of an experiment, without standardising it."""
+    source, name = _source(experiment), experiment.data.dataset.name
+    column = str(experiment.data.partition.params.get("by", ""))
     try:
-        dataset = source.load_for(folder, column)
+        with encoding_for(experiment.training.device, experiment.training.precision):
+            dataset = source.load_for(data_folder(experiment.runtime.data_dir), column)
     except SettingError:
         raise
     except Exception as error:

@@ -7,6 +7,7 @@ from torch import Tensor
 from fedgen.errors import SettingError
 from fedgen.federation.agreement import Agreement
 from fedgen.federation.division import shuffled_numbers
+from fedgen.streams import Streams
 
 
 def trusted_of(federation: Agreement, held_out: Tensor) -> tuple[Tensor, Tensor]:
@@ -21,5 +22,5 @@ def trusted_of(federation: Agreement, held_out: Tensor) -> tuple[Tensor, Tensor]
             f"{setting} takes its samples from the validation set, and data.validation = {experiment.data.validation} "
             f"leaves {len(held_out)}; raise data.validation or lower unlearning_samples"
         )
-    shuffled = shuffled_numbers("unlearning_samples", held_out, federation.streams)
+    shuffled = shuffled_numbers("unlearning_samples", held_out, Streams(experiment.split_seed))
     return shuffled[:wanted].sort().values, shuffled[wanted:].sort().values

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import ClassVar, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -40,7 +40,12 @@ class GanNetworks(ABC):
 
 
 class Objective(ABC):
-    """Losses of the two turns, one number a sample. `head` is the objective's own module on the features."""
+    """Losses of the two turns, one number a sample. `head` is the objective's own module on the features.
+
+    `conditional` is whether the losses teach the generator to follow the labels.
+    """
+
+    conditional: ClassVar[bool] = True
 
     @abstractmethod
     def head(self, features: int, classes: int) -> nn.Module:

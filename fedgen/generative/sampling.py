@@ -17,6 +17,7 @@ from fedgen.contracts.generators import Learned, Ready
 from fedgen.errors import SettingError, suggest
 from fedgen.files.categories import reading
 from fedgen.generative.gan import Gan, OutputForm
+from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.model import Model
@@ -127,7 +128,9 @@ class Generators(Learned):
         if model.layout.statistics or model.kept:
             each, jury = self._calibrate(gan, each, model.device)
         selection = None if jury is None else JurySelection(replace(jury, rows=jury.rows.to(model.device)), gan)
-        return Sampler(gan.generator, each, gan.design.form, model.device, selection, self.known, self.scaling)
+        uses_labels = gan.design.objective.conditional
+        form = gan.design.form
+        return Sampler(gan.generator, each, form, model.device, selection, self.known, self.scaling, uses_labels)
 
     def _calibrate(self, gan: Gan, each: list[Tensors], device: torch.device) -> tuple[list[Tensors], Jury | None]:
         """Add running statistics, measured on generated batches, to each generator's tensors and to the jury."""
@@ -176,7 +179,11 @@ class JurySelection:
 
 @dataclass(frozen=True, eq=False)
 class Sampler(Ready):
-    """A module generator(z, y), and the `tensors` of each generator to load into it. See `Generators`."""
+    """A module generator(z, y), and the `tensors` of each generator to load into it. See `Generators`.
+
+    Even without an objective that `uses_labels`, samples follow their labels if the generator starts from class
+    statistics, or if each generator has learned a single class.
+    """
 
     generator: nn.Module
     tensors: Sequence[Tensors]
@@ -185,9 +192,13 @@ class Sampler(Ready):
     selection: JurySelection | None = None
     known: Tensor | None = None
     scaling: Scaling | None = None
+    uses_labels: bool = True
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "output", self.form.output)
+        by_class = self.known is not None and bool(((self.known > 0).sum(1) <= 1).all())
+        has_statistics = bool(gaussian_buffer_names(self.generator))
+        object.__setattr__(self, "conditional", self.uses_labels or by_class or has_statistics)
 
     @property
     def shape(self) -> tuple[int, ...]:

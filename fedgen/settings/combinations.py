@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Any, Literal
 
 from fedgen.settings import features as f
+from fedgen.settings.choice import name_of
 from fedgen.settings.features import ExperimentSetup, Feature, any_set, engine_except, equals, feature, method, part_is
 from fedgen.settings.idle import HOW, IN_SECONDS, OF_MODE, SIMULATED
 
@@ -414,6 +415,14 @@ TABLE: tuple[Combination, ...] = (
          part_is("aggregation.rule", "krum", "alignins", "signguard", "fltrust"), f.STAR,
          "clients send different coordinates, so the rule cannot compare their updates, and training is slow",
          _STALLS[1]),
+        (any_set("model.weights"), part_is("training.wrappers", "ggeur", having='a `start` other than "none"',
+                                           holds=lambda params: params["start"] != "none"),
+         "the closed-form head replaces these weights before the first round", 'set start = "none" to train them'),
+        (feature('`model.objective = "unconditional"`',
+                 lambda s: name_of(s.experiment.model.params.get("objective")) == "unconditional"),
+         feature("several classes", lambda s: len(s.built("dataset").classes) > 1),
+         "training ignores the labels, so a sample need not belong to the class of its label",
+         "choose another model.objective to draw samples by class"),
         (_FEDNOVA, f.CLIENT_LEVEL | f.RELEASE,
          "the number of local steps is clipped and noised with the update, so the model hardly learns",
          'set training.method = "sgd", or privacy.epsilon with unit = "sample"'),

@@ -106,6 +106,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "privacy.sums": (None,),
     "privacy": ({"noise": "system"},),
     "data.augment": ((), []),
+    "data.split_seed": (None,),
     "data.augment_dataset": (True,),
     "virtual_time.trace_start_s": ("auto",),
     "data.standardise_images": ("channel",),
@@ -287,6 +288,12 @@ class Experiment(SettingsInUse, Section):
         held: OldKeys = vars(self).get("_old", OldKeys())
         return held
 
+    @property
+    def search_path(self) -> tuple[str, ...]:
+        """The folder of the file from which it was loaded, with its custom modules. It does not affect equality."""
+        folders: tuple[str, ...] = vars(self).get("_search_path", ())
+        return folders
+
     @model_validator(mode="after")
     def _possible(self) -> Self:
         trusts_itself = "root_samples" in self.aggregation.rule.params
@@ -334,10 +341,17 @@ class Experiment(SettingsInUse, Section):
         decisive = self.model_dump(exclude={"runtime": True, "tracking": True, "experiment": {"name", "label"}})
         decisive["federation"].pop("rounds")
         decisive["privacy"].pop("epsilon_budget")
+        if self.split_seed == self.experiment.seed:
+            decisive["data"]["split_seed"] = None
         for path, values in LATER.items():
             if get(decisive, path, ABSENT) in values:
                 decisive = drop(decisive, path)
         return decisive
+
+    @property
+    def split_seed(self) -> int:
+        """The seed that divides the samples: `data.split_seed`, or else that of the experiment."""
+        return self.experiment.seed if self.data.split_seed is None else self.data.split_seed
 
     @property
     def apart(self) -> bool:
@@ -440,7 +454,14 @@ class Experiment(SettingsInUse, Section):
         if tables.get("model", {}).get("name", self.model.name) != self.model.name:
             present["model"] = {key: getattr(self.model, key) for key in ("loss", "metrics", "trained", "init")}
         merged |= {table: {**present.get(table, {}), **keys} for table, keys in tables.items()}
-        return Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
+        changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
+        return with_search_path(changed, self.search_path)
+
+
+def with_search_path(experiment: Experiment, folders: tuple[str, ...]) -> Experiment:
+    """Set `Experiment.search_path` of a new experiment, and return it."""
+    vars(experiment)["_search_path"] = folders
+    return experiment
 
 
 def _receives_all(tables: Mapping[str, object]) -> bool:

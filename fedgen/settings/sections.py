@@ -130,6 +130,13 @@ class DataSection(Section):
     client_test: float = Field(
         0.0, ge=0, lt=1, description="fraction of each client's samples held out as its local test set"
     )
+    split_seed: int | None = Field(
+        None,
+        ge=0,
+        lt=2**63,
+        description="seed of the validation set, the partition, the feature skew and the local test sets; default: "
+        "experiment.seed",
+    )
     standardise: bool | Literal["auto"] = Field(
         False,
         description="subtract the training mean and divide by the standard deviation; auto: only if the columns of a "

@@ -11,6 +11,7 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.data.index_lists import packed_lists
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_test_categories
 from fedgen.federation.notes import notes
@@ -22,6 +23,7 @@ from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of
 from fedgen.server.run.cluster_plan import check_cluster
+from fedgen.server.run.earlier_checks import problems_with_earlier_runs
 from fedgen.server.run.ending import notes_after
 from fedgen.server.run.forecast import round_s
 from fedgen.server.run.memory_check import check_room
@@ -75,6 +77,8 @@ class Deployment:
         experiment = federation.experiment
         check_schema_declared(experiment, federation.facts, federation.method)
         check_test_categories(experiment, federation.dataset)
+        if refusals := [problem.message for problem in problems_with_earlier_runs(federation) if problem.refuses]:
+            raise SettingError("\n".join(refusals))
         address = experiment.runtime.address or os.environ.get("RAY_ADDRESS", "local")
         if address != "local" and self.backend(federation).name == "ray":
             check_cluster(federation, self.loop(experiment).initial_handles(federation))
@@ -93,7 +97,7 @@ class Deployment:
 
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
-        return notes(federation, of_data)
+        return [*(problem.message for problem in problems_with_earlier_runs(federation)), *notes(federation, of_data)]
 
     def notes_after(self, federation: Federation, state: Tensors) -> Sequence[str]:
         return notes_after(federation, state)

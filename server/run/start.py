@@ -69,10 +69,10 @@ def run(
     interrupt = Interrupt()
     if not isinstance(experiment, Experiment):
         file = Path(experiment)
-        search_path = (experiment_file.home_of(file), *search_path)
         registry.search_in(search_path)
         text = experiment_file.read_text(file)
         experiment = experiment_file.load_experiment(file)
+    search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
     folder = run_folder.choose(out, experiment.experiment.name)
     registry.search_in(search_path)
     observers = with_view(observers)

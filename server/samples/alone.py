@@ -49,6 +49,8 @@ class Generator:
         if labels is None:
             law = torch.tensor(self.card["label_law"]).double()
             return torch.multinomial(law, n, replacement=True, generator=torch.Generator().manual_seed(seed))
+        if not self.card["conditional"]:
+            raise ValueError("no class can be asked for, because the generator has an unconditional objective")
         if labels == "balanced":
             return torch.arange(n) % len(self.classes)
         names = [labels] * n if isinstance(labels, str) else [*labels]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import re
 from math import ceil, sqrt
 from pathlib import Path
 
 import numpy as np
 import torch
+from PIL import Image
 
 from fedgen import registry
 from fedgen.basics.amounts import format_count
@@ -15,14 +17,14 @@ from fedgen.basics.file_form import Format
 from fedgen.contracts.table import Where
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
-from fedgen.files.atomic import check_new
+from fedgen.files.atomic import check_new, write_files
 from fedgen.files.table_file import LIBRARIES as TABLES
 from fedgen.files.table_file import check_library
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Labels
 from fedgen.server.drawing.canvas import mosaic, png
 from fedgen.server.samples.exported import is_exported, load_generator
-from fedgen.server.samples.trained import Samples, TrainedGenerator, generators_of_run
+from fedgen.server.samples.trained import UNLABELLED, Samples, TrainedGenerator, generators_of_run
 from fedgen.tracking.result import Result
 
 SUFFIXES = (".png", *TABLES, ".npz")
@@ -35,10 +37,14 @@ SMALL_GRID, LARGEST_GRID = 1 << 22, 1 << 26
 
 def check_target(path: Path, generator: TrainedGenerator | None = None) -> None:
     """Raise SettingError if samples cannot be written to this path, before any are drawn."""
+    if is_folder(path):
+        _check_folder(path, generator)
+        return
     check_new(
         path,
         SUFFIXES,
-        "samples are written to .png (a grid of images), .csv, .xlsx or .parquet (a table), or .npz (arrays)",
+        "samples are written to a folder (image files by class), .png (a grid of images), .csv, .xlsx or .parquet (a "
+        "table), or .npz (arrays)",
     )
     if path.suffix.lower() in TABLES:
         check_library(path)
@@ -47,18 +53,46 @@ def check_target(path: Path, generator: TrainedGenerator | None = None) -> None:
             f"--out {str(path)!r}: the generator learned from no table; write samples to "
             f"{path.with_suffix('.npz').name}"
         )
-    if generator and path.suffix.lower() == ".png" and not is_image(generator.sampler.shape):
+    if generator and path.suffix.lower() == ".png":
+        _check_images(path, generator)
+
+
+def is_folder(path: Path) -> bool:
+    return not path.suffix or (path.is_dir() and path.suffix.lower() not in SUFFIXES)
+
+
+def _check_folder(path: Path, generator: TrainedGenerator | None) -> None:
+    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        raise SettingError(f"--out {str(path)!r} exists already; name a new or empty folder")
+    if generator is None:
+        return
+    _check_images(path, generator)
+    for name in class_names(generator):
+        if not name or name.startswith(".") or re.search(r"[/\\\x00]", name):
+            raise SettingError(f"--out {str(path)!r}: the class {name!r} cannot name a folder; write samples to .npz")
+
+
+def _check_images(path: Path, generator: TrainedGenerator) -> None:
+    if not is_image(generator.sampler.shape):
         shape = list(generator.sampler.shape)
         suffix = ".npz" if generator.schema is None else ".csv"
         raise SettingError(
             f"--out {str(path)!r}: samples of shape {shape} are not images [1 or 3 channels, height, width]; write "
-            f"them to {path.with_suffix(suffix).name}"
+            f"them to {path.absolute().with_suffix(suffix).name}"
         )
 
 
+def class_names(generator: TrainedGenerator) -> tuple[str, ...]:
+    """Return the name under which files have the samples of each label."""
+    return generator.classes if generator.has_labels else ("unlabelled",) * len(generator.classes)
+
+
 def write_samples(path: Path, samples: Samples, generator: TrainedGenerator, format: Format = "plain") -> None:
-    """Write samples to a new file. `format` applies to tables."""
+    """Write samples to a new file or folder. `format` applies to tables."""
     check_target(path, generator)
+    if is_folder(path):
+        write_image_files(path, samples, generator)
+        return
     if path.suffix.lower() in TABLES:
         write_table(path, samples, generator, format)
         return
@@ -73,8 +107,22 @@ def write_samples(path: Path, samples: Samples, generator: TrainedGenerator, for
 def arrays(samples: Samples, generator: TrainedGenerator) -> bytes:
     """x, y, and the names of the classes, without pickle."""
     buffer = io.BytesIO()
-    np.savez_compressed(buffer, x=samples.x, y=samples.y, classes=np.array(generator.classes, dtype=np.str_))
+    np.savez_compressed(buffer, x=samples.x, y=samples.y, classes=np.array(class_names(generator), dtype=np.str_))
     return buffer.getvalue()
+
+
+def write_image_files(folder: Path, samples: Samples, generator: TrainedGenerator) -> None:
+    """Write one PNG per sample as CLASS/NUMBER.png, the layout that the data set "images" reads."""
+    names, digits = class_names(generator), len(str(len(samples.y) - 1))
+    for number, (label, pixels) in enumerate(zip(samples.y, _pixels(samples, generator), strict=True)):
+        buffer = io.BytesIO()
+        Image.fromarray(pixels).save(buffer, "PNG")
+        write_files(folder, {f"{names[label]}/{number:0{digits}}.png": buffer.getvalue()})
+
+
+def _pixels(samples: Samples, generator: TrainedGenerator) -> Pixels:
+    x = torch.from_numpy(samples.x)
+    return pixels_of(x, *(generator.shown or range_of("linear", x)))
 
 
 def sample_grid(samples: Samples, generator: TrainedGenerator) -> bytes:
@@ -99,8 +147,7 @@ WRITERS = {".png": sample_grid, ".npz": arrays}
 
 def label_rows(samples: Samples, generator: TrainedGenerator) -> list[Pixels]:
     """Rows of images, each of one label, in the order of the labels."""
-    x = torch.from_numpy(samples.x)
-    images = pixels_of(x, *(generator.shown or range_of("linear", x)))
+    images = _pixels(samples, generator)
     most = int(np.bincount(samples.y).max())
     columns = min(most, max(FEWEST_COLUMNS, ceil(sqrt(len(samples.y)))), MOST_COLUMNS)
     rows = []
@@ -126,7 +173,7 @@ def sample(
         n: The number of samples.
         labels: One label for all samples, or one for each: a class name, or a class number if no class is named by a
             number. "balanced" cycles through the classes. The default, "like-data", follows the label distribution of
-            the training data.
+            the training data. An unconditional generator takes only the default, and its labels mean nothing.
         seed: The random seed.
         own_code: Allow importing, and so executing, a module that an exported model card names.
         best: Use the round with the best validation metric instead of the last one.
@@ -162,7 +209,7 @@ def sample_into(
     where: Where = None,
     format: Format = "plain",
 ) -> str:
-    """Draw samples like `sample`, write them to a file, and return a summary."""
+    """Draw samples like `sample`, write them to a file or folder, and return a summary."""
     check_target(target)
     generator = open_generator(run, own_code, best)
     check_target(target, generator)
@@ -171,6 +218,7 @@ def sample_into(
     write_samples(target, samples, generator, format)
     counts = np.bincount(samples.y, minlength=len(generator.classes))
     listed = ", ".join(f"{name}: {count}" for name, count in zip(generator.classes, counts, strict=True) if count)
+    listed = listed if generator.has_labels else UNLABELLED
     sentences = f"Wrote {target}: {format_count(n, 'sample')} of {generator.origin} ({listed})."
     if chosen.again:
         sentences += f" {format_count(chosen.again, 'row')} broke a rule or condition, and others were drawn for them."

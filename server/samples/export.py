@@ -32,7 +32,7 @@ from fedgen.server.samples.exported import (
     load_generator,
 )
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
-from fedgen.server.samples.trained import RunGenerators, generators_of_run
+from fedgen.server.samples.trained import UNLABELLED, RunGenerators, generators_of_run
 from fedgen.server.store.file_names import CARD, README
 from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
@@ -45,7 +45,7 @@ ALONE = """\
 from generator import load
 
 generator = load()
-x, labels = generator.sample(20, "balanced", seed=0)
+x, labels = generator.sample(20, {labels}seed=0)
 """
 STEPS = """\
 import json
@@ -60,9 +60,11 @@ network = torch.export.load("generator.pt2").module()
 
 def readme_of(card: Mapping[str, Any]) -> str:
     """Write the README from the contents of card.json."""
-    usage = _of_torch(card) if card.get("programs") else _of_fedgen(card)
+    usage = [*(_of_torch(card) if card.get("programs") else _of_fedgen(card))]
+    if not card.get("conditional", True):
+        usage.append(f"Ignore the labels: {UNLABELLED}.\n")
     parameters = card["parameters"]["generator"] if "parameters" in card else None
-    return page_of(card, [*usage], parameters, LIMIT, UNMEASURED if card["privacy"] == "none" else WITHHELD)
+    return page_of(card, usage, parameters, LIMIT, UNMEASURED if card["privacy"] == "none" else WITHHELD)
 
 
 def _of_torch(card: Mapping[str, Any]) -> Iterator[str]:
@@ -72,9 +74,10 @@ def _of_torch(card: Mapping[str, Any]) -> Iterator[str]:
     printed = f"print({'images' if images else 'x'}.shape, [generator.classes[label] for label in labels])\n"
     kind = "images" if images else "samples"
     torch = needed_torch(card["programs"])
-    yield f"A trained generator of labelled {kind}. It needs {torch}, not fedgen, and no data. In this folder:\n"
-    yield f"```python\n{ALONE}{shown}{printed}```\n"
-    yield "`fedgen sample . --n 20 --balanced --seed 0 --out samples.npz` draws the same samples.\n"
+    labelled, labels, option = ("labelled ", '"balanced", ', "--balanced ") if card["conditional"] else ("", "", "")
+    yield f"A trained generator of {labelled}{kind}. It needs {torch}, not fedgen, and no data. In this folder:\n"
+    yield f"```python\n{ALONE.format(labels=labels)}{shown}{printed}```\n"
+    yield f"`fedgen sample . --n 20 {option}--seed 0 --out samples.npz` draws the same samples.\n"
     if images:
         yield 'Pillow saves an image: `Image.fromarray(images[0].numpy()).save("first.png")`.\n'
     yield "The network itself, from noise and the numbers of classes:\n"

@@ -27,6 +27,7 @@ from fedgen.generative.base import GanNetworks, Objective
 from fedgen.generative.gan import Design, Gan, Output, OutputForm
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Jury, JurySelection, Sampler, load_into
+from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
@@ -77,7 +78,8 @@ def load_generator(folder: str | Path, own_code: bool = False) -> TrainedGenerat
     selection = None if card.jury is None else _selection(folder, card, card.jury, module, form)
     known = None if card.known is None else torch.tensor(card.known)
     scaling = _scaling(folder, card) if card.scaled else None
-    sampler = Sampler(module, state_dicts, form, selection=selection, known=known, scaling=scaling)
+    uses_labels = bool(whole.get("conditional", card.objective.name != "unconditional"))
+    sampler = Sampler(module, state_dicts, form, HOST, selection, known, scaling, uses_labels)
     many = "the generator" if card.generators == 1 else f"{card.generators} generators"
     standardised = whole["format"] == 1 and get(whole, "training.experiment.data.standardise") is True
     origin = f"{many} in {folder}{', in standardised units' if standardised else ''}"

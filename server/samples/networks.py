@@ -89,6 +89,7 @@ def describe_networks(source: RunGenerators, sampler: Sampler) -> dict[str, Json
             "discriminator": sum(parameter.numel() for part in discriminators for parameter in part.parameters()),
         },
         "generators": len(sampler.tensors),
+        "conditional": source.trained.has_labels,
         "jury": None
         if selection is None
         else {"members": int(trained_members(selection.jury).sum()), "keep": selection.jury.keep},

@@ -6,7 +6,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen import registry
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.lazy_samples import memory_bytes
 from fedgen.basics.leaves import extract_leaves
@@ -14,8 +13,8 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.generators import Ready
 from fedgen.errors import SettingError
 from fedgen.federation.synthetic import SyntheticPool
-from fedgen.files.measurements import TAKEN
 from fedgen.generative.sampling import Sampler
+from fedgen.server.run.earlier_run import opening_other_runs
 from fedgen.server.samples.exported import load_generator
 from fedgen.server.samples.trained import TrainedGenerator
 from fedgen.server.store.own_sources import generator_file
@@ -26,27 +25,23 @@ def draw_pool(section: SyntheticSection, dataset: Dataset, seed: int) -> Synthet
     """Draw equally many samples of each class that the generator and the data set both have by name."""
     assert section.generator is not None
     folder = generator_file(section.generator).parent
-    search_path, measurements = registry.search_folders(), dict(TAKEN)  # which opening another run replaces
     try:
-        generator = load_generator(folder)
-        names = _shared_classes(generator, dataset)
-        per_class = -(-section.samples // len(names))
-        if (size := 4 * section.samples * prod(dataset.input_shape)) > memory_bytes() // 4:
-            raise SettingError(f"its samples would take {human_bytes(size)}; lower data.synthetic.samples")
-        x = generator.chosen(per_class * len(names), [name for name in names for _ in range(per_class)], seed).x
+        with opening_other_runs():
+            generator = load_generator(folder)
+            names = _shared_classes(generator, dataset)
+            per_class = -(-section.samples // len(names))
+            if (size := 4 * section.samples * prod(dataset.input_shape)) > memory_bytes() // 4:
+                raise SettingError(f"its samples would take {human_bytes(size)}; lower data.synthetic.samples")
+            x = generator.chosen(per_class * len(names), [name for name in names for _ in range(per_class)], seed).x
     except SettingError as error:
         raise SettingError(f"data.synthetic.generator = {section.generator!r}: {error}") from error
-    finally:
-        registry.search_in(reversed(search_path))
-        TAKEN.clear()
-        TAKEN.update(measurements)
     classes = torch.tensor([dataset.targets.names.index(name) for name in names])
     x = x.float() if dataset.scaling is None else dataset.scaling.scaled(x)
     return SyntheticPool(x, classes, _size_bytes(generator.sampler))
 
 
 def _shared_classes(generator: TrainedGenerator, dataset: Dataset) -> list[str]:
-    """Return the classes that both have. Raises SettingError if the samples do not fit the data set."""
+    """Return the data's classes that the generator has learned. Raises SettingError if its samples do not fit."""
     if dataset.kind != "classes" or not dataset.x.is_floating_point():
         raise SettingError(f"{dataset.name!r} has no images or features with one class each; leave it out")
     if generator.sampler.shape != dataset.input_shape:
@@ -54,7 +49,8 @@ def _shared_classes(generator: TrainedGenerator, dataset: Dataset) -> list[str]:
         raise SettingError(f"its samples have the shape {shapes}; train the generator on such samples")
     if generator.schema and dataset.schema and generator.schema.features != dataset.schema.features:
         raise SettingError(f"its columns or categories differ from those of {dataset.name!r}; give both one schema")
-    names = [name for name in dataset.targets.names if name in generator.classes]
+    learned = {name for name, count in zip(generator.classes, generator.law.tolist(), strict=True) if count > 0}
+    names = [name for name in dataset.targets.names if name in learned]
     if not names:
         ours, theirs = (", ".join(map(repr, each[:5])) for each in (dataset.targets.names, generator.classes))
         raise SettingError(f"its classes ({theirs}) have other names than those of {dataset.name!r} ({ours})")

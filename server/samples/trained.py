@@ -99,6 +99,8 @@ def rejection_sample(
 
 REVEALING = "Samples may reveal training data."
 
+UNLABELLED = "the generator has an unconditional objective, so the label of a sample says nothing about its class"
+
 
 def notice_of_rows(privacy: Json) -> str:
     """State the privacy of rows drawn from counts, given the ledger's record or a text if there is none."""
@@ -143,6 +145,11 @@ class TrainedGenerator:
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.origin}, {len(self.classes)} classes>"
 
+    @property
+    def has_labels(self) -> bool:
+        """Whether a sample belongs to the class of its label."""
+        return self.sampler.conditional or int((self.law > 0).sum()) <= 1
+
     def sample(self, n: int, labels: Labels = None, seed: int = 0, where: Where = None) -> Samples:
         """Draw n samples, the same for the same seed. Rows also obey the rules of the table's schema.
 
@@ -156,6 +163,9 @@ class TrainedGenerator:
         """Draw like `sample`, and also count the rows that were drawn again."""
         n = _check_integer("n", n, 1, MOST_NUMBERS // prod(self.sampler.shape))
         seed = _check_integer("seed", seed, 0, 2**63 - 1)
+        like_data = labels is None or (isinstance(labels, str) and labels == LIKE_DATA)
+        if not (like_data or self.has_labels):
+            raise SettingError(f"no class can be asked for: {UNLABELLED}; train it with another model.objective")
         conditions = registry.tables().conditions_of(where, self._columns) if where else ()
         sampler = self.sampler.condition_on(conditions) if conditions else self.sampler
         law = self._label_distribution(sampler, conditions)
@@ -173,7 +183,6 @@ class TrainedGenerator:
                 good &= condition.holds(table)[0]
             return good
 
-        like_data = labels is None or (isinstance(labels, str) and labels == LIKE_DATA)
         free = partial(drawn_labels, law) if like_data else None
         with one_thread():
             return rejection_sample(sampler.draw_values, fits, y, seed, free)

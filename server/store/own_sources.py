@@ -161,7 +161,12 @@ def generator_file(name: str) -> Path:
 
 def named_modules(experiment: Experiment) -> frozenset[str]:
     """The modules that an experiment names as "module:Class"."""
-    return frozenset(module for module, _ in _custom_parts(experiment.model_dump(exclude={"runtime", "tracking"})))
+    return custom_modules(experiment.model_dump(exclude={"runtime", "tracking"}))
+
+
+def custom_modules(tables: Mapping[str, object]) -> frozenset[str]:
+    """The modules that these tables of settings name as "module:Class"."""
+    return frozenset(module for module, _ in _custom_parts(tables))
 
 
 def named_in_main(experiment: Experiment) -> list[str]:

@@ -14,12 +14,12 @@ from fedgen.errors import SettingError
 from fedgen.federation.pretrained import named_in, pin_revisions
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
-from fedgen.server.experiment_file import load_experiment
+from fedgen.server.experiment_file import read_text
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.plan import Planned, id_of
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, parse_experiment
 
 ROUNDS = "federation.rounds"
 
@@ -93,7 +93,7 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
         settings = json.dumps([data["dataset"], data["standardise"], data.get("standardise_images")], default=str)
         if settings not in seen and data["feature_skew"]["name"] == "none":  # others have a hash of their own
             seen.add(settings)
-            experiment = load_experiment(folder / file_names.RESOLVED)
+            experiment = parse_experiment(read_text(folder / file_names.RESOLVED), str(folder / file_names.RESOLVED))
             chosen = experiment.data.dataset
             readings = {each.params.get("reading") for each in planned if each.name == chosen.name} - {None}
             if len(readings) == 1:  # with which further runs would read the samples

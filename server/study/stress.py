@@ -171,9 +171,19 @@ def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
     changes: dict[str, object] = {"model.weights": str(folder.resolve() / file_names.MODEL), "model.init": "module"}
+    changes["data.split_seed"] = experiment.split_seed  # with another, it would validate on the run's training samples
+    changes["training.wrappers"] = [_without_new_head(wrapper.model_dump()) for wrapper in experiment.training.wrappers]
     if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
         changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
     return with_overrides(tables_from(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)
+
+
+def _without_new_head(wrapper: Table) -> Table:
+    """Keep GGEUR from replacing the run's model by a closed-form head."""
+    if wrapper["name"] != "ggeur":
+        return wrapper
+    of_head = ("penalty", "balanced", "sharpness", "shrinkage")
+    return {key: value for key, value in wrapper.items() if key not in of_head} | {"start": "none"}
 
 
 def _check(experiment: Experiment, request: StressRequest) -> None:

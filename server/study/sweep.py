@@ -100,7 +100,7 @@ def sweep(
 def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
     if isinstance(experiment, Experiment):
-        return _explicit_tables(experiment), "experiment", []
+        return _explicit_tables(experiment), "experiment", [*experiment.search_path]
     path = Path(experiment)
     return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
 

@@ -96,7 +96,7 @@ UNPAIRED |= {"method.flower_app"}
 """Components that need files or other data."""
 
 UNPAIRED_KEYS = {
-    "data": "dataset clients validation standardise standardise_images augment_dataset synthetic",
+    "data": "dataset clients validation split_seed standardise standardise_images augment_dataset synthetic",
     "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
     "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
     "federation": "rounds cohort fewest concurrency staleness_exponent max_staleness evaluate_every",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor, nn
 from torch.nn.functional import softplus
@@ -30,6 +31,8 @@ class Unconditional(Objective):
 
     Source: I. Goodfellow et al., Generative adversarial nets, 2014, the non-saturating form.
     """
+
+    conditional: ClassVar[bool] = False
 
     def head(self, features: int, classes: int) -> nn.Module:
         return nn.Identity()

@@ -39,7 +39,7 @@ class SiteSamples:
         allow = file.keys.allow
         every_row = allow.epsilon is not None
         dataset = read_labelled(offer.reading, file.data, data_folder(file.keys.data_dir), schema, every_row)
-        streams = Streams(experiment.experiment.seed)
+        streams = Streams(experiment.split_seed)
         ((training,), (test,)) = hold_out_local(experiment.data.client_test, [torch.arange(len(dataset.y))], streams)
         if len(test) and Policy.of(experiment, allow).noisy:
             # If the server knew the held-out positions, adding one row would replace many training samples.

@@ -334,7 +334,7 @@ def test_the_model_of_a_client_is_exported(tiny: Tiny, tmp_path: Path, capsys: p
     experiment = tiny(training={"method": "ditto"}, data={"clients": 3}, federation={"cohort": 3})
     result = run(experiment, tmp_path / "run")
     assert main(["export", str(result.folder), "--client", "1", "--out", str(tmp_path / "one")]) == 0
-    assert "It needs torch alone" in capsys.readouterr().out
+    assert "README.md says what it needs" in capsys.readouterr().out
     x = torch.rand(3, 1, 8, 8)
     chances = [[*each["probabilities"].values()] for each in load(tmp_path / "one").predict(x)]
     np.testing.assert_allclose(chances, result.predict(x, client=1).probabilities, atol=1e-5)
