@@ -48,7 +48,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         low_f_note,
         _cache_note,
         _without_weights,
-        _edge_data,
+        _unused_aggregate,
     ]
     first = filter(None, [_scale(federation)] if of_training_samples else [])  # which spoils a run
     if of_training_samples and not federation.declared.traits.own_data:
@@ -71,17 +71,30 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
+        *_graph_notes(federation),
         *federation.method.notes(),
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
     ]
 
 
-def _edge_data(federation: Federation) -> str:
-    topology = federation.experiment.gossip.topology
-    if topology.name != "file" or not File(**topology.params).has_edge_data():
+def _graph_notes(federation: Federation) -> list[str]:
+    experiment = federation.experiment
+    if experiment.gossip.topology.name != "file" or experiment.federation.mode != "gossip":
+        return []
+    remarks = File(**experiment.gossip.topology.params).remarks(experiment.data.clients)
+    return [f"gossip.topology.path: {remark}" for remark in remarks]
+
+
+def _unused_aggregate(federation: Federation) -> str:
+    """Name a subclass of a rule whose `aggregate` is bypassed by a shortcut that it inherits."""
+    rule, batched = federation.rule, federation.mixes and federation.experiment.merges_models
+    shortcut = "batched" if batched else "linear" if rule.linear else ""
+    defining = next(each for each in type(rule).__mro__ if {"aggregate", shortcut} & vars(each).keys())
+    if not shortcut or shortcut in vars(defining):
         return ""
-    return "gossip.topology.path: the weights and other columns of edges are unused; gossip.mixing sets the weights"
+    remedy = "define batched() to return None" if batched else "set linear = False in the class"
+    return f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; to use it, {remedy}"
 
 
 def _auto_rule_note(federation: Federation) -> str:

@@ -473,7 +473,12 @@ TABLE: Mapping[str, PolicyRow] = {
         scale_free="redraw attach",
         small_world="redraw degree rewire",
     ),
-    **_part("topology", "file", "path", edges=PolicyRow(Values(bool, "a site reads no file that the server names"))),
+    **_part(
+        "topology",
+        "file",
+        "path format directed",
+        edges=PolicyRow(Values(bool, "a site reads no file that the server names")),
+    ),
 }
 
 

@@ -126,6 +126,8 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "data.dataset.every_row": (False,),
     "data.partition.reading": (2,),
     "gossip.topology.edges": ((),),
+    "gossip.topology.format": ("auto", "edges"),
+    "gossip.topology.directed": (False,),
     "byzantine.stop": (None,),
     "byzantine.every": (1,),
     "byzantine.per_cohort": (None,),

@@ -11,73 +11,82 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.errors import SettingError
+from fedgen.files.edge_lists import UNUSED, Format, read_edges
 from fedgen.machine.libraries import networkx as nx
 from fedgen.registry import register
 from fedgen.topology.base import Topology
 
-
-def read_graph(path: str | Path) -> nx.Graph:
-    """Read an edge list or a GraphML file, numbering the nodes in the order of their names. Raises SettingError."""
-    graphml = Path(path).suffix.lower() == ".graphml"
-    try:
-        graph = nx.read_graphml(path) if graphml else nx.read_edgelist(path, data=False)
-    except Exception as error:
-        raise SettingError(f"no graph can be read from {str(path)!r} ({type(error).__name__}: {error})") from error
-    if len(graph) == 0:
-        raise SettingError(f"{str(path)!r} holds no edge; write one a line, such as `0 1`")
-    names = sorted(graph, key=_order)
-    return nx.relabel_nodes(graph, {name: number for number, name in enumerate(names)})
+Peer = Annotated[int, Field(ge=0, strict=True)]
 
 
-def _order(name: object) -> tuple[bool, int, str]:
+def _order(name: str) -> tuple[bool, int, str]:
     """Sort numeric names by value, before all others."""
-    text = str(name)
-    return (False, int(text), "") if text.isdecimal() else (True, 0, text)
+    return (False, int(name), "") if name.isdecimal() else (True, 0, name)
 
 
 @register("topology", "file")
 @dataclass(frozen=True, kw_only=True)
 class File(Topology):
-    """The graph of a file: an edge list ("0 1" a line, # begins a comment), or GraphML by the ending .graphml.
+    """The graph of a file: an edge list ("0 1" a line), an adjacency list, or GraphML by the ending .graphml.
 
-    Peers are the file's nodes in the order of their names, numbers by value.  An edge i -> j of a directed GraphML
-    means that peer i contacts peer j (see gossip.protocol).
+    Peers are the file's nodes in the order of their names, numbers by value.  A directed edge i -> j means that peer i
+    contacts peer j (see gossip.protocol).
     """
 
     path: Annotated[
         str, Field(min_length=1, description="the file, in the working directory or beside the experiment file")
     ] = "graph.txt"
     edges: Annotated[
-        tuple[tuple[int, int], ...],
+        tuple[Annotated[tuple[Peer, Peer], Field(strict=False)], ...],
         Field(strict=False, description="the edge list itself; if it is given, the file is not read"),
     ] = ()
+    format: Annotated[
+        Format, Field(description="what a line holds: an edge, or a peer and all its neighbours (adjacency)")
+    ] = "auto"
+    directed: Annotated[bool, Field(description="whether listed edges are directed; GraphML declares that itself")] = (
+        False
+    )
 
     @property
     def _file(self) -> Path:
         places = [Path(self.path), *(Path(folder, self.path) for folder in registry.search_folders())]
         return next((place for place in places if place.is_file()), places[0])
 
-    def has_edge_data(self) -> bool:
-        """Return whether the file gives edges more than their two ends, such as weights, which are not read."""
-        if self.edges or not self._file.is_file():
-            return False
-        read = nx.read_graphml if self._file.suffix.lower() == ".graphml" else nx.read_edgelist
+    def _read(self, peers: int) -> tuple[nx.Graph, list[str]]:
+        """Return the graph with the file's names of the nodes, and the remarks. Raises SettingError."""
         try:
-            return any(data for _, _, data in read(self._file).edges(data=True))
-        except TypeError:  # further columns
-            return True
-        except Exception:  # `read_graph` explains it
-            return False
+            if self._file.suffix.lower() != ".graphml":
+                edges, remarks = read_edges(self._file, peers, self.format)
+                return nx.from_edgelist(edges, nx.DiGraph if self.directed else nx.Graph), remarks
+            graph = nx.read_graphml(self._file)
+        except Exception as error:
+            raise SettingError(f"no graph can be read from {self.path!r}: {error}") from error
+        return graph, [UNUSED] if any(data for _, _, data in graph.edges(data=True)) else []
+
+    def remarks(self, peers: int) -> list[str]:
+        """Say what was assumed about the file, and what of it is unused."""
+        if self.edges:
+            return [] if self.path == File.path else ["it is not read, because gossip.topology.edges is given"]
+        return self._read(peers)[1] if self._file.is_file() else []
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         if self.edges:
-            graph = nx.empty_graph(peers, nx.DiGraph)
+            if (last := max(map(max, self.edges))) >= peers:
+                raise SettingError(
+                    f"gossip.topology.edges names peer {last}, and data.clients is {peers}; peers are numbered from 0"
+                )
+            graph = nx.empty_graph(peers, nx.DiGraph if self.directed else nx.Graph)
             graph.add_edges_from(self.edges)
             return graph
-        graph = read_graph(self._file)
-        if len(graph) != peers:
+        graph, _ = self._read(peers)
+        names = sorted(graph, key=_order)
+        if not names:
+            raise SettingError(f"{self.path!r} holds no edge; write one a line, such as `0 1`")
+        if len(names) != peers:
+            shown = names if len(names) <= 8 else [*names[:4], "...", *names[-4:]]
             raise SettingError(
-                f"gossip.topology.path {self.path!r} holds {len(graph)} peers and data.clients is {peers}; set "
-                f"data.clients = {len(graph)}"
+                f"gossip.topology.path {self.path!r} holds {len(names)} peers ({' '.join(shown)}) and data.clients is "
+                f"{peers}; set data.clients = {len(names)}, or write one edge a line, such as `0 1`. An adjacency list "
+                'may need gossip.topology.format = "adjacency"; an adjacency matrix is not read'
             )
-        return graph
+        return nx.relabel_nodes(graph, {name: number for number, name in enumerate(names)})

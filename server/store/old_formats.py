@@ -117,6 +117,8 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
         False,
         lambda resolved: all(get(resolved, key) for key in ("training.fit", "data.augment")),
     ),
+    "gossip.topology.format": ("edges", lambda resolved: get(resolved, "gossip.topology.name") == "file"),
+    "gossip.topology.directed": (True, lambda resolved: bool(get(resolved, "gossip.topology.edges"))),
     "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),
     "byzantine.attack.raw": (True, lambda resolved: get(resolved, "byzantine.attack.name") == "backdoor"),
 }

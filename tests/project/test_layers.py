@@ -131,7 +131,7 @@ ROOMS: dict[str, set[str]] = {
     "evaluation": {"machine"},
     "tracking": {"files", "settings", "evaluation"},
     "models": {"files", "machine", "settings", "data"},
-    "topology": {"machine", "settings"},
+    "topology": {"files", "machine", "settings"},
     "generative": {"files", "machine", "settings", "models"},
     "training": {"machine", "settings", "models", "generative"},
     "engines": {"machine", "native", "evaluation", "models", "generative", "training"},

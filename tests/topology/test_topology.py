@@ -17,6 +17,7 @@ from fedgen.errors import SettingError
 from fedgen.parameters import Array
 from fedgen.server.cli import main
 from fedgen.settings.experiment import Experiment
+from fedgen.topology.file import File
 from fedgen.topology.graph import Graph, UniformMixing, matrix
 from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.topology.spectrum import effective_neighbours, second_eigenvalue, shrinking
@@ -201,6 +202,62 @@ def test_files(tmp_path: Path) -> None:
         graph("graph.txt", "0 1\n2 3\n", 4)
     with pytest.raises(SettingError, match="holds no edge"):
         graph("graph.txt", "", 4)
+
+
+RING = [(peer, (peer + 1) % 12) for peer in range(12)]
+
+
+def lines(form: str) -> str:
+    return "".join(form.format(i, j, (i - 1) % 12) + "\n" for i, j in RING)
+
+
+@pytest.mark.parametrize(
+    ("text", "remark"),
+    [
+        *((lines(form), "") for form in ("{0} {1}", "{0}, {1}", "{0};{1};\r", '"{0}","{1}"\n', "{0}\t{1} {{}}")),
+        ("% sym\n" + lines("{0:.18e} {1:.18e}"), ""),
+        ("\ufeffA ring of 12\nsource,target\n" + lines("{0},{1}"), "'source target' is taken for a heading"),
+        *((lines("{0} {1} " + data), "are unused") for data in ("0.5", "1", "{{'a': 1, 'b': 2}}")),
+        *((lines(form), "adjacency list") for form in ("{0} {1} {2}", "{0}: {1}, {2}")),
+        ("\n".join(nx.generate_adjlist(nx.Graph(RING))), "adjacency list"),
+    ],
+)
+def test_graph_files_as_people_save_them(text: str, remark: str, tmp_path: Path) -> None:
+    (tmp_path / "graph.csv").write_text(text)
+    topology = File(path=str(tmp_path / "graph.csv"))
+    assert nx.utils.graphs_equal(topology.contacts(12, 0, np.random.default_rng()), nx.Graph(RING))
+    remarks = "; ".join(topology.remarks(12))
+    assert remark in remarks
+    assert bool(remarks) == bool(remark)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("0 1 2\n1 2 3\n2 3 0\n3 0 1\n", 'set gossip.topology.format to "adjacency" or "edges"'),
+        ("0-1\n1-2\n2-3\n", "two peers a line"),
+        ("0 -> 1\n1 -> 2\n2 -> 3\n3 -> 0\n", r"holds 5 peers \(0 1 2 3 ->\)"),
+        ("0 1 0 1\n1 0 1 0\n0 1 0 1\n1 0 1 0\n", "an adjacency matrix is not read"),
+        ("0,1\n#REF!,2\n2,3\n3,0\n", "holds 5 peers"),
+        ("0,1;1,2;2,3\n", "write one edge a line"),
+    ],
+)
+def test_unclear_graph_files_are_refused(text: str, message: str, tmp_path: Path) -> None:
+    (tmp_path / "graph.txt").write_text(text)
+    with pytest.raises(SettingError, match=message):
+        File(path=str(tmp_path / "graph.txt")).contacts(4, 0, np.random.default_rng())
+
+
+def test_listed_edges_are_undirected_unless_they_are_declared_directed() -> None:
+    def inbox(edges: list[list[int]], **more: bool) -> list[int]:
+        gossip = {"topology": {"name": "file", "edges": edges, **more}}
+        experiment = Experiment(data={"clients": 3}, federation={"mode": "gossip"}, gossip=gossip)
+        return [*network_of(experiment).graph(0).inbox(0).tolist()]
+
+    assert inbox([[0, 1], [1, 2], [2, 0]]) == [1, 2]
+    assert inbox([[0, 1], [1, 2], [2, 0]], directed=True) == [2]
+    with pytest.raises(SettingError, match="names peer 3"):
+        inbox([[1, 2], [2, 3]])
 
 
 @pytest.mark.parametrize("peers", [2, 12, 16, 30])

@@ -125,7 +125,8 @@ def offer_of(experiment: Experiment, dataset: Dataset, begins: bool = False) -> 
     if decided.gossip.topology.name == "file":  # only the server has the file
         network = network_of(decided)
         graph = network.topology.contacts(network.peers, 0, np.random.default_rng())
-        neutral["gossip"] = {"topology": {"name": "file", "edges": sorted(graph.to_directed().edges)}}
+        edges = sorted(graph.to_directed().edges)
+        neutral["gossip"] = {"topology": {"name": "file", "edges": edges, "directed": graph.is_directed()}}
     text = experiment_file.dump(decided.replace(**neutral))
     schema = dataset.schema
     return Offer(

@@ -75,6 +75,17 @@ def test_peers_come_to_the_models_of_the_simulation(tables: Any, joined: Any, tm
 
 
 @pytest.mark.extra
+def test_sites_get_the_edges_of_a_directed_graph_file(joined: Any, tmp_path: Path) -> None:
+    peers = len(sites.NAMES)
+    (path := tmp_path / "graph.txt").write_text("".join(f"{peer} {(peer + 1) % peers}\n" for peer in range(peers)))
+    asked = experiment(**{**RING, "gossip": {"topology": {"name": "file", "path": str(path), "directed": True}}})
+    run(asked, tmp_path / "simulated")
+    transport = joined(sites.shared_out(asked, tmp_path))
+    assert played(asked, tmp_path, sites.sites_file(tmp_path)).records[-1].messages == peers
+    assert torch.equal(own_model(transport, sites.NAMES[0]), models(tmp_path / "simulated")[0])
+
+
+@pytest.mark.extra
 def test_a_gossip_goes_on_after_everybody_has_died(joined: Any, tmp_path: Path) -> None:
     asked = experiment(**RING)
     run(asked.replace(federation={"rounds": 5}), tmp_path / "simulated")
