@@ -282,7 +282,7 @@ def _merge_each(agreement: Agreement, merge: Merge, peers: Receivers, admitted: 
         if result.memory:
             memories[receiver] = result.memory
         byzantine = agreement.byzantine_among(context.clients, merge.round)
-        trust = trust_in(byzantine, result.coefficients)
+        trust = trust_in(byzantine, result.trust)
         if agreement.experiment.byzantine.clients:
             trust |= exclusion_scores(result, byzantine)
         reported.append(result.diagnostics | Diagnostics(scalars=trust))

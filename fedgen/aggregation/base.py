@@ -82,8 +82,9 @@ class RuleWrapper(BaseRule):
 
     @property
     def has_memory(self) -> bool:
-        """Whether `aggregate` updates a memory, so that `gram_weights` cannot replace it."""
-        return isinstance(self.inner, RuleWrapper) and self.inner.has_memory
+        """Whether `aggregate` may update a memory, as custom code may, so that `gram_weights` cannot replace it."""
+        is_custom = not self.inner.aggregate.__module__.startswith("fedgen.")
+        return is_custom or (isinstance(self.inner, RuleWrapper) and self.inner.has_memory)
 
 
 def check_finite(finite: Array) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, ClassVar
 
@@ -76,7 +76,7 @@ class DeltaSum(RuleWrapper):
         share = np.array([context.share])
         merged = own_model.add(inner.aggregate, alpha=context.share)
         self._sum(merged, own_model, np.array([float(len(weights))]), share, context.layout)
-        return replace(inner, aggregate=(merged - own_model)[0] / context.share, coefficients=None)
+        return inner.with_aggregate((merged - own_model)[0] / context.share)
 
     def _sum(self, merged: Tensor, own_models: Tensor, received: Array, share: Array, layout: Layout) -> None:
         """Add the summed updates in place to merged[k, d] = own + share * (A - own), for received[k] messages."""

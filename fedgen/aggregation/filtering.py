@@ -53,6 +53,14 @@ def cosines(gram: Array) -> Array:
     return similarities
 
 
+def with_all_rows(aggregation: Aggregation, kept: Tensor) -> Aggregation:
+    """Extend the coefficients and per-row diagnostics of the rows kept bool[n] with zeros for the others."""
+    return aggregation.for_rows(
+        lambda values: for_all_rows(values, kept),
+        lambda by_row: {name: for_all_rows(values, kept) for name, values in by_row.items()},
+    )
+
+
 def exclusion_scores(aggregation: Aggregation, byzantine: Tensor) -> Tensors:
     """Return the number of excluded clients, with precision and recall against byzantine bool[n] where defined.
 
@@ -62,7 +70,7 @@ def exclusion_scores(aggregation: Aggregation, byzantine: Tensor) -> Tensors:
     >>> {name: float(value) for name, value in scores.items()}
     {'excluded': 2.0, 'exclusion_precision': 0.5, 'exclusion_recall': 1.0}
     """
-    named, coefficients = aggregation.diagnostics.by_row.get(EXCLUDED), aggregation.coefficients
+    named, coefficients = aggregation.diagnostics.by_row.get(EXCLUDED), aggregation.trust
     if named is not None and named.shape == byzantine.shape:
         excluded = on_host(named).bool()
     elif coefficients is not None:

@@ -13,7 +13,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
-from fedgen.aggregation.filtering import EXCLUDED, for_all_rows
+from fedgen.aggregation.filtering import EXCLUDED, for_all_rows, with_all_rows
 from fedgen.aggregation.sketches import CountSketch, KnownGram, fold, sketches_and_gram, slice_sketch_width
 from fedgen.contracts import Aggregation, Columns, Context, GramWeights, Rows, Rule
 from fedgen.machine.device import on_host
@@ -90,13 +90,12 @@ class History(RuleWrapper):
             chosen = KnownGram(chosen, gram[kept][:, kept])
         else:
             sketches = fold(on_host(rows.map(sketch).collect()))
-        inner = self.inner.aggregate(chosen, weights[kept], inside)
-        by_row = {name: for_all_rows(values, kept) for name, values in inner.diagnostics.by_row.items()}
-        coefficients = None if inner.coefficients is None else for_all_rows(inner.coefficients, kept)
-        if EXCLUDED in by_row or coefficients is None:
+        inner = with_all_rows(self.inner.aggregate(chosen, weights[kept], inside), kept)
+        by_row = dict(inner.diagnostics.by_row)
+        if EXCLUDED in by_row or inner.trust is None:
             by_row[EXCLUDED] = ~kept | on_host(by_row.get(EXCLUDED, ~kept)).bool()
         memory = inner.memory | self._remember(sketches, context)
-        return Aggregation(inner.aggregate, coefficients, memory, replace(inner.diagnostics, by_row=by_row))
+        return replace(inner, memory=memory, diagnostics=replace(inner.diagnostics, by_row=by_row))
 
     def _select(self, context: Context) -> tuple[Tensor, Context]:
         """Return the mask bool[n] of the rows to aggregate, which earlier rounds alone decide, and their context."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
@@ -12,8 +13,10 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, RuleWrapper, Weighing, finite_gram, squared_distances
+from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows, Rule
-from fedgen.parameters import Array
+from fedgen.machine.device import on_host
+from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.rows import Combine
 
@@ -37,10 +40,26 @@ class MixingWrapper(RuleWrapper, GramRule):
         context = self.inside(mixing, context)
         if isinstance(self.inner, GramRule):
             inner = self.inner.weigh(mixed, shares, context)
-            return Weighing(mixing.T @ inner.coefficients, inner.by_row if _alone(mixing) else {})
+            return Weighing(mixing.T @ inner.coefficients, self._for_senders(inner.by_row, mixing))
         coefficients = self.inner.gram_weights()
         assert coefficients is not None
         return Weighing(mixing.T @ coefficients(torch.from_numpy(mixed), torch.from_numpy(shares), context).numpy())
+
+    def places(self, mixing: Array) -> Array:
+        """Return int64[n], the mixed row that stands for each row."""
+        return np.arange(mixing.shape[1]) if len(mixing) == mixing.shape[1] else np.asarray(mixing.argmax(0))
+
+    def _for_senders(self, by_row: Mapping[str, Array], mixing: Array) -> dict[str, Array]:
+        """Convert diagnostics {name: [k]} of the mixed rows to [n].
+
+        A row is excluded if no kept mixed row contains it. Values of rows that mix several senders are named
+        "mixed_...", because they do not describe what one client sent.
+        """
+        prefix = "mixed_" if np.count_nonzero(mixing) > len(mixing) else ""
+        converted = {prefix + name: values[self.places(mixing)] for name, values in by_row.items() if name != EXCLUDED}
+        if EXCLUDED in by_row:
+            converted[EXCLUDED] = ~mixing[by_row[EXCLUDED] == 0].any(0)
+        return converted
 
     def inside(self, mixing: Array, context: Context) -> Context:
         return context
@@ -61,10 +80,12 @@ class MixingWrapper(RuleWrapper, GramRule):
         mixed = rows.map(Combine(torch.from_numpy(mixing)))
         shares = torch.from_numpy(self.shares(mixing, weights.numpy()))
         inner = self.inner.aggregate(mixed, shares, self.inside(mixing, context))
-        diagnostics = inner.diagnostics if _alone(mixing) else replace(inner.diagnostics, by_row={})
-        if inner.coefficients is None:
-            return replace(inner, diagnostics=diagnostics)
-        return replace(inner, coefficients=torch.from_numpy(mixing.T) @ inner.coefficients, diagnostics=diagnostics)
+
+        def for_senders(by_row: Tensors) -> Tensors:
+            arrays = {name: on_host(values).numpy() for name, values in by_row.items()}
+            return {name: torch.from_numpy(values) for name, values in self._for_senders(arrays, mixing).items()}
+
+        return inner.for_rows(torch.from_numpy(mixing.T).matmul, for_senders)
 
 
 @register("rule_wrapper", "nnm")
@@ -117,6 +138,9 @@ class Bucketing(MixingWrapper):
             mixing[place, bucket] = 1 / len(bucket)
         return mixing
 
+    def places(self, mixing: Array) -> Array:
+        return np.asarray(mixing.argmax(0))
+
     def inside(self, mixing: Array, context: Context) -> Context:
         return replace(context, clients=torch.arange(len(mixing)))
 
@@ -163,11 +187,6 @@ class AdaptiveClipping(Clipping):
         n = len(gram)
         clipped = 2 * context.f * (n - context.f) // n
         return _clip_factors(lengths, float(np.sort(lengths)[n - 1 - clipped]))
-
-
-def _alone(mixing: Array) -> bool:
-    """Whether every mixed row is a multiple of one row, so that diagnostics by row remain valid."""
-    return bool(np.count_nonzero(mixing) <= len(mixing))
 
 
 def _clip_factors(lengths: Array, radius: float) -> Array:

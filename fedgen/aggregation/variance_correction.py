@@ -173,9 +173,7 @@ class VarianceCorrection(RuleWrapper):
             )
         first = {name: value[0] for name, value in correction.items()}
         return replace(
-            inner,
-            aggregate=(model - reference)[0] / context.share,
-            coefficients=None,
+            inner.with_aggregate((model - reference)[0] / context.share),
             memory={**inner.memory, DRIFT: first.pop(DRIFT)},
             diagnostics=inner.diagnostics | Diagnostics(by_weight=first),
         )

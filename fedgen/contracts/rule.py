@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Protocol, Self
 
 import numpy as np
@@ -211,12 +211,46 @@ class Aggregation:
         coefficients: float64[n] with aggregate = coefficients @ rows, if the aggregate is such a combination.
         memory: The state that the rule receives in its next call.
         diagnostics: Values for the log.
+        inner_coefficients: float64[n], the coefficients of an inner rule whose aggregate a wrapper has changed.
     """
 
     aggregate: Tensor
     coefficients: Tensor | None = None
     memory: Tensors = field(default_factory=dict)
     diagnostics: Diagnostics = field(default_factory=Diagnostics)
+    inner_coefficients: Tensor | None = None
+
+    @property
+    def trust(self) -> Tensor | None:
+        """The coefficients float64[n] that the log shows: those of the aggregate, or else of the inner rule."""
+        return self.inner_coefficients if self.coefficients is None else self.coefficients
+
+    def with_aggregate(self, aggregate: Tensor) -> Aggregation:
+        """Replace the aggregate, as a wrapper does that corrects the result of its inner rule.
+
+        Args:
+            aggregate: [d], which need not be a combination of the rows.
+
+        Returns:
+            The result with the same memory and diagnostics, and with the coefficients as `inner_coefficients`.
+        """
+        return replace(self, aggregate=aggregate, coefficients=None, inner_coefficients=self.trust)
+
+    def for_rows(self, coefficients: Callable[[Tensor], Tensor], by_row: Callable[[Tensors], Tensors]) -> Aggregation:
+        """Convert the result for k rows to one for the n rows from which those were selected or mixed.
+
+        Args:
+            coefficients: Maps coefficients [k] to [n].
+            by_row: Maps the diagnostics {name: [k]} to {name: [n]}.
+
+        Returns:
+            The result with the same aggregate and memory.
+        """
+        own, inner = (
+            None if each is None else coefficients(each) for each in (self.coefficients, self.inner_coefficients)
+        )
+        diagnostics = replace(self.diagnostics, by_row=by_row(self.diagnostics.by_row))
+        return replace(self, coefficients=own, inner_coefficients=inner, diagnostics=diagnostics)
 
     def __post_init__(self) -> None:
         if isinstance(self.diagnostics, Mapping):

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, decide
-from fedgen.aggregation.filtering import for_all_rows
+from fedgen.aggregation.filtering import with_all_rows
 from fedgen.clients.cohort import honest_among
-from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Diagnostics, Inbox, Rule
+from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.privacy.release import Leaving, Release
@@ -80,7 +80,7 @@ class RowDerivation:
             )
         leaving = replace(leaving, clients=decision.context.clients, weights=decision.weights)
         made = self._apply_release(decision.aggregation, leaving)
-        self.last = _pad_refused(made, decision.admission.mask) if reasons else made
+        self.last = with_all_rows(made, decision.admission.mask) if reasons else made
         return self.last
 
     def _aggregate_group(self, derived: Derived, members: Tensor) -> Aggregation:
@@ -109,15 +109,6 @@ class RowDerivation:
             if client not in self.refused:
                 self.refused[client] = reason
                 self.refuse(client, reason)
-
-
-def _pad_refused(aggregation: Aggregation, mask: Tensor) -> Aggregation:
-    """Extend the coefficients and per-row diagnostics with zeros for the refused rows."""
-    diagnostics = aggregation.diagnostics
-    by_row = {name: for_all_rows(values, mask) for name, values in diagnostics.by_row.items()}
-    coefficients = None if aggregation.coefficients is None else for_all_rows(aggregation.coefficients, mask)
-    diagnostics = Diagnostics(diagnostics.scalars, by_row, diagnostics.by_weight)
-    return replace(aggregation, coefficients=coefficients, diagnostics=diagnostics)
 
 
 def leaving_of(session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor) -> Leaving:

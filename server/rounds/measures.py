@@ -334,14 +334,14 @@ def note_trust(session: Session, clients: Tensor, aggregation: Aggregation | Non
     """Log the rule's coefficients and diagnostics. Return its scalars and the mean coefficients in units of 1 / n."""
     if aggregation is None or session.federation.rule.linear:  # of a linear rule the weights alone decide
         return {}
-    if aggregation.coefficients is None and not aggregation.diagnostics.all:
+    if aggregation.trust is None and not aggregation.diagnostics.all:
         return {}
     details: dict[str, Json] = {name: value.tolist() for name, value in aggregation.diagnostics.all.items()}
-    if aggregation.coefficients is not None:
-        details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.coefficients.tolist()]
+    if aggregation.trust is not None:
+        details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.trust.tolist()]
     session.journal.event("aggregated", session.run_state.round, clients=clients.tolist(), **details)
     byzantine = session.federation.byzantine_among(clients, session.run_state.round)
-    values = aggregation.diagnostics.scalars | trust_in(byzantine, aggregation.coefficients)
+    values = aggregation.diagnostics.scalars | trust_in(byzantine, aggregation.trust)
     if session.federation.experiment.byzantine.clients:
         values |= exclusion_scores(aggregation, byzantine)
     return {name: float(value) for name, value in values.items()}
