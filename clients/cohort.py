@@ -302,7 +302,12 @@ def sent_by(
         return update.rows, weights
     context = agreement.context(reference, layout, block.clients, training.round)
     view = view_of(agreement, context, weights, start=start)
-    rows, weights, _ = apply_attack(agreement, LocalRows(update.rows, agreement.slice_width), view)
+    rows, weights, memory = apply_attack(agreement, LocalRows(update.rows, agreement.slice_width), view)
+    if memory and not agreement.attacks_inboxes("train"):  # each inbox has a memory
+        raise FedgenError(
+            f"{type(attack).__name__}.corrupt returns a memory, which only an omniscient attack keeps between rounds, "
+            "because others run once per block; set omniscient = True in the class, or return view.memory"
+        )
     return as_sent(rows.collect(), layout.dtype), weights
 
 

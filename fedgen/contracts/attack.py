@@ -26,7 +26,7 @@ class View:
         weights: [n], the aggregation weights.
         context: What the aggregation rule knows about these rows.
         rule: The aggregation rule of the run.
-        memory: The memory that this attack returned in the last round.
+        memory: The memory that this attack returned in the last round. An attack that sees single blocks has none.
         receiver: The peer that receives these rows, if Byzantine peers send each neighbour a different model.
         start: [n, d], the models from which training started, if the rows are models rather than updates.
     """
@@ -71,7 +71,8 @@ class Attack:
             view: The knowledge of the attacker.
 
         Returns:
-            The rows and the weights as they are sent, and the attack's memory for the next round.
+            The rows and the weights as they are sent, and the attack's memory for the next round. The memory must be
+            empty if the attack sees one block at a time.
         """
         return rows, view.weights, view.memory
 
