@@ -9,6 +9,7 @@ from contextlib import suppress
 from math import isfinite, sqrt
 from pathlib import Path
 
+from fedgen import registry
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import Exam
@@ -24,6 +25,7 @@ from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.run_folder import read_object
+from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import State
 
@@ -138,6 +140,9 @@ def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | Non
         return verdict
     if any(value > 0.5 for name, value in tstr.items() if "worst" in name):
         return Verdict("holds")
+    objective = name_of(federation.experiment.model.params.get("objective"))
+    if objective and not registry.declared_class("objective", str(objective)).conditional:
+        return Verdict("untested", "its objective is unconditional")
     return Verdict(
         "fails",
         f"classifiers trained on its samples are correct for {100 * accuracy:.1f} % of real ones, no better than the "

@@ -23,6 +23,7 @@ from fedgen.server.store.journal import read_lines
 from fedgen.tracking.record import Outcomes, RoundRecord, Traffic
 
 GAN = {"model": {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}, "training": {"method": "fedsyn"}}
+UNCONDITIONAL = {**GAN, "model": {**GAN["model"], "objective": "unconditional"}}
 GOSSIP = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}}
 GAUSSIAN = {
     "model": {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 8},
@@ -68,6 +69,7 @@ def tstr(accuracy, worst=0.0, spread=1.0):
         ([54, 6], GAN, tstr(1.0, 1.0), "not_learned", "holds"),
         ([54, 6], GAN, tstr(0.85, 0.83), "not_learned", "holds"),
         ([58, 2], GAN, tstr(0.9), "not_learned", "untested"),
+        ([30, 30], UNCONDITIONAL, tstr(0.5), "not_learned", "untested"),
         ([60, 0], GAN, tstr(1.0, 1.0), "not_learned", "untested"),
         ([60], GAN, {"finite": 1.0, "spread": 0.02}, "collapsed", "fails"),
         ([30, 30], GAN, tstr(1.0, 1.0, spread=0.02), "collapsed", "fails"),
