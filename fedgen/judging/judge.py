@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, TypeVar
+from warnings import warn
 
 import torch
 from torch import Tensor
@@ -68,6 +69,14 @@ def judge(
     Raises:
         SettingError: The data sets do not match each other.
     """
+    of_samples = {
+        "classifiers": tuple(classifiers) != ("knn", "logistic"),
+        "standardise": standardise,
+        "encoder": encoder,
+    }
+    kind, foreign = ("samples", {"label": label}) if isinstance(synthetic, tuple) else ("tables", of_samples)
+    if unused := [name for name, given in foreign.items() if given]:
+        warn(f"judge: {' and '.join(unused)} cannot be used with {kind}; leave that out", stacklevel=2)
     if not isinstance(synthetic, tuple):
         return registry.tables().judge(synthetic, real, test, label)
     if isinstance(real, tuple) and isinstance(test, tuple):

@@ -154,7 +154,10 @@ def study_of(
         )
         left = [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)]
         keys = [*settings_of(tables.get("sweep", {})), *(key for run in runs for key in run.experiment.old.keys)]
-        runner.run(first.experiment.name, runs, left, [f"note: {note}" for note in OldKeys(old_keys(keys)).notes()])
+        notes = [*OldKeys(old_keys(keys)).notes()]
+        if table.select and table.select.rounds and parts > 1:
+            notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
+        runner.run(first.experiment.name, runs, left, [f"note: {note}" for note in notes])
         if table.select and table.select.rounds and parts == 1 and not interrupt.requested:
             chosen = _continued_runs(Study.open(folder), runs, table.select)
             runner.run("chosen runs", chosen, [run for run in chosen if not is_done(folder, run)])
