@@ -124,6 +124,7 @@ def parser() -> Parser:
     resume.add_argument("folder", metavar="RUN", help="the run folder")
     resume.add_argument("--rounds", type=int, metavar="N", help="a new, larger number of rounds")
     resume.add_argument("--accept-code", action="store_true", help="resume although one of your modules has changed")
+    resume.add_argument("--experiment", metavar="FILE", help="resume only if the run began with this experiment file")
     _add_run_options(resume)
 
     add_study_commands(partial(_command, commands))
@@ -309,11 +310,17 @@ def _search_path_beside(path: Path) -> tuple[str, ...]:
 
 
 def _resume(parsed: argparse.Namespace) -> int:
+    from fedgen.server.run.resubmission import check_same_file, new_overrides
     from fedgen.server.run.start import resume
+
+    if parsed.experiment is not None:
+        for note in check_same_file(Path(parsed.folder), Path(parsed.experiment), _overrides(parsed)):
+            print(f"note: {note}", file=sys.stderr)
+    overrides = new_overrides(Path(parsed.folder), _overrides(parsed))
 
     def live(observers: list[Observer]) -> Result:
         again = partial(resume, parsed.folder, rounds=parsed.rounds, accept_code=parsed.accept_code)
-        return again(overrides=_overrides(parsed), observers=observers)
+        return again(overrides=overrides, observers=observers)
 
     return _report_end(parsed, live)
 

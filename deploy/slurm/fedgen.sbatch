@@ -17,15 +17,48 @@ set -euo pipefail
 experiment=${1:?usage: sbatch fedgen.sbatch EXPERIMENT.toml FOLDER}
 folder=${2:?usage: sbatch fedgen.sbatch EXPERIMENT.toml FOLDER}
 
+refuse() {
+    echo "fedgen.sbatch: $*" >&2
+    exit 2
+}
+
+# The first job array decides how a study is divided, so that a task which is submitted again alone has the same share.
+choose_part() {
+    local first=$SLURM_ARRAY_TASK_MIN step=${SLURM_ARRAY_TASK_STEP:-1} earlier
+    parts=$SLURM_ARRAY_TASK_COUNT
+    earlier=$(find "$folder" -maxdepth 1 -name 'part-*' 2> /dev/null | wc -l) || true
+    if [ ! -f "$folder/array" ]; then
+        local last=$((first + (parts - 1) * step))
+        if ((${SLURM_ARRAY_TASK_MAX:-$last} != last || (earlier > 0 && (parts == 1 || parts < earlier)))); then
+            refuse "this job array does not show how $folder is divided; submit the whole array, such as --array=1-8"
+        fi
+        mkdir -p "$folder"
+        echo "$first $step $parts" > "$folder/array.$SLURM_ARRAY_TASK_ID"
+        mv "$folder/array.$SLURM_ARRAY_TASK_ID" "$folder/array"
+    fi
+    read -r first step parts < "$folder/array"
+    number=$(((SLURM_ARRAY_TASK_ID - first) / step + 1))
+    local array="--array=$first-$((first + (parts - 1) * step)):$step"
+    if ((SLURM_ARRAY_TASK_ID != first + (number - 1) * step || number < 1 || number > parts)); then
+        refuse "$folder is divided by $array, which has no task $SLURM_ARRAY_TASK_ID; submit its tasks, or name a new folder"
+    fi
+    if ((SLURM_ARRAY_TASK_COUNT != parts)); then
+        echo "note: $folder is divided by $array; this task executes part $number of $parts" >&2
+    fi
+}
+
 # Start a study if the file has a [sweep] table, and otherwise a run. Repeating the command resumes it.
 if grep -Eq '^ *\[+ *sweep' "$experiment"; then
     launch=(fedgen sweep "$experiment" --out "$folder" "${@:3}")
     if [ -n "${SLURM_ARRAY_TASK_ID:-}" ]; then # each job of an array executes its share of the runs
-        number=$(((SLURM_ARRAY_TASK_ID - SLURM_ARRAY_TASK_MIN) / ${SLURM_ARRAY_TASK_STEP:-1} + 1))
-        launch=(fedgen sweep "$experiment" --out "$folder/part-$number" --part "$number/$SLURM_ARRAY_TASK_COUNT" "${@:3}")
+        choose_part
+        launch=(fedgen sweep "$experiment" --out "$folder/part-$number" --part "$number/$parts" "${@:3}")
     fi
 elif [ -f "$folder/resolved.toml" ]; then # it has a checkpoint, from which a stopped or requeued job resumes
-    launch=(fedgen resume "$folder")
+    launch=(fedgen resume "$folder" "${@:3}")
+    if ((${SLURM_RESTART_COUNT:-0} == 0)); then # a requeued job continues although the file has been edited since
+        launch+=(--experiment "$experiment")
+    fi
 else
     launch=(fedgen run "$experiment" --out "$folder" "${@:3}")
 fi

@@ -100,9 +100,12 @@ class Recorded:
             changes = {"runtime.data_dir": moved, **changes}
         experiment = self._load_resolved(changes)
         if experiment.identity != planned.identity:
+            differing = [key for key in changes if get(experiment.decisive, key) != get(planned.decisive, key)]
+            which = "".join(f"{key} = {changes[key]} differs; " for key in differing)
             raise SettingError(
-                f"{path} and --set no longer describe the experiment this run began with; only [runtime], [tracking], "
-                "the name, privacy.epsilon_budget and a larger --rounds may change: start a new run for anything else"
+                f"{path} and --set no longer describe the experiment this run began with; {which}only [runtime], "
+                "[tracking], the name, privacy.epsilon_budget and a larger --rounds may change: start a new run for "
+                "anything else"
             )
         if experiment.federation.rounds < planned.federation.rounds:
             raise SettingError(

@@ -188,7 +188,7 @@ def slurm_job(
     own |= given or {}
     path = {"PATH": f"{folder}:{os.environ['PATH']}"}
     command = ["bash", str(DEPLOY / "slurm/fedgen.sbatch"), experiment, "run", *own.pop("OPTIONS", "").split()]
-    return subprocess.Popen(command, env={**os.environ, **own, **path}, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(command, env={**os.environ, **own, **path}, stderr=subprocess.PIPE, text=True, cwd=folder)
 
 
 def test_a_slurm_job_ends_if_ray_does_not_start(tmp_path: Path) -> None:
@@ -214,6 +214,34 @@ def test_a_slurm_job_plays_a_study_or_its_share(tmp_path: Path, given: dict[str,
     job = slurm_job(tmp_path, given, str(study), srun="exit 1", ray="exit 1", fedgen=f'echo "$@" > {told}')
     assert job.communicate(timeout=60) == (None, "")
     assert (job.returncode, told.read_text()) == (0, f"sweep {study} {said}\n")
+
+
+def test_a_task_that_is_submitted_again_keeps_its_share(tmp_path: Path) -> None:
+    (tmp_path / "study.toml").write_text("[sweep]\nseeds = 9\n")
+
+    def submit(task: int, first: int, last: int, count: int, step: int = 1) -> str:
+        values = {"ID": task, "MIN": first, "MAX": last, "COUNT": count, "STEP": step}
+        given = {f"SLURM_ARRAY_TASK_{name}": str(value) for name, value in values.items()}
+        job = slurm_job(tmp_path, given, "study.toml", fedgen='mkdir -p "$4"; echo "$@" >&2')
+        return str(job.communicate(timeout=60)[1])
+
+    assert "submit the whole array" in submit(3, 1, 7, 3), "--array=1,3,7"
+    assert submit(2, 0, 6, 4, 2).endswith("--out run/part-2 --part 2/4\n")
+    assert submit(6, 6, 6, 1).endswith("--out run/part-4 --part 4/4\n")
+    assert submit(4, 0, 6, 3).endswith("--out run/part-3 --part 3/4\n")
+    assert all("--array=0-6:2, which has no task" in submit(task, task, task, 1) for task in (3, 8))
+    (tmp_path / "run/array").unlink()  # as in the folders of earlier versions
+    assert "submit the whole array" in submit(6, 6, 6, 1)
+
+
+@pytest.mark.parametrize(("restarts", "file"), [("0", " --experiment own.toml"), ("1", "")])
+def test_a_job_that_is_submitted_again_passes_its_arguments_on(restarts: str, file: str, tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    for name in ("own.toml", "run/resolved.toml"):
+        (tmp_path / name).touch()
+    given = {"OPTIONS": "--set a=b", "SLURM_RESTART_COUNT": restarts}
+    job = slurm_job(tmp_path, given, "own.toml", srun="exec sleep 30", ray="true", fedgen='echo "$@" >&2')
+    assert job.communicate(timeout=60)[1].startswith(f"resume run --set a=b{file} --address")
 
 
 def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(tmp_path: Path) -> None:

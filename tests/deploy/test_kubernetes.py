@@ -198,4 +198,4 @@ def test_only_a_run_that_is_not_over_is_played_again(code: int, told: int, tmp_p
     assert (began, file, others) == ("run", f"{tmp_path}/experiment.toml", ["--set", "a=b"])
     Path(folder).mkdir(parents=True)
     (Path(folder) / "resolved.toml").touch()
-    assert play() == f"resume {folder}"
+    assert play() == f"resume {folder} --set a=b"

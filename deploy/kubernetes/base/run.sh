@@ -3,7 +3,7 @@
 file=$(dirname "$0")/experiment.toml
 folder=${RUNS:-/runs}/$(sha256sum "$file" | cut -c 1-12) # each experiment has its own
 if [ -f "$folder/resolved.toml" ]; then
-    fedgen resume "$folder"
+    fedgen resume "$folder" "$@"
 else
     fedgen run "$file" --out "$folder" "$@"
 fi
