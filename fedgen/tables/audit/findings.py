@@ -147,7 +147,7 @@ class AttackFinding:
             return Verdict("fails", "who is in the data" if self.attack == "membership" else f"whether {self.secret}")
         visible = hypot(self.margin, max(self.others_margin, self.without_margin))
         if not visible <= WIDEST:
-            return Verdict("untested", "there are too few people with a valid score")
+            return Verdict("untested", "too few people have a valid score for a leak to stand out")
         if max(self.others or 0.0, self.without) + visible >= 1:
             return Verdict("untested", "the value can be guessed as well for people who are not in the data")
         return Verdict("holds")

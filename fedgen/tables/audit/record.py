@@ -15,7 +15,7 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.server.words import format_count, join_words
+from fedgen.server.words import format_count, join_words, upper_first
 from fedgen.tables.audit.findings import AttackFinding, Copies, MeasuredNoise, Planted
 from fedgen.tables.audit.membership_inference import NeighbouringDatasets
 
@@ -42,13 +42,18 @@ def _sum_up(about: str, tests: Sequence[Verdict], remedy: str) -> AuditVerdict:
     if worst.fails:
         return AuditVerdict(about, False, f"It reveals about individuals: {join_words(reasons)}.", remedy)
     if worst.untested:
-        untested = sum(test.untested for test in tests)
-        sentence = f"{untested} of {format_count(len(tests), 'attack')} could not be tested: {'; '.join(reasons)}."
+        sentence = f"{upper_first(_describe_untested(tests))}."
         advice = "No leak was found, but one could have gone unseen. Hold out more people, or rely on a small epsilon."
         return AuditVerdict(about, None, sentence, advice)
     sentence = f"{format_count(len(tests), 'attack')} learned nothing about individuals."
     advice = "Nothing that was tried speaks against it; what that does not prove is below."
     return AuditVerdict(about, True, sentence, advice)
+
+
+def _describe_untested(tests: Sequence[Verdict]) -> str:
+    reasons = [test.reason for test in tests if test.untested]
+    which = "the attack" if len(tests) == 1 else f"{len(reasons)} of {len(tests)} attacks"
+    return f"{which} could not be tested, as {join_words(dict.fromkeys(reasons))}"
 
 
 def _it(what: What) -> str:
@@ -142,10 +147,9 @@ class Audit:
         behind = [finding.leak for finding in self.findings if not finding.published]
         what = self.released.what
         tests = [*self._tests(published=True), *self._tests(published=False)]
-        untested = [test.reason for test in tests if test.untested]
-        if untested and not any(test.fails for test in tests):
-            count = f"{len(untested)} of {format_count(len(tests), 'attack')}"
-            sentence = f"No leak was found, but {count} could not be tested: {untested[0]}"
+        untested = sum(test.untested for test in tests)
+        if worst_of(tests).untested and untested:
+            sentence = f"No leak was found, but {_describe_untested(tests)}"
             return f"{sentence}; {self.lack}" if self.lack else sentence
         if len(leaks) == 1:
             sentence = f"The attack on the {what} learned {'' if leaks[0] else 'nothing '}about individuals"
@@ -156,7 +160,7 @@ class Audit:
         if self.copies is not None and self.copies.leak:
             sentence += "; rows repeat people"
         if untested:
-            sentence += f"; {len(untested)} could not be tested"
+            sentence += f"; {untested} could not be tested"
         return f"{sentence}; {self.lack}" if self.lack else sentence
 
     @property
@@ -174,7 +178,7 @@ class Audit:
         messages = "sums" if behind else "updates"
         only, also = f"If you share only the {what}", f"If others also see the {messages} behind {_it(what)}"
         if self.lack:
-            lack = f"{self.lack[:1].upper()}{self.lack[1:]}."
+            lack = f"{upper_first(self.lack)}."
             advice = "Share nothing: there is less noise than the ledger's guarantee requires."
             return AuditVerdict(only, False, lack, advice), AuditVerdict(also, False, lack, advice)
         published = _sum_up(
