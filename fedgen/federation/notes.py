@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.aggregation.base import RuleWrapper
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.idle import Idle
@@ -90,11 +91,15 @@ def _unused_aggregate(federation: Federation) -> str:
     """Name a subclass of a rule whose `aggregate` is bypassed by a shortcut that it inherits."""
     rule, batched = federation.rule, federation.mixes and federation.experiment.merges_models
     shortcut = "batched" if batched else "linear" if rule.linear else ""
-    defining = next(each for each in type(rule).__mro__ if {"aggregate", shortcut} & vars(each).keys())
-    if not shortcut or shortcut in vars(defining):
-        return ""
-    remedy = "define batched() to return None" if batched else "set linear = False in the class"
-    return f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; to use it, {remedy}"
+    rules = [rule]
+    while batched and isinstance(rules[-1], RuleWrapper):
+        rules.append(rules[-1].inner)
+    for each in rules if shortcut else ():
+        defining = next((base for base in type(each).__mro__ if {"aggregate", shortcut} & vars(base).keys()), None)
+        if defining is not None and shortcut not in vars(defining):
+            remedy = "define batched() to return None" if batched else "set linear = False in the class"
+            return f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; {remedy}"
+    return ""
 
 
 def _auto_rule_note(federation: Federation) -> str:
