@@ -187,7 +187,7 @@ def test_modules_are_copied_rather_than_initialised_anew(tmp_path: Path) -> None
         changed = experiment(model={"name": f"{__name__}:{module.__name__}"}, training={"engine": "sequential"})
         results[module] = run(changed, tmp_path / module.__name__).sha256, Counted.times
     assert results[Counted][0] == results[Locked][0]
-    assert results[Counted][1] <= 5 < results[Locked][1]
+    assert results[Counted][1] <= 6 < results[Locked][1]  # the sixth is the saved model, loaded to be scored
 
 
 def own(name: str, folder: Path, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
