@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedgen.tracking.record import Event, RoundRecord
 from fedgen.tracking.result import Result
+from fedgen.tracking.usage import ClusterUsage
 
 if TYPE_CHECKING:
     from fedgen.settings.experiment import Experiment
@@ -34,6 +35,7 @@ class Plan:
         note: Sends a message to the user, through the `note` method of all observers.
         blocks_waiting: Returns the number of blocks of the current step without a result. Any thread may call it.
         round_s: The estimated seconds per round, from a trial of a few steps; 0 if unknown.
+        usage: Returns this process's totals by Ray worker, and its time outside rounds. Any thread may call it.
     """
 
     experiment: Experiment
@@ -47,6 +49,7 @@ class Plan:
     note: Callable[[str], None] = field(default=discard_note, repr=False, compare=False)
     blocks_waiting: Callable[[], int] = field(default=int, repr=False, compare=False)
     round_s: float = 0.0
+    usage: Callable[[], ClusterUsage] = field(default=ClusterUsage, repr=False, compare=False)
 
     @property
     def title(self) -> str:

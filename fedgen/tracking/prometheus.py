@@ -23,6 +23,7 @@ from fedgen.settings.runtime_sections import PrometheusSection
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import Event, RoundRecord
 from fedgen.tracking.result import Result
+from fedgen.tracking.usage import ClusterUsage, WorkerUsage
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry, Counter, Gauge, Metric
@@ -75,6 +76,7 @@ class Series:
         self.every_s = settings.every_s
         self._untold: deque[tuple[float, RoundRecord | Event]] = deque()
         self._telling = Lock()
+        self._usage = ClusterUsage()  # as far as it has been counted
         self._server: tuple[Any, Thread] | None = None
         self._pusher = Thread(target=self._push_on, name="fedgen-metrics", daemon=True)
         self._over = Flag()
@@ -96,6 +98,9 @@ class Series:
         self.skipped = counter("rounds_skipped", "Rounds with too few updates, which kept the state")
         self.seconds = counter("round_seconds", "Wall time of the rounds, by phase", "phase")
         self.activity = counter("worker_seconds", "The same time as the mean worker spends it, by activity", "activity")
+        self.busy = counter("worker_busy_seconds", "Time in which a Ray worker computes", "worker")
+        self.worker_bytes = counter("worker_bytes", "Bytes that a Ray worker receives and sends", "worker")
+        self.outside = counter("outside_rounds_seconds", "Wall time outside the rounds, by activity", "activity")
         self.updates = counter("client_updates", "Clients of the rounds, by outcome", "outcome")
         self.rejections = counter("rejections", "Rejected updates, by reason", "reason")
         self.bytes = counter("traffic_bytes", "Payload bytes, up from the clients and down to them", "direction")
@@ -159,6 +164,7 @@ class Series:
         self.blocks().set(self.plan.blocks_waiting())
         self.resident().set(_resident_bytes())
         with self._telling:
+            self._count_usage(self.plan.usage())
             while self._untold:
                 at, news = self._untold.popleft()
                 if isinstance(news, Event):
@@ -166,6 +172,15 @@ class Series:
                 else:
                     self._count_round(news, at)
         return []
+
+    def _count_usage(self, usage: ClusterUsage) -> None:
+        before, self._usage = self._usage, usage
+        for name, worker in usage.workers.items():
+            counted = before.workers.get(name, WorkerUsage())
+            self.busy(name).inc(worker.busy_s - counted.busy_s)
+            self.worker_bytes(name).inc(worker.bytes - counted.bytes)
+        for activity, seconds in usage.outside_rounds_s.items():
+            self.outside(activity).inc(seconds - before.outside_rounds_s.get(activity, 0.0))
 
     def _count_round(self, record: RoundRecord, at: float) -> None:
         self.rounds().inc()

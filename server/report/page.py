@@ -43,9 +43,11 @@ from fedgen.server.report.tables import (
     event_rows,
     hash_rows,
     metric_rows,
+    outside_rows,
     rules,
     time_rows,
     traffic_rows,
+    worker_rows,
 )
 from fedgen.server.store.file_names import FIGURES, REPORT
 from fedgen.server.words import STATE_MARKS, clip_text, graph_rows
@@ -121,6 +123,8 @@ def _tables(run: RunFolder) -> dict[str, object]:
         "network": graph_rows(run.network.facts) if run.network else [],
         "time_rows": time_rows(run),
         "activity_rows": activity_rows(run),
+        "outside_rows": outside_rows(run),
+        "worker_rows": worker_rows(run),
         "traffic_rows": traffic_rows(run),
         "refusals": refusal_tables(run),
         "events": event_rows(run),

@@ -13,11 +13,12 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.server.report.exhibits import Shown, read_exhibits
 from fedgen.server.store.costs import Costs
-from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION
+from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
 from fedgen.server.store.stored_run import LARGEST, Record, StoredRun
 from fedgen.server.words import OUTCOMES, finite, format_count, in_round, measures, numbers, printable
 from fedgen.tracking.record import RoundRecord
+from fedgen.tracking.usage import ClusterUsage
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -132,6 +133,15 @@ class RunFolder(StoredRun):
             self.notices.append(f"{NETWORK} cannot be understood: {type(error).__name__}: {error}.")
             return None
         return NetworkFacts(peers, edges, facts)
+
+    @lazy_property
+    def usage(self) -> ClusterUsage:
+        """The usage of Ray workers; empty without them, and with a notice if it is damaged."""
+        try:
+            return ClusterUsage.from_json(value) if (value := self.contents(USAGE)) else ClusterUsage()
+        except ValueError as error:
+            self.notices.append(f"{USAGE} cannot be understood: {error}.")
+            return ClusterUsage()
 
     @lazy_property
     def events(self) -> list[Record]:

@@ -95,6 +95,31 @@ def time_rows(run: RunFolder) -> list[Record]:
     return _with_shares(rows)
 
 
+def outside_rows(run: RunFolder) -> list[tuple[str, str, str]]:
+    """The time outside rounds on Ray: activity, share of it, total. The rest includes rounds that were run again."""
+    parts = dict(run.usage.outside_rounds_s)
+    whole = (finite(run.result.get("seconds")) or 0.0) - sum(map(sum, run.phase_seconds.values()))
+    if parts and whole > sum(parts.values()):
+        parts["other"] = whole - sum(parts.values())
+    total = sum(parts.values())
+    ordered = sorted(parts.items(), key=lambda part: -part[1]) if total else []
+    return [(printable(name), f"{100 * seconds / total:.1f} %", human_seconds(seconds)) for name, seconds in ordered]
+
+
+def worker_rows(run: RunFolder) -> list[tuple[str, str, str, str]]:
+    """For each Ray worker: its name, its busy time, also as a share of the rounds' time, and its bytes."""
+    rounds_s = sum(map(sum, run.phase_seconds.values()))
+    return [
+        (
+            printable(name),
+            human_seconds(usage.busy_s),
+            f"{100 * min(1.0, usage.busy_s / rounds_s):.1f} %" if rounds_s else "",
+            human_bytes(usage.bytes),
+        )
+        for name, usage in run.usage.workers.items()
+    ]
+
+
 def activity_rows(run: RunFolder) -> list[Record]:
     """The time of the rounds as the mean worker spends it: computing, transfer and waiting."""
     colours = colours_of(run.activity_seconds, ACTIVITY_COLOURS)

@@ -15,6 +15,7 @@ EXHIBITS = "exhibits.jsonl"
 UPDATES = "updates.log"
 MAIN = "main_code.py"
 NETWORK = "network.json"
+USAGE = "usage.json"
 REPORT, FIGURES = "report.html", "figures"
 AUDIT, AUDIT_PAGE = "audit.json", "audit.html"
 
@@ -24,7 +25,7 @@ FIRST = (ENVIRONMENT, EXPERIMENT, MAIN, PARTITION, SHARDS, COLUMNS, PREPARATION,
 ALL = (
     *(EXPERIMENT, RESOLVED, ENVIRONMENT, PARTITION, SHARDS, COLUMNS, PREPARATION, METRICS, EVENTS),
     *(CLIENTS, LINKS, SITES, PRIVACY, CHECKPOINTS, RESULT, MODEL, BEST, MAIN),
-    *(EXHIBITS, UPDATES, NETWORK, REPORT, FIGURES),
+    *(EXHIBITS, UPDATES, NETWORK, USAGE, REPORT, FIGURES),
 )
 
 NO_METRICS = ("round", "client", "byzantine", "samples", "held_back", "name")

@@ -68,9 +68,10 @@ def test_folder_of_a_completed_run(tmp_path: Path) -> None:
         file_names.PRIVACY,
         file_names.SITES,
         file_names.LINKS,
+        file_names.USAGE,
     }
     assert names == {*file_names.ALL, ".lock"} - others, (
-        "those are of clients that are judged, exhibits, spsa, gossip, notebooks, tables, noise and participants"
+        "those are of clients that are judged, exhibits, spsa, gossip, notebooks, tables, noise, participants and Ray"
     )
     checkpoints = sorted(path.name for path in (tmp_path / "run" / "checkpoints").iterdir())
     assert checkpoints == ["round-000004.safetensors", "round-000006.safetensors"]
