@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import Held, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockReport, Members, TrainedBlock, Training, sum_dtype, train_block
 from fedgen.clients.remote import Page
@@ -107,7 +107,9 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
         slabs.append([slab.value for slab in trained.slabs] if shared.resident else _on_host(trained.slabs))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:
-            result.client_state[number] = shared.paging.split(trained.report.client_state)
+            pages = shared.paging.split(trained.report.client_state)
+            # Client state may be many times as large as a GPU, and a view would keep its whole block alive.
+            result.client_state[number] = with_leaves(pages, Tensor, _host_copy) if shared.resident else pages
             result.reports[number] = replace(trained.report, client_state={})
     for stripe in zip(*slabs, strict=True):
         slab = torch.cat(stripe) if len(stripe) > 1 else stripe[0]
@@ -115,6 +117,10 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
     total = tree.total()
     total = total if total is None or shared.resident else on_host(total)
     return replace(result, total=Held(total) if shared.holds_sum and total is not None else total)
+
+
+def _host_copy(tensor: Tensor) -> Tensor:
+    return tensor.to(HOST, copy=True)
 
 
 def _on_host(slabs: tuple[Held[Tensor], ...]) -> Sequence[Tensor]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
 
 import torch
 from torch import Tensor
@@ -65,7 +65,9 @@ def move_tensor(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 class Remote(Tensor):
-    """A read-only tensor of the host whose values are elsewhere."""
+    """A read-only tensor of the host whose values are elsewhere. With `fetches_rows`, a few rows cost less than all."""
+
+    fetches_rows: ClassVar[bool] = False
 
     @classmethod
     def blank(cls, form: Form) -> Self:

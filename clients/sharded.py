@@ -82,11 +82,11 @@ class Sharded(Remote):
         return (self[first : first + rows] for first in range(0, len(self), rows))
 
     def _parts(self) -> tuple[dict[int, tuple[Tensor, int]], Array, Array]:
-        """The pages in use by number, `page` and `row`; of a page in this process, only the rows that are needed."""
+        """The pages in use by number, `page` and `row`; of a page, only the needed rows if that is possible."""
         pages = {number: self.pages[number] for number in set(self.page.tolist()) - {ZEROS}}
         row = self.row.copy()
         for number, (tensor, column) in pages.items():
-            if not isinstance(tensor, Remote):
+            if not isinstance(tensor, Remote) or tensor.fetches_rows:
                 places = np.flatnonzero(self.page == number)
                 pages[number] = _take_rows(tensor, row[places]), column
                 row[places] = np.arange(len(places))

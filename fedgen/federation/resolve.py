@@ -40,7 +40,7 @@ def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] =
     """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
     runtime = experiment.runtime
     joins = runtime.backend == "auto" and bool(runtime.address or environment.get("RAY_ADDRESS"))
-    return not experiment.apart and (runtime.backend == "ray" or joins)
+    return not experiment.apart and (runtime.backend == "ray" or joins or runtime.is_collective)
 
 
 def apply_suggestions(experiment: Experiment) -> Experiment:

@@ -7,7 +7,6 @@ Source: Y. Nir, A. Langley, ChaCha20 and Poly1305 for IETF protocols, RFC 8439, 
 
 from __future__ import annotations
 
-import secrets
 from functools import cache
 
 import numpy as np
@@ -16,12 +15,13 @@ from torch import Tensor
 
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
+from fedgen.machine.generator import secret_bytes
 
 
 def secret_words(count: int, device: torch.device) -> Tensor:
     """Return int64[count] of unpredictable bits, for count < 2^34. Raises FedgenError if the device miscomputes."""
     _check(device)
-    return key_stream(secrets.token_bytes(32), -(-count // 8), device)[:count]
+    return key_stream(secret_bytes(32), -(-count // 8), device)[:count]
 
 
 @cache

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import itertools
 import random
 import secrets
 from collections.abc import Iterator
@@ -105,8 +107,30 @@ _generator_of = torch.Generator
 Words64 = NDArray[np.uint64]
 
 
+_SHARED_SEEDS: ContextVar[Iterator[bytes] | None] = ContextVar("shared_seeds", default=None)
+
+
+@contextmanager
+def shared_secret(key: bytes | None) -> Iterator[None]:
+    """Let `secret_bytes` expand a key, so that copies of the server draw the same noise. None restores the entropy.
+
+    The key must be secret, and must never be used again.
+    """
+    token = _SHARED_SEEDS.set(None if key is None else (key + draw.to_bytes(8, "little") for draw in itertools.count()))
+    try:
+        yield
+    finally:
+        _SHARED_SEEDS.reset(token)
+
+
+def secret_bytes(count: int) -> bytes:
+    """Return unpredictable bytes: from the system's entropy, or SHAKE-256 of the `shared_secret` and a counter."""
+    seeds = _SHARED_SEEDS.get()
+    return secrets.token_bytes(count) if seeds is None else hashlib.shake_256(next(seeds)).digest(count)
+
+
 def system_words(count: int) -> Words64:
-    return np.frombuffer(secrets.token_bytes(8 * count), np.uint64)
+    return np.frombuffer(secret_bytes(8 * count), np.uint64)
 
 
 def system_uniform(*shape: int) -> Tensor:

@@ -394,6 +394,12 @@ TABLE: tuple[Combination, ...] = (
          "leave one of them out"),
         (f.BUFFER, any_set("byzantine.redraw"), "that would change the role of clients while they train",
          "leave byzantine.redraw out"),
+        # Clusters.
+        (f.COLLECTIVE, f.OWN_SERVER, "every worker would have to run the app's server"),
+        (f.COLLECTIVE, f.GPU, f.SHARED_GPUS, "NCCL allows one process per GPU", "leave one of them out"),
+        (f.COLLECTIVE, f.RAY_TLS, _absent("runtime.allow_unencrypted"),
+         "torch.distributed sends models and updates unencrypted",
+         "leave {them} out, or accept that on a private network with runtime.allow_unencrypted = true"),
     ),
     *_rows(
         "refused", Stage.NEW_RUN,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -369,6 +370,19 @@ RELEASE_LACKS_MODE = feature(
     "a `privacy.release` whose `modes` lack the mode",
     lambda s: RELEASE.find(s) and s["federation.mode"] not in s.attribute("privacy.release", "modes"),
     "privacy.release",
+)
+
+# Clusters.
+
+COLLECTIVE = feature(
+    '`runtime.transport = "collective"`', lambda s: s.experiment.runtime.is_collective, "runtime.transport"
+)
+OWN_SERVER = _trait("a method with its own server (`flower_app`)", "own_server")
+SHARED_GPUS = feature(
+    "`runtime.workers_per_gpu` other than 1", lambda s: s["runtime.workers_per_gpu"] != 1, "runtime.workers_per_gpu"
+)
+RAY_TLS = feature(
+    "a Ray cluster with TLS (`RAY_USE_TLS`)", lambda s: os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
 )
 
 # Scheduling.

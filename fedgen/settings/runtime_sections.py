@@ -20,19 +20,19 @@ class RuntimeSection(Section):
 
     idle: ClassVar[tuple[Idle, ...]] = (
         Idle(
-            ("workers", "workers_per_gpu", "address", "data"),
+            ("workers", "workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: no worker is used",
             "leave runtime.backend out",
             lambda values: values["backend"] == "serial" and not _has_sites(values),
         ),
         Idle(
-            ("workers_per_gpu", "address", "data"),
+            ("workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: workers are processes of this machine",
             "leave runtime.backend out",
             lambda values: values["backend"] == "processes" and not _has_sites(values),
         ),
         Idle(
-            ("workers", "workers_per_gpu", "address", "data"),
+            ("workers", "workers_per_gpu", "address", "data", "transport"),
             " with --sites: participants train on their own machines",
             when=_has_sites,
         ),
@@ -40,6 +40,11 @@ class RuntimeSection(Section):
             ("backend",),
             " with --sites: participants train on their own machines",
             when=lambda values: values["backend"] == "ray" and _has_sites(values),
+        ),
+        Idle(
+            ("allow_unencrypted",),
+            ", as {transport}: all traffic passes through Ray",
+            when=lambda values: values["transport"] != "collective",
         ),
         Idle(
             ("block_timeout_s", "worker_timeout_s"),
@@ -66,6 +71,14 @@ class RuntimeSection(Section):
     address: str | None = Field(
         None, description="address of a running Ray cluster, or local; default: RAY_ADDRESS, else local"
     )
+    transport: Literal["object_store", "collective"] = Field(
+        "object_store",
+        description="how Ray workers exchange tensors: through Ray's object store, or by torch.distributed, with "
+        "every worker running the rounds",
+    )
+    allow_unencrypted: bool = Field(
+        False, description="use the collective transport, which is not encrypted, although the cluster uses TLS"
+    )
     data_dir: str | None = Field(
         None, description="folder of the data sets; default: environment variable FEDGEN_DATA_DIR, then ~/.cache/fedgen"
     )
@@ -82,6 +95,11 @@ class RuntimeSection(Section):
         600.0, gt=0, description="seconds after which a worker that makes no progress on its block is replaced"
     )
     worker_timeout_s: float = Field(300.0, gt=0, description="seconds after which the run fails if no worker responds")
+
+    @property
+    def is_collective(self) -> bool:
+        """Whether the rounds run on a group of Ray workers."""
+        return self.transport == "collective" and self.backend in ("auto", "ray") and self.sites is None
 
 
 class PrometheusSection(Section):

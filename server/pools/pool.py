@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory
 from fedgen.parameters import canonical
 from fedgen.server.pools.limits import cores as cores
+from fedgen.tracking.usage import ClusterUsage, WorkerUsage
 
 Shared = TypeVar("Shared")
 Item = TypeVar("Item")
@@ -125,8 +127,12 @@ class Interrupt:
         self.listen: Callable[[], None] = lambda: None
         self._postponed = False
 
+    @property
+    def is_due(self) -> bool:
+        return self.requested and not self._postponed
+
     def check(self) -> None:
-        if self.requested and not self._postponed:
+        if self.is_due:
             raise StopRequested("stopped by a signal")
 
     @contextmanager
@@ -141,12 +147,39 @@ class Interrupt:
 
 
 class Usage:
-    """The mean time that workers spend computing, waiting for an item's transfers, and waiting for an item."""
+    """The time that workers spend computing, waiting for an item's transfers, and waiting for an item.
+
+    Attributes:
+        dispatch_s: The CPU time in which the coordinator has sent items to Ray workers and received their results.
+    """
 
     def __init__(self) -> None:
+        self.dispatch_s = 0.0
         self._computing_s = self._busy_s = 0.0
         self._busy_share = 0.0
         self._since = monotonic()
+        self._workers: dict[str, list[float]] = defaultdict(lambda: [0.0, 0])
+        self._outside_s: dict[str, float] = defaultdict(float)
+        self._counted_s = 0.0
+
+    def totals(self) -> ClusterUsage:
+        """Return the totals so far. Any thread may call it."""
+        workers = {name: WorkerUsage(busy_s, int(size)) for name, (busy_s, size) in self._workers.copy().items()}
+        return ClusterUsage(workers, dict(self._outside_s))
+
+    @contextmanager
+    def outside_rounds(self, activity: str) -> Iterator[None]:
+        """Count the time of the block for this activity, except for what is counted inside it."""
+        began, before_s = monotonic(), self._counted_s
+        try:
+            yield
+        finally:
+            self.record_time(activity, monotonic() - began - (self._counted_s - before_s))
+
+    def record_time(self, activity: str, seconds: float) -> None:
+        """Count the seconds of an activity outside rounds."""
+        self._outside_s[activity] += max(0.0, seconds)
+        self._counted_s += max(0.0, seconds)
 
     def busy(self, share: float) -> None:
         """Record that, from now on, this fraction of the workers has an item."""
@@ -158,6 +191,18 @@ class Usage:
     def record_compute(self, seconds: float, workers: int) -> None:
         """Record that one of `workers` workers has computed for `seconds`."""
         self._computing_s += seconds / max(1, workers)
+
+    def record_worker(self, name: str, busy_s: float, size_bytes: int) -> None:
+        """Add to the totals of a Ray worker."""
+        totals = self._workers[name]
+        totals[0] += busy_s
+        totals[1] += size_bytes
+
+    def record_rank(self, name: str, computing_s: float, transfer_s: float, size_bytes: int, ranks: int) -> None:
+        """Record the part that one of `ranks` ranks of a group has had in a command."""
+        self._busy_s += (computing_s + transfer_s) / ranks
+        self.record_compute(computing_s, ranks)
+        self.record_worker(name, computing_s, size_bytes)
 
     def split(self, seconds: float) -> dict[str, float]:
         """Split the `seconds` since the last call by activity. The result is empty if no worker had an item."""

@@ -26,7 +26,7 @@ from torch import Tensor
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.sharded import form_of
 from fedgen.machine.device import HOST
-from fedgen.server.pools.ray_cluster import on_own_host
+from fedgen.server.pools.ray_cluster import OnGpu, on_own_host
 
 Ref = Any
 """A Ray handle of an object or an actor."""
@@ -196,6 +196,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self._shared: dict[Token, Scattered | Tensor] = {}
+        self._shared_bytes = 0
         self._fetcher = ThreadPoolExecutor(FETCHES)  # few transfers at a time keep the queues of a link short
 
     def share(self, tensors: Mapping[Token, Scattered], alive: Collection[Token]) -> None:
@@ -219,7 +220,13 @@ class Receiver:
         tensor = self._shared[token]
         if isinstance(tensor, Scattered):
             tensor = self._shared[token] = self._assemble(tensor)
+            self._shared_bytes += (tensor.array if isinstance(tensor, OnGpu) else tensor).nbytes
         return tensor
+
+    def take_shared_bytes(self) -> int:
+        """Return the size of the shared tensors that have arrived since the last call."""
+        size_bytes, self._shared_bytes = self._shared_bytes, 0
+        return size_bytes
 
     def _assemble(self, scattered: Scattered) -> Tensor:
         """Build the tensor from other nodes' data, or fetch it from the coordinator if that fails."""

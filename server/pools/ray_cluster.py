@@ -7,7 +7,7 @@ import socket
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
@@ -115,6 +115,7 @@ CLIENTS = RayEndpoint(
     b"\x08\x06",  # type = PING
     "the port is not that of --ray-client-server-port; for the head's give the address without ray://",
 )
+HEALTH = RayEndpoint("/grpc.health.v1.Health/Check", b"", "the port is not a raylet's")
 
 
 def cluster_credentials(address: str) -> dict[str, str | None]:
@@ -163,6 +164,17 @@ def _lets_in(endpoint: RayEndpoint, target: str, token: str) -> bool:
                 raise FedgenError(endpoint.another) from error
             return code is not grpc.StatusCode.UNAUTHENTICATED
     return True
+
+
+def is_reachable(ray: ModuleType, node: str) -> bool:
+    """Return whether the node's raylet answers the health check with which Ray's head watches it."""
+    for entry in ray.nodes():
+        if entry["NodeID"] == node and entry["Alive"]:
+            host, port = entry["NodeManagerAddress"], entry["NodeManagerPort"]
+            with suppress(FedgenError):
+                _lets_in(HEALTH, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "")
+                return True
+    return False
 
 
 def _token() -> tuple[str, str]:

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
-from time import monotonic, sleep
+from time import monotonic, sleep, thread_time
 from typing import Any, Literal
 
 from fedgen.basics.leaves import Held, Leaf, extract_leaves, with_leaves
@@ -19,6 +19,7 @@ from fedgen.server.pools.pool import (
     Interrupt,
     Item,
     Kept,
+    Node,
     OnEvent,
     Placed,
     Result,
@@ -112,9 +113,15 @@ class RayPool(RaySupervisor):
             if slot.greeted and not slot.running:
                 slot.since = monotonic()
         for number in range(len(items)):
+            began_s = thread_time()
             while number not in job.results:
                 self._step(job)
+            self._usage.dispatch_s += thread_time() - began_s
             yield job.results.pop(number)
+
+    def room_bytes(self, nodes: Sequence[Node]) -> int | None:
+        """Return how much client state may stay with the workers; None if that is the coordinator's memory."""
+        return sum(node.store_bytes for node in nodes) // 2 or None
 
     def fetch(self, held: Held[Kept]) -> Kept:
         handle: Ref = held.value
@@ -219,6 +226,7 @@ class RayPool(RaySupervisor):
             slot.running.remove(flight)
             slot.since = monotonic()
             self._usage.record_compute(computed.seconds, self._running())
+            self._usage.record_worker(slot.name, computed.seconds, computed.size_bytes)
             for note in (note for note in computed.notes if note not in self._notes):
                 self._notes.add(note)
                 self._on_event("note", note)

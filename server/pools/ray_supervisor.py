@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from math import inf
 from time import monotonic
 from typing import Literal
 
@@ -63,7 +64,9 @@ class WorkerSlot:
         pulse: The handle of a pending request for its CPU time.
         worked_s, checked: The CPU time that it last reported, and when.
         node: The id of its node, from its first answer.
+        address: The IP address of its node, from its second answer.
         shared: The shared tensors that were announced to it.
+        loss: What happened to it, if it was replaced as a member of a group.
     """
 
     actor: Ref
@@ -76,7 +79,9 @@ class WorkerSlot:
     worked_s: float = 0.0
     checked: float = field(default_factory=monotonic)
     node: str = ""
+    address: str = ""
     shared: set[Token] = field(default_factory=set)
+    loss: str = ""
 
     @property
     def greeted(self) -> bool:
@@ -188,6 +193,7 @@ class RaySupervisor:
         slot.greeting = None
         slot.since = monotonic()
         slot.failed = 0
+        slot.address = greeting.node
         slot.name = f"process {greeting.pid} on {where}"
 
     def _handle_fault(self, slot: WorkerSlot, fault: MachineFault) -> None:
@@ -264,11 +270,11 @@ class RaySupervisor:
         slot.running.clear()
         return flights
 
-    def _check_progress(self, slot: WorkerSlot, now: float) -> None:
-        """Ask a worker that starts or has a block whether it makes progress, or read its answer."""
+    def _check_progress(self, slot: WorkerSlot, now: float, most_s: float = inf) -> None:
+        """Ask a busy worker whether it makes progress, at least every `most_s`, or read its answer."""
         if slot.pulse is None:
             limit_s = self._block_timeout_s if slot.greeted else self._worker_timeout_s
-            if now - max(slot.since if slot.greeted else 0, slot.checked) > limit_s / PULSES:
+            if now - max(slot.since if slot.greeted else 0, slot.checked) > min(most_s, limit_s / PULSES):
                 slot.pulse = slot.actor.worked_s.options(concurrency_group=PULSE).remote()
         elif self._ray.wait([slot.pulse], timeout=0)[0]:
             with suppress(self._ray.exceptions.RayError):  # it has died, which its block reports

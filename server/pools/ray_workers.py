@@ -11,9 +11,12 @@ from time import monotonic, process_time
 from types import ModuleType
 from typing import Any
 
+from torch import Tensor
+
 from fedgen.basics.leaves import Held, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.cohort import train_survivors
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
+from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.division import Division
 from fedgen.federation.samples import Loaded
@@ -23,20 +26,25 @@ from fedgen.machine.faults import blame_machine_for_files, check_machine
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import share_heap
 from fedgen.server.pools.pool import WorkLost, default_workers
+from fedgen.server.pools.process_groups import Membership
+from fedgen.server.pools.rank import Command, Rank, Reply
 from fedgen.server.pools.ray_broadcast import Receiver, Ref, Token
-from fedgen.server.pools.ray_cluster import RayConnection, on_own_gpu, register_serializer
+from fedgen.server.pools.ray_cluster import OnGpu, RayConnection, on_own_gpu, register_serializer
 from fedgen.server.words import format_count
+from fedgen.settings.combinations import Stage
+from fedgen.settings.conflicts import check_combinations
 
 
 @dataclass(frozen=True)
 class TaskResult:
-    """A task's result, its time without fetching inputs, and notes about its GPU.
+    """A task's result, its time without fetching inputs, the bytes of its inputs and outputs, and notes about its GPU.
 
     `held` lists the empty `Held` records inside the result, which the coordinator fills with handles.
     """
 
     result: Any
     seconds: float
+    size_bytes: int = 0
     notes: Sequence[str] = ()
     held: Sequence[Held[Any]] = ()
 
@@ -52,6 +60,7 @@ class RayWorker(Worker, Receiver):
         register_serializer(ray, is_worker=True)
         self._pulse = CpuProgress()
         self._absent_files: set[str] = set()
+        self._rank: Rank | None = None
         blame_machine_for_files(self._absent_files)
 
     def locate(self) -> str:
@@ -59,6 +68,7 @@ class RayWorker(Worker, Receiver):
         import ray
 
         self.share({}, ())
+        self._rank = None
         return str(ray.get_runtime_context().get_node_id())
 
     def load(self, setup: WorkerSetup) -> tuple[Loaded, Division]:
@@ -80,6 +90,7 @@ class RayWorker(Worker, Receiver):
         """Run a pickled (task, shared input) on an item, and return `TaskResult`, followed by `keep` held values."""
         task, shared = pickle.loads(pickled)
         shared, item = restore_leaves((shared, item), leaves)
+        size_bytes = _tensor_bytes((shared, item))
         with gpu_errors():
             shared, item = on_own_gpu((with_leaves(shared, Token, self.shared), item))
         began = monotonic()
@@ -88,11 +99,13 @@ class RayWorker(Worker, Receiver):
         except Exception as error:
             check_machine(error)
             raise
+        seconds = monotonic() - began
+        size_bytes += _tensor_bytes(result) + self.take_shared_bytes()
         if not keep:
-            return TaskResult(result, monotonic() - began, take_gpu_notes())
+            return TaskResult(result, seconds, size_bytes, take_gpu_notes())
         outline, held = extract_leaves(result, Held)
         empty = [Held(None) for _ in held]
-        computed = TaskResult(restore_leaves(outline, empty), monotonic() - began, take_gpu_notes(), empty)
+        computed = TaskResult(restore_leaves(outline, empty), seconds, size_bytes, take_gpu_notes(), empty)
         return (computed, *(leaf.value for leaf in held), *[None] * (keep - len(held)))
 
     def excuse(self, file: str) -> None:
@@ -101,7 +114,50 @@ class RayWorker(Worker, Receiver):
 
     def worked_s(self) -> float:
         """Return the progress in CPU seconds, even during a task (see `PULSE`). Samples from a slow disk count too."""
-        return self._pulse.worked_s() + SAMPLE_S * progress.samples_read
+        waited_s = self._rank.groups.waited_s if self._rank else 0.0  # a rank that waits for others does not hang
+        return self._pulse.worked_s() + SAMPLE_S * progress.samples_read + waited_s
+
+    def prepare_rank(self, membership: Membership) -> Reply:
+        """Become a rank of a new group. Rank 0 returns the port at which the others find it."""
+        try:
+            check_combinations(self.federation.experiment, stage=Stage.RUN)  # this node may use TLS
+            self._rank = Rank(self, membership)
+            return Reply(None if membership.rank else self._rank.groups.open_store())
+        except (FedgenError, OSError) as error:
+            return Reply(error=FedgenError(f"the worker on {membership.address} cannot join a group: {error}"))
+
+    def answer_with_group(self, host: str, port: int) -> Reply:
+        assert self._rank is not None
+        return self._rank.join(host, port)
+
+    def answer_command(self, command: Command) -> Reply:
+        assert self._rank is not None
+        return self._rank.execute(command)
+
+    def ask_rank(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call a function with this worker's rank, which has left its group."""
+        return self._rank and function(self._rank, *arguments)
+
+    def rank_progress(self) -> tuple[float, int, int]:
+        return self._rank.pool.progress if self._rank else (0.0, 0, 0)
+
+    def stop_command(self, number: int) -> None:
+        if self._rank:
+            self._rank.stop(number)
+
+    def abort_group(self, key: bytes) -> None:
+        """Abort the group with this key. The call may overtake others, or arrive when the next group has formed."""
+        if self._rank and self._rank.groups.membership.key == key:
+            self._rank.abort()
+
+    def leave_group(self) -> None:
+        if self._rank:
+            self._rank.groups.close()
+
+
+def _tensor_bytes(record: object) -> int:
+    leaves = extract_leaves(record, (Tensor, OnGpu))[1]
+    return sum(leaf.array.nbytes if isinstance(leaf, OnGpu) else leaf.nbytes for leaf in leaves)
 
 
 SAMPLE_S = 1.0

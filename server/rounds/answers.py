@@ -42,7 +42,7 @@ from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result, Shared
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan, run_plans
-from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 from fedgen.server.words import round_name
 
 NOBODY = torch.empty(0, dtype=torch.int64)
@@ -168,11 +168,14 @@ class Collected:
         same_blocks = sum(map(len, self._blocks)) == federation.experiment.data.clients
         # Small rows share a page, which is of no use if the next round draws other blocks.
         stays = not self._is_tiny and (same_blocks or row_bytes >= OWN_PAGE_BYTES)
+        paging = Paging.of(self._blocks, row_bytes) if stays else None
+        if transport.resident and not stays and federation.facts.clients * row_bytes > IN_MEMORY_BYTES:
+            paging = Paging(1, max(map(len, self._blocks), default=1))  # else every worker would keep all of it
         training = self._training
         return GroupTraining(
             training,
             len(self._blocks),
-            paging=Paging.of(self._blocks, row_bytes) if stays else None,
+            paging=paging,
             holds_sum=training.summed and transport.holds_sum(training.broadcast.expects.size),
             holds_rows=not self._is_small,
             resident=transport.resident,

@@ -197,6 +197,10 @@ class Loop(ABC):
         """Return whether a round cannot be repeated, so that a checkpoint must follow each."""
         return False
 
+    def changes_workers(self, session: Session) -> bool:
+        """Return whether other workers take over before the next round, and need the state from a checkpoint."""
+        return False
+
     def wrap_pool(self, pool: Pool) -> Pool:
         """Return the pool on which the rounds run, given that of the backend."""
         return pool
@@ -260,7 +264,7 @@ def state_after(
     }
     for block in block_states:
         _, places, rows = np.intersect1d(holders.numpy(), block.clients.numpy(), return_indices=True)
-        for name in block.state if names is None else block.state.keys() & names:
+        for name in (name for name in block.state if names is None or name in names):
             value = block.state[name]
             if name not in state:
                 form = (len(holders), *value.shape[1:]), value.dtype

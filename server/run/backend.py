@@ -32,6 +32,8 @@ def backend_of(federation: Federation, environment: Mapping[str, str] = os.envir
         return Backend(runtime.backend)
     if runtime.address is not None or environment.get("RAY_ADDRESS"):
         return Backend("ray", f"{'RAY_ADDRESS' if runtime.address is None else 'runtime.address'} is given")
+    if runtime.is_collective:
+        return Backend("ray", 'runtime.transport = "collective"')
     on_gpu = federation.experiment.training.device == "cuda"
     if runtime.workers != "auto":
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
@@ -76,11 +78,11 @@ def coordinator_of(experiment: Experiment) -> Federation:
 
 def blocks_a_round(federation: Federation) -> int:
     """Return the mean number of blocks per round."""
-    clients = _clients_a_round(federation)
+    clients = clients_a_round(federation)
     return ceil(clients / min(int(federation.experiment.training.block), clients))
 
 
-def _clients_a_round(federation: Federation) -> int:
+def clients_a_round(federation: Federation) -> int:
     """Mean number of clients per round; in virtual time, of peers whose training ends in a tick."""
     experiment = federation.experiment
     if experiment.federation.buffer:  # workers also train clients whose updates are not due yet

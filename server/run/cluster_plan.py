@@ -87,13 +87,17 @@ def check_needs(
 
     fullest = max(nodes, key=lambda node: total(node) / max(1, node.memory_bytes + node.store_bytes))
     stored = needs.stored_on(fullest, workers)
-    memory = f"{human_bytes(total(fullest))} of memory, {human_bytes(stored)} of it in Ray's object store"
+    is_collective = federation.experiment.runtime.is_collective
+    memory = f"{human_bytes(total(fullest))} of memory"
+    memory += "" if is_collective else f", {human_bytes(stored)} of it in Ray's object store"
     if complete and total(fullest) > (has := fullest.memory_bytes + fullest.store_bytes):
         raise SettingError(
             f"node {fullest.address} needs at least {memory}, and has {human_bytes(has)}; add nodes, lower "
             "runtime.workers, data.clients or federation.cohort, or choose a smaller model"
         )
     running = format_count(len(nodes), "node") + ("" if complete else " so far")
+    if is_collective:
+        return f"on {running}, a node needs at least {memory}"
     plan = (
         f"on {running}, a node needs at least {memory}; a round sends up to "
         f"{human_bytes(needs.node_link)} over a node's link and {human_bytes(needs.coordinator_link)} over the "
@@ -109,6 +113,13 @@ def check_needs(
 
 def needs_of(federation: Federation, state: Tensors, round: int, nodes: Sequence[Node]) -> Needs:
     """The needs of the next round of training, or of the next setup exchange."""
+    needs = _needs_with_store(federation, state, round, nodes)
+    if federation.experiment.runtime.is_collective and federation.experiment.training.device == "cuda":
+        return Needs(0, federation.data.dataset_bytes, 0, needs.node_link, 0)  # models and updates stay on the GPUs
+    return needs
+
+
+def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes: Sequence[Node]) -> Needs:
     experiment = federation.experiment
     layout = federation.method.layout
     model = layout.size * layout.dtype.itemsize

@@ -36,6 +36,12 @@ class Backlog:
         self.blocks = len(items)
         self.sizes = items.sizes if isinstance(items, Placed) else ()
 
+    def estimate(self, share: float, clients: int, blocks: int) -> None:
+        """Report a call that other processes dispatch, from the share of it that is finished."""
+        self.blocks = round((1 - share) * blocks)
+        if clients:
+            self.on_progress(int(share * clients), clients)
+
     def without(self, result: Answer) -> Answer:
         self.blocks -= 1
         if self.sizes:

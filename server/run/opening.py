@@ -12,6 +12,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json
 from fedgen.server.directions import directions
+from fedgen.server.pools.pool import Usage
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.observers import Observers
@@ -74,7 +75,14 @@ class Opening:
             self.add("note", note)
 
     def announce(
-        self, journal: Journal, observers: Observers, backend: Backend, first_round: int, rounds: int, earlier_s: float
+        self,
+        journal: Journal,
+        observers: Observers,
+        backend: Backend,
+        first_round: int,
+        rounds: int,
+        earlier_s: float,
+        usage: Usage,
     ) -> None:
         """Log the events, start the observers, and show them what is new. `rounds` is the number that remain."""
         for event in self._events:
@@ -89,6 +97,7 @@ class Opening:
             run_id=str(run_folder.read_object(self.folder / file_names.ENVIRONMENT).get("run_id")),
             data=() if self.is_known else self._overview(),
             round_s=self._deployment.round_s(self.federation, backend, rounds),
+            usage=usage.totals,
         )
         observers.start(plan, journal)
         for event in self._events:

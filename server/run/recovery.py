@@ -11,7 +11,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.clients.remote import move_tensor
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.pool import Interrupt, Usage
 from fedgen.server.run.best_round import BestModel, stopping_of
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
 from fedgen.server.run.deployment import Deployment
@@ -34,14 +34,19 @@ class Recovery:
     ) -> None:
         self.folder = folder
         self.federation = federation
+        self._deployment = deployment
         self.loop = deployment.loop(federation.experiment)
+        if federation.experiment.runtime.is_collective:
+            from fedgen.server.run.resident_loop import ResidentLoop
+
+            self.loop = ResidentLoop(self.loop)
         self.stopping = stopping_of(federation)
         self.best = BestModel(folder, federation, self.loop)
         self.given_up: dict[tuple[int, int], str] = {}
         self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
+        self.usage = Usage()
         self.interrupt = interrupt
         self._began = began
-        self._deployment = deployment
         self._earlier_seconds = 0.0
         self._saved: int | None = None  # the round of the last checkpoint that this process has written
 
@@ -111,7 +116,7 @@ class Recovery:
 
     def save(self, run_state: RunState, journal: Journal) -> None:
         """Write a checkpoint, with the best model so far and the privacy ledger."""
-        with self.schedule.writing(), self.interrupt.postpone():
+        with self.usage.outside_rounds("checkpoints"), self.schedule.writing(), self.interrupt.postpone():
             self.best.write(run_state, final=False)
             facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds())
             checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from time import monotonic
 
 from torch import Tensor
 
@@ -20,7 +21,7 @@ from fedgen.machine.device import gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.pools.limits import limit_reached
-from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, Usage, WorkLost, default_workers
+from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, WorkLost, default_workers
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Control, Session
@@ -37,6 +38,7 @@ from fedgen.server.run.recorded import record_of, tries_before, write_privacy
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
 from fedgen.server.run.scoring import INITIAL_METRICS, read_initial_metrics, score_initial_weights
+from fedgen.server.run.utilisation import OBSERVED_S, idle_note, stripe_note, transport_note, write_usage
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
@@ -71,8 +73,11 @@ class Runner:
         self.opening = Opening(folder, federation, deployment)
         self.recovery = Recovery(folder, federation, interrupt, began, deployment)
         self.loop = self.recovery.loop
-        self._usage = Usage()
+        self._usage = self.recovery.usage
+        self._began = began
+        self._rounds_s = 0.0
         self._nodes: list[Node] = []  # of a cluster that the run has joined
+        self._room_bytes: int | None = None  # for client state with the workers
         self._all_started = True  # whether these nodes have all workers that the run asks for
         self._reported: int | None = None  # the last round that was reported to the observers
 
@@ -101,7 +106,8 @@ class Runner:
         cause: Exception | None = None
         with closing(Journal(self.folder, self.observers.event, self.federation.owners)) as journal:
             rounds, earlier_s = self._rounds_left(run_state), self.recovery.seconds()
-            self.opening.announce(journal, self.observers, backend, run_state.round, rounds, earlier_s)
+            self.opening.announce(journal, self.observers, backend, run_state.round, rounds, earlier_s, self._usage)
+            self._usage.record_time("preparation", monotonic() - self._began)
             try:
                 with gpu_errors():
                     state, message = self._run_rounds(run_state, journal, backend)
@@ -140,7 +146,8 @@ class Runner:
         if not self._rounds_left(run_state):
             self._deliver_again(run_state, journal, backend)
             return self._verdict(journal)
-        pool = self.loop.wrap_pool(Counted(self._pool(journal, backend), self.observers.backlog))
+        with self._usage.outside_rounds("starting workers"):
+            pool = self.loop.wrap_pool(Counted(self._pool(journal, backend), self.observers.backlog))
         self.observers.doing("")
         try:
             if self._nodes and not self.federation.declared.traits.own_server:
@@ -157,9 +164,11 @@ class Runner:
                     self._note(journal, "note", note)
                 self._deliver(lambda: pool, run_state, journal)
         finally:
-            with closing(pool), self.interrupt.postpone():
+            with self._usage.outside_rounds("stopping workers"), closing(pool), self.interrupt.postpone():
                 if run_state.is_remote:
                     self.recovery.retrieve(run_state, journal)
+            if backend.name == "ray":
+                write_usage(self.folder, self._usage.totals())
         return self._verdict(journal)
 
     def _score_start(self, session: Session) -> None:
@@ -178,6 +187,9 @@ class Runner:
         while self._rounds_left(run_state):
             self.interrupt.check()
             try:
+                if self.loop.changes_workers(session):
+                    self.recovery.retrieve(run_state, journal)
+                    session.stopping = self.recovery.stopping
                 if not self._round(session):
                     return
             except WorkLost as error:
@@ -187,7 +199,8 @@ class Runner:
                 journal.drop_round()
                 again = f"{round_name(run_state.round)} is re-run: {error}"
                 if run_state.is_remote:
-                    self.recovery.roll_back(run_state, journal)
+                    with self._usage.outside_rounds("recovery"):
+                        self.recovery.roll_back(run_state, journal)
                     session.stopping, session.ahead = self.recovery.stopping, {}
                     again = f"the run goes back to its last checkpoint, before {_next(run_state.round)}: {error}"
                 self._note(journal, "retried", again)
@@ -214,8 +227,18 @@ class Runner:
         self._usage.split(0.0)  # what the workers did between the rounds
         record = deterministic_if_possible(lambda: self._attempt(session, due))
         # A noisy result may be released only once, so it is saved before it is reported.
-        self._commit(session, record, run_state.ledger is not before and not self.federation.facts.repeatable_noise)
+        at_once = run_state.ledger is not before and not self.federation.facts.repeatable_noise
+        with self._usage.outside_rounds("logs and observers"):
+            self._suggest_transport(journal, sum(record.seconds.values()))
+            self._commit(session, record, at_once)
         return True
+
+    def _suggest_transport(self, journal: Journal, round_s: float) -> None:
+        """Decide once whether the collective transport would pay."""
+        before_s, self._rounds_s = self._rounds_s, self._rounds_s + round_s
+        is_due = before_s < OBSERVED_S <= self._rounds_s
+        if is_due and (note := transport_note(self.federation, self._usage.dispatch_s, self._rounds_s)):
+            self._note(journal, "note", note)
 
     def _commit(self, session: Session, record: RoundRecord, at_once: bool = False) -> None:
         """Log a round, write a checkpoint if one is due or `at_once`, and report the round to the observers."""
@@ -225,7 +248,7 @@ class Runner:
         if parts := self._usage.split(sum(record.seconds.values())):
             record = replace(record, worker_seconds=parts)
         with self.interrupt.postpone():
-            run_state.clients.settle(sum(node.store_bytes for node in self._nodes) // 2 or None)
+            run_state.clients.settle(self._room_bytes)
             if record.evaluated and experiment.tracking.report and not self.loop.end_to_end_encrypted:
                 note_exhibits(session, record, self.observers.note)
             self.recovery.stopping = session.stopping = self.recovery.stopping.after(record.round, record.metrics)
@@ -243,7 +266,14 @@ class Runner:
 
     def _attempt(self, session: Session, evaluate: bool) -> RoundRecord:
         session.journal.drop_round()  # of an attempt with a GPU kernel that is not deterministic
-        return self.loop.run_round(session, evaluate)
+        began = monotonic()
+        try:
+            record = self.loop.run_round(session, evaluate)
+        except WorkLost:
+            self._usage.record_time("recovery", monotonic() - began)
+            raise
+        self._usage.record_time("sending state and commands", monotonic() - began - sum(record.seconds.values()))
+        return record
 
     def _deliver(self, connect: Callable[[], Pool], run_state: RunState, journal: Journal) -> None:
         def describe_model() -> tuple[Tensor, dict[str, Json]]:
@@ -284,21 +314,31 @@ class Runner:
         if backend.name == "processes":
             from fedgen.server.pools.process_pool import ProcessPool
 
+            if runtime.workers != "auto":
+                self._note_idle(journal, runtime.workers)
             processes = default_workers if runtime.workers == "auto" else lambda: int(runtime.workers)
             return ProcessPool(
                 self.federation, processes, self.interrupt, self.search_path, note, backend.sparing, self._usage
             )
+        from fedgen.server.pools.ray_group import RayGroup
         from fedgen.server.pools.ray_pool import RayPool
 
         workers = "Ray workers" if runtime.workers == "auto" else format_count(int(runtime.workers), "Ray worker")
         self.observers.doing(f"starting {workers}")
         self.federation.learner.model.release()
-        pool = RayPool(self.federation, runtime.workers, self.interrupt, self.search_path, note, self._usage)
+        kind = RayGroup if runtime.is_collective else RayPool
+        pool = kind(self.federation, runtime.workers, self.interrupt, self.search_path, note, self._usage)
         self._nodes = pool.cluster
+        self._room_bytes = pool.room_bytes(self._nodes)
         running, wanted = pool.workers
         self._all_started = running == wanted
         self.observers.event(Event("workers", details={"running": running, "wanted": wanted}))  # no log needs it
+        self._note_idle(journal, wanted)
         return pool
+
+    def _note_idle(self, journal: Journal, workers: int) -> None:
+        for note in filter(None, [idle_note(self.federation, workers), stripe_note(self.federation, workers)]):
+            self._note(journal, "note", note)
 
 
 def _next(round: int) -> str:

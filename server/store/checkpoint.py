@@ -33,6 +33,8 @@ from fedgen.server.store.tensor_file import save_tensors as save_tensors
 Tree = TypeVar("Tree")
 """Tensors in records and tables."""
 
+Tables = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
+
 
 @dataclass
 class RunState:
@@ -77,17 +79,22 @@ class RunState:
 
     def size_bytes(self) -> int:
         """Estimate the size of a checkpoint."""
-        tensors: list[Tensor] = extract_leaves(self._tables, Tensor)[1]
+        tensors: list[Tensor] = extract_leaves(self.tables, Tensor)[1]
         return self.clients.size_bytes + sum(tensor.nbytes for tensor in tensors)
 
     @property
-    def _tables(self) -> tuple[object, ...]:
+    def tables(self) -> Tables:
+        """The parts that a round replaces as a whole."""
         return self.state, self.rule_memory, self.attack_memory, self.memories, self.loop_state, self.schedule
+
+    @tables.setter
+    def tables(self, tables: Tables) -> None:
+        self.state, self.rule_memory, self.attack_memory, self.memories, self.loop_state, self.schedule = tables
 
     @property
     def is_remote(self) -> bool:
         """Whether a part of it is with the workers, and may be lost with a node."""
-        return self.clients.is_remote or bool(extract_leaves(self._tables, Remote)[1])
+        return self.clients.is_remote or bool(extract_leaves(self.tables, Remote)[1])
 
     def on(self, device: torch.device) -> RunState:
         """A copy with state and memories on that device; client state and the loop's state stay on the host."""

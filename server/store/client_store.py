@@ -364,6 +364,12 @@ class ClientStore:
             whole[f"{name}#clients"] = torch.tensor(clients)
         return whole
 
+    def by_piece(self) -> Iterator[tuple[str, Tensor, Tensor]]:
+        """Yield all state as (name, clients[k], rows[k, ...]) of about PIECE_BYTES. Raises Unreadable."""
+        for name, empty in self._empty.items():
+            for clients in in_pieces(self._clients(name), empty):
+                yield name, torch.tensor(clients), fetch_remote(self._handle(name, clients))
+
     def _clients(self, name: str) -> list[int]:
         kept = [self._files[name].clients] if name in self._files else []
         kept += [self._pages[name].place.keys()] if name in self._pages else []

@@ -1,0 +1,119 @@
+"""A worker as a rank of a group. The coordinator sends each command to rank 0, and all ranks execute it."""
+
+from __future__ import annotations
+
+import hmac
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedgen.clients.worker import Worker
+from fedgen.errors import FedgenError
+from fedgen.machine.device import gpu_errors
+from fedgen.machine.generator import shared_secret
+from fedgen.machine.gpu_notes import take_gpu_notes
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.process_groups import GroupBroken, Membership, ProcessGroups
+from fedgen.server.pools.rank_link import Diverged, Link, StepFailed
+from fedgen.server.pools.rank_pool import RankPool, sendable
+
+
+@dataclass(frozen=True)
+class Command:
+    """Asks all ranks for function(rank, *arguments). `number` is unique in a group."""
+
+    number: int
+    function: Callable[..., Any]
+    arguments: tuple[Any, ...]
+
+
+@dataclass(frozen=True)
+class Reply:
+    """Rank 0's result, or the `error` of the rank `culprit`, or the reason why the group is `broken`.
+
+    `usage` has each rank's (computing seconds, transfer seconds, bytes), and `notes` are about their GPUs.
+    """
+
+    result: Any = None
+    usage: list[tuple[float, float, int]] = field(default_factory=list)
+    notes: tuple[str, ...] = ()
+    error: Exception | None = None
+    culprit: int = 0
+    broken: str | None = None
+
+
+class Rank:
+    """A worker's part in one group.
+
+    Attributes:
+        resident: What the commands keep between calls.
+        checksums: Set by a command to {name: checksum} of what must be equal on all ranks.
+    """
+
+    def __init__(self, worker: Worker, membership: Membership) -> None:
+        self.groups = ProcessGroups(membership, worker.federation.learner.device)
+        self.link = Link(self.groups)
+        self._interrupt = Interrupt()
+        self.pool = RankPool(worker, self.link, self._interrupt)
+        self.resident: Any = None
+        self.checksums: dict[str, int] = {}
+        self._running = self._stopped = -1
+
+    def join(self, host: str, port: int) -> Reply:
+        """Connect to the others. Rank 0 then returns, and they follow its commands until the group ends."""
+        try:
+            self.groups.connect(host, port)
+        except GroupBroken as broken:
+            return Reply(broken=str(broken))
+        except FedgenError as error:
+            return Reply(error=error, culprit=self.link.rank)
+        reply = Reply()
+        while self.link.rank and reply.broken is None:
+            reply = self.execute(None)
+        return reply
+
+    def execute(self, command: Command | None) -> Reply:
+        """Execute the command that rank 0 passes. An error of any rank ends it on all, and leaves the group usable."""
+        try:
+            try:
+                return self._execute(command)
+            except Exception as error:
+                if not isinstance(error, FedgenError):
+                    error.add_note("".join(traceback.format_tb(error.__traceback__)))
+                self.link.fail(sendable(error))
+        except StepFailed as failed:
+            return Reply(error=failed.error, culprit=failed.rank)
+        except GroupBroken as broken:
+            self.groups.close()
+            return Reply(broken=str(broken))
+
+    def _execute(self, given: Command | None) -> Reply:
+        link, pool = self.link, self.pool
+        commands, lendable = zip(*link.gather("command", (given, pool.lendable)), strict=True)
+        command: Command = commands[0]
+        self._running = command.number
+        self._interrupt.requested = self._stopped == command.number
+        self.checksums = {}
+        pool.begin_command(command.number, max(lendable))
+        link.transfer_s, link.moved_bytes = 0.0, 0
+        # The secret never crosses the group's links, and is new for every attempt of a round.
+        secret = hmac.digest(self.groups.membership.key, b"noise %d" % command.number, "sha256")
+        with shared_secret(secret), gpu_errors():
+            result = command.function(self, *command.arguments)
+        usage = pool.computing_s, link.transfer_s, link.moved_bytes
+        checksums, usages, notes = zip(*link.gather("end", (self.checksums, usage, take_gpu_notes())), strict=True)
+        for rank, theirs in enumerate(checksums):
+            if differing := sorted({name for name, _ in theirs.items() ^ checksums[0].items()}):
+                return Reply(error=Diverged(f"{', '.join(differing[:3])} on workers 0 and {rank}"), culprit=rank)
+        return Reply(result, list(usages), tuple(dict.fromkeys(note for of_rank in notes for note in of_rank)))
+
+    def stop(self, number: int) -> None:
+        """End that command before its next block, from any thread."""
+        self._stopped = number
+        self._interrupt.requested = self._running == number
+
+    def abort(self) -> None:
+        """End the current command and the group, from any thread."""
+        self._interrupt.requested = True
+        self.groups.abort()

@@ -1,0 +1,243 @@
+"""The exchanges between the ranks of a group. They only move bytes, so the number of ranks changes no result.
+
+Every exchange begins with a header of fixed size from each rank, which is authenticated before anything is unpickled.
+It names the step, so that a rank that has failed or taken another path ends it for all, and the group stays usable.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from time import monotonic
+from typing import NoReturn, TypeVar
+from zlib import crc32
+
+import torch
+from torch import Tensor
+
+from fedgen.errors import FedgenError
+from fedgen.machine.device import HOST
+from fedgen.server.pools.process_groups import GroupBroken, ProcessGroups
+from fedgen.server.pools.rank_messages import as_bytes, decode, encode
+
+Value = TypeVar("Value")
+
+HEADER_BYTES, SIGNATURE_BYTES = 2048, 32
+
+FIELDS = struct.Struct("<4Q")
+"""After the signature: the step, and the bytes of the record, of the host's tensors and of the device's."""
+
+SHORT_BYTES = HEADER_BYTES - SIGNATURE_BYTES - FIELDS.size
+"""A record up to this size is in the header. A longer one follows the host's tensors, and the header has its hash."""
+
+FAILURE = "failure"
+
+
+class Diverged(FedgenError):
+    """The ranks no longer compute the same."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(what)
+        self.what = what
+
+    def __str__(self) -> str:
+        return (
+            f"the workers' copies of the server's state differ ({self.what}). Likely causes are a custom method, rule "
+            "or attack that uses unseeded random numbers, the clock, files or the order of a set, and workers with "
+            'different CPUs, GPUs or library versions; remove the cause, or set runtime.transport = "object_store"'
+        )
+
+
+class StepFailed(BaseException):
+    """A rank's `error`, which ends the command on all ranks. No handler of the round may catch it."""
+
+    def __init__(self, rank: int, error: Exception) -> None:
+        super().__init__(rank, error)
+        self.rank, self.error = rank, error
+
+
+@dataclass(frozen=True)
+class _Header:
+    step: int
+    record_bytes: int
+    sizes: tuple[int, int]
+    short: bytes
+
+
+class Link:
+    """A rank's end of the group. All ranks must make the same calls in the same order.
+
+    `moved_bytes` counts what this rank has sent and received, and `transfer_s` the time that this took after all ranks
+    had arrived.
+    """
+
+    def __init__(self, groups: ProcessGroups) -> None:
+        self._groups = groups
+        self.rank, self.size = groups.membership.rank, groups.membership.size
+        self._devices = HOST, groups.device
+        self._signer = hmac.new(groups.membership.key, digestmod=hashlib.sha256)
+        self._exchanges = 0
+        self.moved_bytes, self.transfer_s = 0, 0.0
+
+    def gather(self, step: str, value: Value) -> list[Value]:
+        """Return the values of all ranks. Its own is a copy too, so that all ranks have the same strides."""
+        message = encode(value)
+        record, (host, device) = message.record, message.parts
+        if len(record) > SHORT_BYTES:
+            host = [*host, torch.frombuffer(bytearray(record + bytes(-len(record) % 64)), dtype=torch.uint8)]
+        own = self._join(host, HOST), self._join(device, self._groups.device)
+        headers = self._exchange_headers(crc32(step.encode()), record, (len(own[0]), len(own[1])))
+        buffers = [self._share(own[at], [header.sizes[at] for header in headers]) for at in (0, 1)]
+        values = [
+            decode(self._record(header, bodies[0]), bodies) for header, *bodies in zip(headers, *buffers, strict=True)
+        ]
+        steps, failure = [header.step for header in headers], crc32(FAILURE.encode())
+        if failure in steps:
+            raise StepFailed(steps.index(failure), values[steps.index(failure)])
+        if len(set(steps)) > 1:
+            raise StepFailed(0, Diverged("they took different steps"))
+        return values
+
+    def fail(self, error: Exception) -> NoReturn:
+        """Raise StepFailed here, and on the other ranks in their next exchange."""
+        self.gather(FAILURE, error)
+        raise AssertionError
+
+    def swap(self, step: str, values: Mapping[int, Value]) -> list[Value]:
+        """Send {rank: value}, and return the values that were sent to this rank, in the order of their senders."""
+        messages = {rank: encode(values[rank]) for rank in sorted(values)}
+        own = [
+            self._join([part for message in messages.values() for part in message.parts[at]], device)
+            for at, device in enumerate(self._devices)
+        ]
+        tables = self.gather(step, {rank: (message.record, message.sizes) for rank, message in messages.items()})
+        nothing = b"", (0, 0)
+        buffers = []
+        for at, sent in enumerate(own):
+            sizes = [table.get(self.rank, nothing)[1][at] for table in tables]
+            received = self._empty(sum(sizes), sent.device)
+            if any(entry[1][at] for table in tables for entry in table.values()):
+                outgoing = [tables[self.rank].get(rank, nothing)[1][at] for rank in range(self.size)]
+                self._all_to_all(received, sent, sizes, outgoing)
+            buffers.append(received.split(sizes))
+        arrived = zip(tables, *buffers, strict=True)
+        return [decode(table[self.rank][0], bodies) for table, *bodies in arrived if self.rank in table]
+
+    def transpose(
+        self, step: str, tables: Sequence[Tensor], size: int, width: int, label: Value
+    ) -> tuple[Tensor, list[tuple[int, Value]]]:
+        """Give rank r the columns from r * width of all ranks' tables [m, size], at least one of which has rows.
+
+        Returns:
+            This rank's stripe [rows of all ranks, c], and each rank's number of rows with its `label`.
+        """
+        rows, device = sum(map(len, tables)), self._groups.device
+        widths = [max(0, min(width, size - rank * width)) for rank in range(self.size)]
+        sent = _by_stripe(tables, rows, size, width, device) if rows else self._empty(0, device)
+        labels = self.gather(step, (rows, tables[0].dtype if tables else None, label))
+        dtype = next(dtype for _, dtype, _ in labels if dtype is not None)
+        counts = [count for count, _, _ in labels]
+        sizes = [count * widths[self.rank] * dtype.itemsize for count in counts]
+        received = self._empty(sum(sizes), device)
+        if any(counts):
+            self._all_to_all(received, sent, sizes, [rows * columns * dtype.itemsize for columns in widths])
+        shape = sum(counts), widths[self.rank]
+        stripe = received.view(dtype).view(shape) if len(received) else received.new_empty(shape, dtype=dtype)
+        return stripe, [(count, label) for count, _, label in labels]
+
+    def _exchange_headers(self, step: int, record: bytes, sizes: tuple[int, int]) -> list[_Header]:
+        """Collect the headers on rank 0, which broadcasts them. An all-gather would take a step for every rank."""
+        self._exchanges += 1
+        short = record if len(record) <= SHORT_BYTES else hashlib.sha256(record).digest()
+        signed = FIELDS.pack(step, len(record), *sizes) + short
+        header = (self._sign(self.rank, signed) + signed).ljust(HEADER_BYTES, b"\0")
+        table = torch.empty(self.size, HEADER_BYTES, dtype=torch.uint8)
+        own = torch.frombuffer(bytearray(header), dtype=torch.uint8)
+        self._groups.run("gather", HOST, [] if self.rank else list(table), own, 0)
+        self._groups.run("broadcast", HOST, table, 0)
+        self.moved_bytes += table.nbytes
+        data = table.numpy().tobytes()
+        return [self._verify(rank, data[rank * HEADER_BYTES : (rank + 1) * HEADER_BYTES]) for rank in range(self.size)]
+
+    def _sign(self, rank: int, signed: bytes) -> bytes:
+        """Sign the sender and the number of the exchange too, so that a header cannot be replayed."""
+        signer = self._signer.copy()
+        signer.update(struct.pack("<2Q", self._exchanges, rank) + signed)
+        return signer.digest()
+
+    def _verify(self, rank: int, header: bytes) -> _Header:
+        step, record_bytes, host_bytes, device_bytes = FIELDS.unpack_from(header, SIGNATURE_BYTES)
+        start = SIGNATURE_BYTES + FIELDS.size
+        stop = start + (record_bytes if record_bytes <= SHORT_BYTES else hashlib.sha256().digest_size)
+        _require(hmac.compare_digest(header[:SIGNATURE_BYTES], self._sign(rank, header[SIGNATURE_BYTES:stop])))
+        return _Header(step, record_bytes, (host_bytes, device_bytes), header[start:stop])
+
+    @staticmethod
+    def _record(header: _Header, body: Tensor) -> bytes:
+        if header.record_bytes <= SHORT_BYTES:
+            return header.short
+        record = body[len(body) - header.record_bytes - -header.record_bytes % 64 :].numpy().tobytes()
+        record = record[: header.record_bytes]
+        _require(hmac.compare_digest(hashlib.sha256(record).digest(), header.short))
+        return record
+
+    def _share(self, own: Tensor, sizes: list[int]) -> Sequence[Tensor]:
+        """Return every rank's bytes: by an all-gather, or by broadcasts if that would mostly send padding."""
+        longest, device = max(sizes), own.device
+        if not longest:
+            return [own] * self.size
+        began = monotonic()
+        if longest * self.size <= 2 * sum(sizes) + (1 << 18):
+            table, padded = self._empty(longest * self.size, device), own
+            if len(own) < longest:
+                padded = self._empty(longest, device).zero_()
+                padded[: len(own)] = own
+            self._groups.run("_allgather_base", device, table, padded)
+            bodies = [row[:size] for row, size in zip(table.split(longest), sizes, strict=True)]
+        else:
+            bodies = [own if rank == self.rank else self._empty(size, device) for rank, size in enumerate(sizes)]
+            for rank, body in enumerate(bodies):
+                if len(body):
+                    self._groups.run("broadcast", device, body, rank)
+        self.moved_bytes += sum(sizes) + (self.size - 2) * len(own)
+        self.transfer_s += monotonic() - began
+        return bodies
+
+    def _all_to_all(self, received: Tensor, sent: Tensor, incoming: list[int], outgoing: list[int]) -> None:
+        began = monotonic()
+        self._groups.run("alltoall_base", sent.device, received, sent, incoming, outgoing)
+        self.moved_bytes += len(received) + len(sent) - 2 * incoming[self.rank]
+        self.transfer_s += monotonic() - began
+
+    def _join(self, parts: Sequence[Tensor], device: torch.device) -> Tensor:
+        return torch.cat(list(parts)) if parts else self._empty(0, device)
+
+    @staticmethod
+    def _empty(size: int, device: torch.device) -> Tensor:
+        """Allocate a buffer. The others may have begun the transfer, so a failure cannot be announced to them."""
+        try:
+            return torch.empty(size, dtype=torch.uint8, device=device)
+        except RuntimeError as error:
+            raise GroupBroken(f"a worker has too little memory to receive {size:,} bytes") from error
+
+
+def _by_stripe(tables: Sequence[Tensor], rows: int, size: int, width: int, device: torch.device) -> Tensor:
+    """Return the bytes of the stripes [rows, width] of the joined tables, one after another. The last is narrower."""
+    packed = torch.empty(rows * size, dtype=tables[0].dtype, device=device)
+    whole = size // width * width
+    stripes = packed[: rows * whole].view(size // width, rows, width)
+    rest = packed[rows * whole :].view(rows, size - whole)
+    first = 0
+    for table in tables:
+        part = slice(first, first := first + len(table))
+        stripes[:, part] = table[:, :whole].unflatten(1, (size // width, width)).transpose(0, 1)
+        rest[part] = table[:, whole:]
+    return as_bytes(packed)
+
+
+def _require(is_authentic: bool) -> None:
+    if not is_authentic:
+        raise GroupBroken("a message between the workers was not signed with the group's key, and was discarded")

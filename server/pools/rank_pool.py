@@ -1,0 +1,291 @@
+"""The pool and the transport of a loop that runs on every rank of a group.
+
+All ranks make the same calls. Each computes its own items and receives all results, so shared inputs never move.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import count
+from time import monotonic
+from typing import Any, ClassVar, NamedTuple, TypeVar
+from weakref import finalize
+
+import torch
+from torch import Tensor
+
+from fedgen.basics.leaves import Held, extract_leaves, with_leaves
+from fedgen.basics.own_code import format_exception, keep_place
+from fedgen.basics.tree_sum import Subtree, TreeSum
+from fedgen.clients.groups import StripeSums, Summation
+from fedgen.clients.remote import portable
+from fedgen.clients.worker import Worker
+from fedgen.errors import FedgenError
+from fedgen.federation import Federation
+from fedgen.machine.device import GpuLost, OutOfMemory
+from fedgen.machine.faults import MachineFault, check_machine
+from fedgen.machine.generator import shared_secret
+from fedgen.machine.gpu_notes import add_gpu_note
+from fedgen.parameters import canonical
+from fedgen.rows import columns_of, slab_gram
+from fedgen.server.pools.pool import Interrupt, Item, Kept, Placed, Result, Shared, StopRequested
+from fedgen.server.pools.rank_link import Link
+from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.transport import NodeSums, Slabs, Transport
+
+Record = TypeVar("Record")
+
+
+class Key(NamedTuple):
+    """The handle of a value in the memory of one rank."""
+
+    rank: int
+    number: int
+
+
+class RankPool:
+    """The `Pool` of one rank, whose nodes are the ranks.
+
+    Attributes:
+        computing_s: The time spent on this rank's own items in this command.
+        lendable: The number of handles so far that a task of another rank may need. While it is 0, no rank asks.
+        progress: The finished share of its items in the current call, the call's clients, and its items.
+    """
+
+    remote = True
+
+    def __init__(self, worker: Worker, link: Link, interrupt: Interrupt) -> None:
+        self.link, self.nodes = link, [*map(str, range(link.size))]
+        self.federation = worker.federation
+        self.computing_s = 0.0
+        self.progress = 0.0, 0, 0
+        self._worker, self._interrupt = worker, interrupt
+        self._values: dict[int, Any] = {}
+        self._numbers = count()
+        self._agreed_numbers = count(-1, -1)
+        self.lendable = 0
+
+    def begin_command(self, number: int, lendable: int) -> None:
+        """Reset the counters. After an error, those on which the ranks must agree may have differed."""
+        self.computing_s, self.progress = 0.0, (0.0, 0, 0)
+        self._agreed_numbers, self.lendable = count(-(number << 32) - 1, -1), lendable
+
+    def map(
+        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+    ) -> Iterator[Result]:
+        link, placed = self.link, items if isinstance(items, Placed) else Placed.of(items, ())
+        ranks = [int(node or number % link.size) for number, node in enumerate(placed.nodes or [""] * len(items))]
+        own = [items[number] for number, rank in enumerate(ranks) if rank == link.rank]
+        inputs, own = self.localise((shared if own else None, own))
+        numbers: list[int] = []
+
+        def compute() -> list[Result]:
+            common: Any = with_leaves(inputs, Tensor, canonical)
+            results = []
+            for done, item in enumerate(own):
+                self.progress = done / len(own), sum(placed.sizes), len(items)
+                self._interrupt.check()
+                results.append(self._run(task, common, item))
+            self.progress = 1.0, sum(placed.sizes), len(items)
+            return with_leaves(results, Held, keep_here) if keep else results
+
+        def keep_here(held: Held[Any]) -> Held[Key]:
+            numbers.append(next(self._numbers))
+            self._values[numbers[-1]] = held.value
+            return Held(Key(link.rank, numbers[-1]), str(link.rank))
+
+        try:
+            replies = self.gather_own(f"map {ranks} {placed.sizes}", lambda: (compute(), len(numbers)))
+        except BaseException:
+            for number in numbers:
+                del self._values[number]
+            raise
+        self.lendable += sum(held for _, held in replies)
+        for held in extract_leaves(replies[link.rank][0], Held)[1] if numbers else ():
+            self._free_with(held)
+        by_rank = [iter(results) for results, _ in replies]
+        return iter([next(by_rank[rank]) for rank in ranks])
+
+    def _run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
+        while True:
+            try:
+                return self._worker.run(task, shared, item)
+            except OutOfMemory as error:
+                add_gpu_note(self.federation.learner.trainer.stack.halve(error))
+
+    def _free_with(self, held: Held[Key]) -> Held[Key]:
+        """Free a value when its owner drops the handle. The other ranks run the same code, and need it no longer."""
+        finalize(held, self._values.pop, held.value.number, None).atexit = False
+        return held
+
+    def on_own(self, work: Callable[[], Result]) -> Result:
+        """Do work that differs between the ranks, and must therefore not draw from their shared secret."""
+        began = monotonic()
+        try:
+            with shared_secret(None):
+                return work()
+        except Exception as error:
+            check_machine(error)
+            raise
+        finally:
+            self.computing_s += monotonic() - began
+
+    def gather_own(self, step: str, work: Callable[[], Result]) -> list[Result]:
+        """Return the results of all ranks' `work`, or raise the first error on all of them, so that all handle it."""
+        own: Result | Exception
+        try:
+            own = self.on_own(work)
+        except (StopRequested, MachineFault, GpuLost) as error:
+            self.link.fail(error)
+        except Exception as error:
+            own = sendable(error)
+        results: list[Any] = self.link.gather(step, own)
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
+        return results
+
+    def hold(self, value: Kept, rank: int) -> Held[Kept]:
+        """Keep the `value` that `rank` passes, and return its handle on all ranks."""
+        self.lendable += 1
+        return self.hold_for_owner(value, rank)
+
+    def hold_for_owner(self, value: Kept, rank: int) -> Held[Kept]:
+        """Keep a value like `hold`, for tasks on that rank only."""
+        number = next(self._agreed_numbers)
+        held: Held[Any] = Held(Key(rank, number), str(rank))
+        if rank == self.link.rank:
+            self._values[number] = value
+            self._free_with(held)
+        return held
+
+    def take(self, handles: Sequence[Held[Any]]) -> list[Any]:
+        """Withdraw held values that no task will need, and return those of this rank."""
+        self.lendable -= len(handles)
+        return [self._values.pop(held.value.number) for held in handles if held.value.rank == self.link.rank]
+
+    def value_of(self, held: Held[Kept]) -> Kept:
+        """Return a value that this rank holds."""
+        key: Any = held.value
+        value: Kept = self._values[key.number]
+        return value
+
+    def localise(self, record: Record) -> Record:
+        """Put values in the place of a record's handles, as `Worker.run` needs them. Their owners send the others'."""
+        record, link = portable(record), self.link
+        borrowed: dict[Key, Any] = {}
+        if self.lendable:
+            needed = sorted({tuple(key) for key in extract_leaves(record, Key)[1] if key.rank != link.rank})
+            requests = link.gather("borrow", needed)
+            lent: dict[int, dict[Key, Any]] = defaultdict(dict)
+            for reader, keys in enumerate(requests):
+                for rank, number in keys:
+                    if rank == link.rank:
+                        lent[reader][Key(rank, number)] = self._values[number]
+            for values in link.swap("lend", lent) if any(requests) else ():
+                borrowed |= values
+        return with_leaves(record, Key, lambda key: borrowed[key] if key in borrowed else self._values[key.number])
+
+    def fetch(self, held: Held[Kept]) -> Kept:
+        key: Any = held.value
+        own: Any = self.value_of(held) if key.rank == self.link.rank else None
+        values: list[Kept] = self.link.gather(f"fetch {key}", own)
+        return values[int(key.rank)]
+
+    def close(self) -> None:
+        self._values.clear()
+
+
+def sendable(error: Exception) -> Exception:
+    """Return the error with its place in the user's code, or a description if it does not survive pickling."""
+    keep_place(error)
+    try:
+        pickle.loads(pickle.dumps(error))
+    except Exception:
+        return FedgenError(format_exception(error))
+    return error
+
+
+@dataclass(frozen=True)
+class RankRows(SlicedRows):
+    """Rows of which rank r holds stripe r. Every rank gets each result."""
+
+    pool: RankPool
+
+    @property
+    def slab_width(self) -> int:
+        return self.size
+
+    def gram(self) -> Tensor:
+        """Only rank 0 receives the matrices of all slices, which it adds in their order."""
+        link = self.pool.link
+        stripes = link.swap("gram", {0: self.pool.on_own(lambda: self._reduce(slab_gram))})
+        total = torch.stack([gram for stripe in stripes for gram in stripe]).sum(0) if stripes else torch.empty(0)
+        return link.gather("gram sum", total)[0]
+
+    def collect(self) -> Tensor:
+        def joined() -> list[Tensor]:
+            slabs = self._reduce(Tensor.contiguous)
+            return [torch.cat(slabs, dim=1)] if slabs else []
+
+        return torch.cat([part for stripe in self.pool.gather_own("collect", joined) for part in stripe], dim=1)
+
+    def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
+        return (result for stripe in self.pool.gather_own("each", lambda: self._reduce(function)) for result in stripe)
+
+    def _reduce(self, last: Callable[[Tensor], Tensor]) -> list[Tensor]:
+        pool, rank = self.pool, self.pool.link.rank
+        if rank >= len(self.parts):
+            return []
+        slabs = tuple(Held(pool.value_of(held)) for held in self.parts[rank])
+        stripe = Stripe(columns_of(self.size, self.stripe)[rank], slabs)
+        return reduce_stripe(pool.federation, Reduction(last, self.functions, self.slice), stripe)
+
+
+@dataclass(frozen=True)
+class CollectiveTransport(Transport):
+    """Sums and transposes with one all-to-all. An all-reduce would add in an order that depends on the ranks."""
+
+    pool: RankPool
+    resident: ClassVar[bool] = True
+
+    def holds_sum(self, size: int) -> bool:
+        return True
+
+    def sum(self, sums: NodeSums, summation: Summation, what: str) -> StripeSums:
+        pool, link = self.pool, self.pool.link
+        handles = {subtree: held for of_node in sums.values() for subtree, held in of_node.items() if held is not None}
+        own = [subtree for subtree, held in handles.items() if held.node == str(link.rank)]
+        tree = TreeSum(summation.blocks)
+        for subtree, total in zip(own, pool.take([*handles.values()]), strict=True):
+            tree.add(subtree, total)
+        partial = {subtree: total for subtree, total in tree.partial_sums.items() if total is not None}
+        width = -(-summation.size // link.size)
+        stripe, labels = link.transpose("sum", [*partial.values()], summation.size, width, [*map(tuple, partial)])
+        subtrees = [Subtree(*subtree) for _, of_rank in labels for subtree in of_rank]
+        tree = TreeSum(summation.blocks)
+        for subtree, total in zip(subtrees, stripe.chunk(len(subtrees)), strict=True):
+            tree.add(subtree, total)
+        root = tree.total()
+        assert root is not None
+        return StripeSums.joined(link.gather("sums", StripeSums.of(root, summation.weight)))
+
+    def slab_width(self, size: int, slice_width: int) -> int:
+        return size
+
+    def transpose(self, slabs: Slabs, size: int, slice_width: int, slab_width: int) -> SlicedRows:
+        pool, link = self.pool, self.pool.link
+        (handles,) = slabs
+        tables = pool.take(handles)
+        width = slice_width * -(-len(columns_of(size, slice_width)) // link.size)
+        stripe, labels = link.transpose("transpose", tables, size, width, [*map(len, tables)])
+        stripes = range(len(columns_of(size, width)))
+        rows = RankRows(pool, tuple((pool.hold_for_owner(stripe, rank),) for rank in stripes), size, slice_width, width)
+        # The rows arrive in the order of their ranks.
+        by_rank = sorted(range(len(handles)), key=lambda plan: int(handles[plan].node))
+        lengths = [length for _, of_rank in labels for length in of_rank]
+        plans = torch.tensor(by_rank).repeat_interleave(torch.tensor(lengths))
+        return rows if by_rank == sorted(by_rank) else rows.map(Reorder(plans.argsort(stable=True)))

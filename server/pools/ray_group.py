@@ -1,0 +1,223 @@
+"""The coordinator's side of the collective transport: it forms a group of Ray workers, and sends it commands."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from time import monotonic
+from typing import Any
+
+from fedgen.machine.device import GpuLost
+from fedgen.machine.faults import MachineFault
+from fedgen.machine.gpu_notes import add_gpu_note
+from fedgen.server.pools.pool import Node, WorkLost
+from fedgen.server.pools.process_groups import Membership
+from fedgen.server.pools.rank import Command, Reply
+from fedgen.server.pools.ray_broadcast import PULSE, Ref, SharedInput
+from fedgen.server.pools.ray_cluster import is_reachable
+from fedgen.server.pools.ray_pool import POLL_S, SUPERVISE_S, RayPool
+from fedgen.server.pools.ray_supervisor import PATIENCE_S, WorkerSlot
+from fedgen.server.pools.ray_workers import in_short
+from fedgen.server.pools.worker_records import MapJob
+
+LEAVE_S = 5.0
+"""The time that workers get to leave the group when the run ends. Those that take longer are not used again."""
+
+PULSE_S, SILENT_S = 3.0, 15.0
+"""During a long call, the members are asked for their progress this often. After that much silence, their node is
+checked. Ray's head would take a minute to give up a node whose network is gone."""
+
+OnProgress = Callable[[float, int, int], None]
+"""Called with `RankPool.progress` of rank 0 during a long command."""
+
+
+class RayGroup(RayPool):
+    """Ray workers as the ranks of a group. Rank 0 takes the commands, and the others wait for it in one long call.
+
+    After a failure, `call` raises `WorkLost`, and the group must be formed again. `map` must not be used meanwhile.
+    """
+
+    _members: Sequence[WorkerSlot] = ()
+    _survivors: Sequence[WorkerSlot] = ()  # of the last group
+    _followers: Sequence[Ref] = ()
+    _progress: Ref = None
+    _key = b""
+    _formed = 0.0
+    _intact = False
+
+    @property
+    def is_intact(self) -> bool:
+        return self._intact
+
+    def room_bytes(self, nodes: Sequence[Node]) -> int | None:
+        return sys.maxsize  # the ranks cannot read the coordinator's files
+
+    def has_newcomers(self) -> bool:
+        """Return whether workers wait to join. While others still start, the group is not formed anew for each."""
+        self._look_after_workers()
+        running, wanted = self.workers
+        is_due = running == wanted or monotonic() - self._formed > PATIENCE_S
+        return self._intact and running > len(self._members) and is_due
+
+    def form(self) -> None:
+        """Form a new group of all running workers, with a new key. Raises WorkLost if one of them fails."""
+        self.disband()
+        while not self._running():
+            self._step(MapJob([], SharedInput(b"", {}), 0, deque()))
+        members = self._members = sorted((slot for slot in self._slots if slot.greeted), key=lambda slot: slot.node)
+        self._key, self._numbers = secrets.token_bytes(32), count()
+        addresses = ["127.0.0.1" if self._connection.own else slot.address for slot in members]
+        prepared = [
+            slot.actor.prepare_rank.remote(Membership(rank, len(members), address, self._key, self._block_timeout_s))
+            for rank, (slot, address) in enumerate(zip(members, addresses, strict=True))
+        ]
+        port, *_ = [self._result(ref).result for ref in prepared]
+        first, *self._followers = [slot.actor.answer_with_group.remote(addresses[0], port) for slot in members]
+        self._result(first)
+        self._intact, self._formed = True, monotonic()
+
+    def call(self, function: Callable[..., Any], *arguments: object, on_progress: OnProgress | None = None) -> Any:
+        """Run function(rank, *arguments) on all ranks, and return rank 0's result or raise the first rank's error."""
+        if not self._intact:
+            raise WorkLost("the group of workers has ended")
+        self._intact = False  # until there is an answer, which a second Ctrl-C does not wait for
+        command = Command(next(self._numbers), function, arguments)
+        reply = self._result(self._members[0].actor.answer_command.remote(command), command, on_progress)
+        for slot, (computing_s, transfer_s, size) in zip(self._members, reply.usage, strict=True):
+            self._usage.record_rank(slot.name, computing_s, transfer_s, size, len(self._members))
+        for note in reply.notes:
+            if note not in self._notes:
+                self._notes.add(note)
+                add_gpu_note(note)
+        return reply.result
+
+    def _result(self, ref: Ref, command: Command | None = None, on_progress: OnProgress | None = None) -> Reply:
+        """Wait for a reply while watching all members. A stop request is passed on if there is a `command`."""
+        began, is_stopping = monotonic(), False
+        while not self._ray.wait([ref], timeout=POLL_S)[0]:
+            if command is None:
+                self._interrupt.check()
+            elif self._interrupt.is_due and not is_stopping:
+                is_stopping = True
+                self._signal("stop_command", command.number)
+            if self._look_after_workers(began):
+                if any(slot not in self._slots for slot in self._members):
+                    raise WorkLost("; ".join(self.disband()) or "a worker was replaced")
+                if ended := self._followers and self._ray.wait(list(self._followers), timeout=0)[0]:
+                    ref = ended[0]
+                elif on_progress is not None:
+                    self._report_progress(on_progress)
+        try:
+            reply: Reply = self._ray.get(ref)
+        except self._ray.exceptions.RayError as error:
+            reply = Reply(broken=f"a call of a worker failed ({in_short(error)})")
+        if reply.broken is not None:
+            raise WorkLost("; ".join(self.disband()) or reply.broken or "the group of workers has ended")
+        self._intact = command is not None
+        if reply.error is None:
+            return reply
+        slot = self._members[reply.culprit]
+        if isinstance(reply.error, MachineFault):
+            self.disband()
+            self._handle_fault(slot, reply.error)
+        elif isinstance(reply.error, GpuLost):
+            self._replace(slot)
+            self.disband()
+        else:
+            raise reply.error
+        raise WorkLost(f"worker {slot.name} failed ({reply.error})")
+
+    def _report_progress(self, on_progress: OnProgress) -> None:
+        """Ask rank 0 alone, whose share of the blocks is like that of the others."""
+        if self._progress is None:
+            self._progress = self._members[0].actor.rank_progress.options(concurrency_group=PULSE).remote()
+        if self._ray.wait([self._progress], timeout=POLL_S / 10)[0]:
+            asked, self._progress = self._progress, None
+            with suppress(self._ray.exceptions.RayError):  # it has died, which the command reports
+                on_progress(*self._ray.get(asked))
+
+    def _look_after_workers(self, waiting_since: float | None = None) -> bool:
+        """Greet new workers and follow the cluster's size, at most once per SUPERVISE_S; return whether it was due."""
+        now = monotonic()
+        if now - self._supervised < SUPERVISE_S:
+            return False
+        self._supervised = now
+        for slot in tuple(self._slots):
+            if not slot.greeted and slot in self._slots and self._ray.wait([slot.greeting], timeout=0)[0]:
+                self._greet(slot)
+        self._supervise()
+        if waiting_since is not None:
+            self._watch_members(now, waiting_since)
+        return True
+
+    def _watch_members(self, now: float, waiting_since: float) -> None:
+        """End the members that neither compute nor wait for the others, and those whose node does not answer."""
+        members = [slot for slot in self._members if slot in self._slots]
+        for slot in members:
+            slot.since = max(slot.since, waiting_since)
+            self._check_progress(slot, now, PULSE_S)
+            if now - slot.since > self._block_timeout_s:
+                self._replace(slot, f"made no progress for runtime.block_timeout_s = {self._block_timeout_s:g}")
+        silent = {slot.node for slot in members if slot.pulse and now - max(slot.checked, waiting_since) > SILENT_S}
+        lost = {node for node in silent if not is_reachable(self._ray, node)}
+        for slot in members:
+            if slot.node in lost:
+                self._replace(slot, "was lost with its node")
+
+    def _replace(self, slot: WorkerSlot, loss: str = "") -> None:
+        if slot in self._slots:
+            slot.loss = loss
+            self._dismiss(slot)
+
+    def _signal(self, name: str, *arguments: object) -> None:
+        for slot in self._members:
+            getattr(slot.actor, name).options(concurrency_group=PULSE).remote(*arguments)
+
+    def disband(self) -> list[str]:
+        """End the group and replace its dead members. Return what happened to these. The others keep their state."""
+        began, leaving = monotonic(), self._leave()
+        while leaving := {ref: slot for ref, slot in leaving.items() if slot in self._slots}:
+            for ref in self._ray.wait(list(leaving), num_returns=len(leaving), timeout=POLL_S)[0]:
+                slot = leaving.pop(ref)
+                if not self._has_succeeded(ref):
+                    self._replace(slot, "died")
+            self._interrupt.check()
+            self._look_after_workers(began)
+        members, self._members = self._members, ()
+        self._survivors = [slot for slot in members or self._survivors if slot in self._slots]
+        return [f"worker {slot.name} {slot.loss}" for slot in members if slot.loss]
+
+    def _leave(self) -> dict[Ref, WorkerSlot]:
+        self._intact, self._followers, self._progress = False, (), None
+        self._signal("abort_group", self._key)
+        return {slot.actor.leave_group.remote(): slot for slot in self._members}
+
+    def ask_survivors(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Return the first result of function(rank, *arguments) on a member of the ended group that is not None."""
+        for slot in self._survivors:
+            with suppress(self._ray.exceptions.RayError):
+                asked = slot.actor.ask_rank.remote(function, *arguments)
+                if (result := self._ray.get(asked, timeout=self._block_timeout_s)) is not None:
+                    return result
+        return None
+
+    def _has_succeeded(self, ref: Ref) -> bool:
+        with suppress(self._ray.exceptions.RayError):
+            self._ray.get(ref)
+            return True
+        return False
+
+    def close(self) -> None:
+        if self._members and self._ray.is_initialized():
+            leaving = self._leave()
+            left = self._ray.wait(list(leaving), num_returns=len(leaving), timeout=LEAVE_S)[0]
+            for ref, slot in leaving.items():
+                if slot in self._slots and not (ref in left and self._has_succeeded(ref)):
+                    self._ray.kill(slot.actor)
+                    self._slots.remove(slot)
+        self._members = ()
+        super().close()

@@ -1,0 +1,166 @@
+"""The coordinator's loop for `runtime.transport = "collective"`, which lets the workers run each round.
+
+Between rounds, the coordinator's run state consists of remote tensors. Checkpoints and exhibits fetch what they need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Self, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
+from fedgen.clients.remote import Form, Remote, fetch_remote
+from fedgen.clients.sharded import Sharded, as_sharded, form_of
+from fedgen.errors import FedgenError
+from fedgen.federation import Federation
+from fedgen.federation.agreement import Agreement
+from fedgen.parameters import Tensors
+from fedgen.server.pools.pool import Pool, WorkLost
+from fedgen.server.pools.ray_group import RayGroup
+from fedgen.server.rounds import resident
+from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.resident import JournalCalls, Placeholder, RoundReport
+from fedgen.server.run.observers import Counted
+from fedgen.server.store.checkpoint import RunState
+from fedgen.server.store.client_store import PIECE_BYTES
+from fedgen.tracking.record import RoundRecord
+
+
+class ResidentTensor(Remote):
+    """A tensor that the workers send when it is first needed."""
+
+    _read: Callable[[Tensor | None], Tensor]
+    _whole: Tensor | None = None
+
+    @classmethod
+    def of(cls, form: Form, read: Callable[[Tensor | None], Tensor]) -> Self:
+        tensor = cls.blank(form)
+        tensor._read = read
+        return tensor
+
+    def fetch(self) -> Tensor:
+        if self._whole is None:
+            self._whole = self._read(None)
+        return self._whole
+
+
+class ResidentTable(ResidentTensor):
+    """The only page of a `Sharded` table, of which the workers send the rows that are needed."""
+
+    fetches_rows = True
+
+    def fetch_rows(self, index: Any) -> Tensor:
+        return self._read(torch.arange(len(self))[index])
+
+
+class ResidentLoop(Loop):
+    """Runs `inner` on every worker of a `RayGroup`, with one call per round."""
+
+    _group: RayGroup
+
+    def __init__(self, inner: Loop) -> None:
+        self._inner = inner
+        self._mirrored: Tensors | None = None  # the `RunState.state` whose values the workers have
+        self._round = 0
+        self._client_tables: dict[str, ResidentTable] = {}
+
+    def initial_state(self, federation: Federation) -> Tensors:
+        return self._inner.initial_state(federation)
+
+    def initial_handles(self, federation: Federation) -> Tensors:
+        return self._inner.initial_handles(federation)
+
+    def adopt(self, federation: Federation, state: Tensors) -> Tensors:
+        return self._inner.adopt(federation, state)
+
+    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+        return self._inner.final_model(federation, state, round)
+
+    def current_model(self, session: Session, round: int) -> Tensor:
+        model: Tensor = self._group.call(resident.current_model, round)
+        return model
+
+    def wrap_pool(self, pool: Pool) -> Pool:
+        assert isinstance(pool, Counted)
+        self._group, self._backlog = cast(RayGroup, pool.pool), pool.backlog
+        return pool
+
+    def changes_workers(self, session: Session) -> bool:
+        return self._group.has_newcomers()
+
+    def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
+        run_state = session.run_state
+        if run_state.state is not self._mirrored or not (run_state.is_remote or self._group.is_intact):
+            self._load(session)
+        only_warns = torch.is_deterministic_algorithms_warn_only_enabled()
+        arguments = evaluate, session.tries, session.stopping, only_warns
+        try:
+            report: RoundReport = self._group.call(resident.run_round, *arguments, on_progress=self._backlog.estimate)
+        except WorkLost:
+            if (tables := self._group.ask_survivors(resident.whole_tables, run_state.round)) is not None:
+                run_state.tables = tables
+            raise
+        except FedgenError:
+            with suppress(WorkLost):
+                _repeat(session, self._group.call(resident.unfinished_calls))
+            raise
+        finally:
+            self._backlog.blocks = 0
+        _repeat(session, report.calls)
+        self._mirror(run_state, report, session.federation.facts.clients)
+        session.tallies = report.tallies
+        return report.record
+
+    def _load(self, session: Session) -> None:
+        """Form a group and send it the state, large tables piece by piece."""
+        group, run_state = self._group, session.run_state
+        self._mirrored = None
+        group.form()
+        log = session.journal.updates()
+        group.call(resident.begin, self._inner, run_state.round, run_state.ledger, session.given_up, log)
+        if run_state.round == -session.federation.method.setup_rounds:
+            group.call(resident.load_tables, None)
+            return
+        outline, tensors = extract_leaves(run_state.tables, Tensor)
+        for number, tensor in enumerate(tensors):
+            if isinstance(tensor, Sharded) and len(tensor):
+                for piece in tensor.pieces(PIECE_BYTES):
+                    group.call(resident.load_piece, number, piece)
+                tensors[number] = Placeholder(number, form_of(tensor), table=True)
+        for name, clients, rows in run_state.clients.by_piece():
+            group.call(resident.load_clients, name, clients, rows)
+        group.call(resident.load_tables, fetch_remote(restore_leaves(outline, tensors)))
+
+    def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
+        """Let the run state stand for that of the workers after a round."""
+        self._round = run_state.round = run_state.round + 1
+        run_state.tables = with_leaves(report.tables, Placeholder, self._remote)
+        run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
+        for name, ((shape, dtype), changed) in report.changed_clients.items():
+            if name not in self._client_tables:  # the server's own state follows that of the clients
+                read = partial(self._read_clients, name)
+                self._client_tables[name] = ResidentTable.of(((clients + 1, *shape[1:]), dtype), read)
+            pages, rows = [(self._client_tables[name], 0)], np.array(changed, np.int64)
+            run_state.clients.commit(torch.from_numpy(rows), {name: Sharded.of((shape, dtype), pages, 0 * rows, rows)})
+        self._mirrored = run_state.state
+
+    def _remote(self, placeholder: Placeholder) -> Tensor:
+        read = partial(self._group.call, resident.read_tensor, self._round, placeholder.number)
+        if placeholder.table:
+            return as_sharded(ResidentTable.of(placeholder.form, read))
+        return ResidentTensor.of(placeholder.form, read)
+
+    def _read_clients(self, name: str, clients: Tensor | None) -> Tensor:
+        state: Tensor = self._group.call(resident.read_clients, self._round, name, clients)
+        return state
+
+
+def _repeat(session: Session, calls: JournalCalls) -> None:
+    for name, arguments, details in calls:
+        getattr(session.journal, name)(*arguments, **details)
