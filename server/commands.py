@@ -117,12 +117,18 @@ def _doctor(parsed: argparse.Namespace) -> int:
 
 
 def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
-    """Exit code 1 if a GPU fails, differs from the CPU or does not repeat itself; 2 if there is none."""
+    """Exit code 1 if a GPU fails, differs from the CPU or from itself, or if the exchange does; 2 without a GPU."""
+    from fedgen.server.exchange_doctor import as_lines, examine_exchange, has_passed
     from fedgen.server.gpu_doctor import as_table, examine_gpus
 
     reports = examine_gpus(parsed.address)
-    print(json.dumps({"gpus": [asdict(report) for report in reports]}) if parsed.json else as_table(reports))
-    return int(not all(report.healthy for report in reports))
+    healthy = all(report.healthy for report in reports)
+    exchange = examine_exchange(parsed.address, len(reports)) if healthy else []
+    if parsed.json:
+        print(json.dumps({"gpus": [*map(asdict, reports)], "exchange": [*map(asdict, exchange)]}))
+    else:
+        print(as_table(reports), *as_lines(exchange), sep="\n")
+    return int(not (healthy and has_passed(exchange)))
 
 
 def add_predict(add: Add) -> None:

@@ -1,0 +1,79 @@
+"""The collective transport on the mock GPU, with ranks that are forks: its hashes, and what reaches the host."""
+
+import json
+
+import pytest
+from cases import quick
+from data_path_cases import CASES, GGEUR, MODEL, experiment
+from forked_group import forking
+from torch.utils._python_dispatch import _get_current_dispatch_mode
+from tracer import Counts, Tracer
+
+from fedgen import Observer, run
+from fedgen.server import exchange_doctor, gpu_doctor
+from fedgen.server.cli import main
+from fedgen.server.gpu_doctor import GpuReport
+from fedgen.server.pools.rank_link import Link
+
+ON_GPU = {"training": {"device": "cuda"}}
+SMALL = {"model": {"name": "mlp", "hidden": [8]}, "aggregation": {"slice": 128}, "federation": {"rounds": 2}}
+
+
+@pytest.fixture
+def groups(monkeypatch):
+    return forking(monkeypatch.setattr)
+
+
+@pytest.mark.extra
+@pytest.mark.usefixtures("brief_features")
+@pytest.mark.parametrize(
+    "case", quick([*CASES, "ggeur"], "fedsyn", "buffer with state and a rule", "spsa", "gossip under ALIE with churn")
+)
+def test_three_gpus_have_the_hash_of_one(case, groups, gpu, tmp_path):
+    changes = [SMALL, ON_GPU, *CASES.get(case, [GGEUR])]
+    alone = run(experiment(changes, backend="serial"), tmp_path / "alone")
+    spread = run(experiment(changes, transport="collective", workers=3), tmp_path / "spread")
+    assert (spread.sha256, spread.client_sha256) == (alone.sha256, alone.client_sha256)
+
+
+def count_copies(rank):
+    """Return each rank's bytes between host and GPU since the last call."""
+    counting = _get_current_dispatch_mode()._open
+    counts = counting.pop() if counting else Counts()
+    counting.append(Counts())
+    return rank.link.gather("copies", (counts.downloaded, counts.uploaded))
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("case", ["mean", "flag", "gossip"])
+def test_updates_stripes_and_models_stay_on_the_gpus(case, groups, tmp_path):
+    copies = []
+
+    class Counting(Observer):
+        def round(self, record):
+            copies.append(groups[0].call(count_copies))
+
+    changes = [ON_GPU, *CASES[case], {"data": {"clients": 6}, "federation": {"rounds": 3, "evaluate_every": 3}}]
+    changes.append({"aggregation": {"slice": 1 << 15}})
+    with Tracer():
+        run(
+            experiment(changes, transport="collective", workers=3, checkpoint_every=3), tmp_path, observers=[Counting()]
+        )
+    downloaded, uploaded = map(max, zip(*copies[1], strict=True))
+    assert 0 < downloaded < 0.1 * MODEL  # of two updates per rank; most of it is the checksum
+    assert uploaded < 0.1 * MODEL
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("is_faulty", [False, True])
+def test_the_doctor_compares_an_exchange_with_one_gpu(is_faulty, groups, gpu, monkeypatch, capsys):
+    def damaged(link, received, *arguments, plain=Link._all_to_all):
+        plain(link, received, *arguments)
+        received[6::8] ^= is_faulty and link.rank
+
+    monkeypatch.setattr(Link, "_all_to_all", damaged)
+    monkeypatch.setattr(gpu_doctor, "examine_gpus", lambda address: [GpuReport("GPU", "mock", ())] * 2)
+    monkeypatch.setattr(exchange_doctor, "CASES", {"mean": exchange_doctor.CASES["mean"]})
+    assert main(["doctor", "--gpu", "--json"]) == is_faulty
+    expected = {"case": "mean", "gpus": 2, "same_hash": not is_faulty, "error": ""}
+    assert json.loads(capsys.readouterr().out)["exchange"] == [expected]
