@@ -22,6 +22,7 @@ from pathlib import Path
 
 from benchmarks.harness import run_benchmark, table
 from benchmarks.scale import private_kib
+from benchmarks.survival.clusters import nodes, signals
 from benchmarks.survival.histories import histories
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, resume_run, undisturbed, verdict
 from benchmarks.survival.participants import participants
@@ -203,6 +204,8 @@ class Holding(Observer):
 
 PARTS = {
     "workers": workers,
+    "signals": signals,
+    "nodes": nodes,
     "drivers": drivers,
     "disk": disk,
     "damage": damage,
@@ -213,4 +216,4 @@ PARTS = {
 
 if __name__ == "__main__":
     client_store.IN_MEMORY_BYTES = 0
-    run_benchmark("survival", ("torch", "numpy", "ray"), PARTS, PARTS.keys() - {"workers", "soak"}, seeds=1)
+    run_benchmark("survival", ("torch", "numpy", "ray"), PARTS, PARTS.keys() - {"workers", "nodes", "soak"}, seeds=1)

@@ -1,4 +1,5 @@
 """Bytes, Ray objects and seconds of a round on three worker nodes with limited links, beside a gloo all-reduce.
+Each case runs with both transports in turn.
 
 python -m benchmarks.traffic [CASE ...] [--weights N] [--rate MBIT] [--tiny], as root
 """
@@ -10,10 +11,18 @@ import os
 import signal
 
 from benchmarks.harness import header, table
-from benchmarks.traffic.cases import CASES
+from benchmarks.traffic.cases import CASES, TRANSPORTS
 from benchmarks.traffic.cluster import all_reduce_s, cluster, measured
 
-COLUMNS = "case", "coordinator in + out", "busiest node", "Ray objects", "coordinator's memory", "s a round"
+COLUMNS = (
+    "case",
+    "transport",
+    "coordinator in + out",
+    "busiest node",
+    "Ray objects",
+    "coordinator's memory",
+    "s a round",
+)
 COLUMNS += "over all-reduce", "computing / transfer / waiting"
 
 
@@ -30,12 +39,12 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are removed
     with cluster(options.rate) as nodes:
         reference_s = all_reduce_s(nodes, weights)
-        costs = measured(nodes, cases, weights, rounds)
+        costs = measured(nodes, [f"{case}/{transport}" for case in cases for transport in TRANSPORTS], weights, rounds)
     print(f"{header('python -m benchmarks.traffic')}; load average {os.getloadavg()[1]:.1f}\n")
     print(f"A gloo all-reduce of one model takes {reference_s:.2f} s. Bytes and memory are in models.\n")
     rows = [
         (
-            case,
+            *case.split("/"),
             f"{cost['coordinator']:.3f}",
             f"{cost['node']:.1f}",
             f"{cost['objects']:.0f}",

@@ -9,6 +9,8 @@ from torch import Tensor, nn
 
 from fedgen import Experiment
 
+TRANSPORTS = "object_store", "collective"
+
 GOSSIP = {"federation": {"mode": "gossip"}, "aggregation": {"wrappers": ["variance_correction"]}}
 
 CASES: dict[str, dict[str, dict[str, Any]]] = {
@@ -51,3 +53,9 @@ def experiment_of(case: str, weights: int, rounds: int, **runtime: object) -> Ex
     if "mode" not in tables["federation"]:
         tables["federation"]["cohort"] = tables["data"]["clients"]
     return Experiment(**tables)
+
+
+def sized(case: str, weights: int, rounds: int, clients: int, **runtime: object) -> Experiment:
+    """The same with another number of clients, all of which train in every round."""
+    cohort = {} if case == "gossip" else {"cohort": clients}
+    return experiment_of(case, weights, rounds, **runtime).replace(data={"clients": clients}, federation=cohort)

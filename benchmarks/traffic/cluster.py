@@ -40,7 +40,7 @@ def start(nodes: Machines, number: int) -> None:
 
 
 def measured(nodes: Machines, cases: Sequence[str], weights: int, rounds: int) -> dict[str, dict[str, Any]]:
-    """{case: the costs of a round}; see `meter`."""
+    """{case: the costs of a round}; see `meter`. A case may name its transport, as in "mean/collective"."""
     arguments = HEAD, str(nodes.home), ",".join(NODES[:4]), str(weights), str(rounds), *cases
     command = inside(1, sys.executable, "-m", "benchmarks.traffic.meter", *arguments)
     output = subprocess.check_output(command, env=nodes.environment, text=True)

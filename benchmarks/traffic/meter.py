@@ -13,7 +13,7 @@ import threading
 from pathlib import Path
 from statistics import median
 from tempfile import mkdtemp
-from time import sleep
+from time import monotonic, sleep
 from typing import Any
 from unittest.mock import patch
 
@@ -70,6 +70,8 @@ class Meter(Observer):
         self._namespaces, self._calls = namespaces, calls
         self._readings: list[dict[str, float]] = []
         self._records: list[RoundRecord] = []
+        self._seconds: list[float] = []
+        self._resumed = 0.0
         self._over = threading.Event()
         self._first_bytes = self._peak_bytes = 0
 
@@ -82,11 +84,13 @@ class Meter(Observer):
             self._peak_bytes = max(self._peak_bytes, private_bytes())
 
     def round(self, record: RoundRecord) -> None:
+        self._seconds.append(monotonic() - self._resumed)  # with the calls and logs, which the record leaves out
         sleep(0.05)  # for acknowledgements on their way
         head, *workers = map(link_bytes, self._namespaces)
         reading = {"coordinator": sum(head), "calls": self._calls.calls, "objects": self._calls.objects}
         self._readings.append(reading | {f"node {number}": max(link) for number, link in enumerate(workers)})
         self._records.append(record)
+        self._resumed = monotonic()
 
     def costs(self, model_bytes: int) -> dict[str, float]:
         """Medians over the rounds between the first ones and the last; bytes are in models."""
@@ -94,7 +98,7 @@ class Meter(Observer):
         pairs = list(zip(self._readings[WARM_ROUNDS - 1 : -2], self._readings[WARM_ROUNDS:-1], strict=True))
         counts = {name: median(after[name] - before[name] for before, after in pairs) for name in pairs[0][0]}
         records = self._records[WARM_ROUNDS:-1]
-        seconds = [sum(record.seconds.values()) for record in records]
+        seconds = self._seconds[WARM_ROUNDS:-1]
         return {
             "coordinator": counts["coordinator"] / model_bytes,
             "node": max(value for name, value in counts.items() if name.startswith("node")) / model_bytes,
@@ -119,7 +123,9 @@ def main(address: str, folder: str, namespaces: str, weights: str, rounds: str, 
             gc.collect()
             free_heap()
             meter = Meter(namespaces.split(","), calls)
-            experiment = experiment_of(case, int(weights), int(rounds), address=address)
+            name, _, transport = case.partition("/")
+            runtime = {"address": address, "transport": transport or "object_store"}
+            experiment = experiment_of(name, int(weights), int(rounds), **runtime)
             result = run(experiment, Path(mkdtemp(dir=folder), "run"), observers=[meter])
             print(json.dumps({"case": case, "sha256": result.sha256, **meter.costs(4 * int(weights))}), flush=True)
 

@@ -121,7 +121,7 @@ def test_traffic_is_measured() -> None:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_the_coordinator_is_measured_and_projected() -> None:
-    prints("traffic.control", ("mean | 2 | 4", "ResNet-18 | 16"))
+    prints("traffic.control", ("mean | 2 |", "ResNet-18 | 16"))
 
 
 def prints(benchmark: str, rows: tuple[str, ...]) -> str:

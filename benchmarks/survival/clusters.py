@@ -1,0 +1,123 @@
+"""Faults of Ray workers and nodes, with both transports."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from threading import Timer
+
+from benchmarks.harness import table
+from benchmarks.survival.lives import MODES, child, experiment, home, outcome, undisturbed, verdict
+from benchmarks.traffic.cases import TRANSPORTS
+from benchmarks.traffic.cluster import HEAD, Machines, cluster, start
+from fedgen import Experiment, Observer, Plan, RoundRecord, run
+from fedgen.server import experiment_file
+from fedgen.server.pools import ray_supervisor
+from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.store import file_names
+from fedgen.server.store.journal import read_lines
+
+ROUNDS = 12
+FROZEN_S = 10.0
+
+
+class Fault(Observer):
+    """Sends a signal to a random worker of the run, at a random moment of a random round."""
+
+    def __init__(self, number: signal.Signals, draw: random.Random) -> None:
+        self._number, self._draw = number, draw
+        self._after_round = draw.randrange(1, ROUNDS - 4)
+
+    def start(self, plan: Plan) -> None:
+        self._usage = plan.usage
+
+    def round(self, record: RoundRecord) -> None:
+        if record.round == self._after_round:
+            pid = int(self._draw.choice(list(self._usage().workers)).split()[1])  # "process 123 on this machine"
+            Timer(self._draw.uniform(0, sum(record.seconds.values())), os.kill, (pid, self._number)).start()
+
+
+def signals(seeds: list[int], tiny: bool) -> str:
+    """One of three Ray workers is killed or frozen at a random moment. The transports take turns."""
+    modes = list(MODES)[:1] if tiny else list(MODES)
+    faults = [(transport, signal.SIGKILL) for transport in TRANSPORTS] * (1 if tiny else 8)
+    if not tiny:  # the object store gives up the block of a frozen worker, which changes the result by design
+        faults[-1] = "collective", signal.SIGSTOP
+    with home() as folder:
+        expected = {mode: undisturbed(experiment(mode, ROUNDS), folder / mode) for mode in modes}
+
+        def disturb() -> None:
+            ray_supervisor.PATIENCE_S = 600  # every run begins with all workers, however busy the machine is
+            with workers_kept(), (folder / "counts").open("w") as counts:
+                for number, (mode, (transport, sent)) in enumerate((mode, each) for mode in modes for each in faults):
+                    limit = {"block_timeout_s": FROZEN_S} if sent == signal.SIGSTOP else {}
+                    chosen = experiment(mode, ROUNDS, backend="ray", workers=3, transport=transport, **limit)
+                    fault = Fault(sent, random.Random(f"{number} {seeds}"))
+                    done = run(chosen, folder / str(number), observers=[fault]).folder
+                    ends = ["run", *["noticed"] * bool(_events(done, "retried"))]
+                    ends += ["equal"] * (outcome(done) == expected[mode])
+                    print(*(json.dumps([transport, sent.name, end]) for end in ends), sep="\n", file=counts, flush=True)
+
+        assert child(disturb) == 0, "a run has failed"
+        count = Counter(tuple(json.loads(line)) for line in (folder / "counts").read_text().splitlines())
+    rows = [
+        [*key, count[*key, "noticed"], verdict(count[*key, "equal"], count[*key, "run"])]
+        for key in sorted({key[:2] for key in count})
+    ]
+    return table(("transport", "signal", "runs that had to recover", "equal runs"), rows)
+
+
+def _events(folder: Path, kind: str) -> list[str]:
+    return [line["reason"] for line in read_lines(folder / file_names.EVENTS) if line["event"] == kind]
+
+
+def nodes(seeds: list[int], tiny: bool) -> str:
+    """One of three nodes loses its network, and later joins again. Ray has its default timeouts."""
+    if tiny:
+        return "This part has no tiny form."
+    rows = []
+    with cluster() as machines:
+        for victim, mode in zip((2, 3, 4), ("star", "gossip", "robust star"), strict=True):
+            for transport in TRANSPORTS:
+                with home() as folder:
+                    chosen = experiment(mode, 100_000)
+                    stalled_s = _lose_and_join(machines, chosen, transport, victim, folder)
+                    rounds, *_ = found = outcome(folder / "run")
+                    same = found == undisturbed(chosen.replace(federation={"rounds": rounds}), folder / "whole")
+                rows.append([transport, mode, f"{stalled_s:.0f}", rounds, verdict(same, 1)])
+    return table(("transport", "mode", "s until the next round", "rounds", "equal runs"), sorted(rows))
+
+
+def _lose_and_join(machines: Machines, chosen: Experiment, transport: str, victim: int, folder: Path) -> float:
+    """Return the seconds from the loss until the run has logged it, which it does with its next round."""
+    from networks import connect, end, wait_for
+
+    spread = chosen.replace(runtime={"backend": "ray", "address": HEAD, "transport": transport})
+    (folder / "experiment.toml").write_text(experiment_file.dump(spread))
+    process = machines.run("run", str(folder / "experiment.toml"), "--out", str(folder / "run"), "--json")
+
+    def wait_for_rounds() -> None:
+        """Wait until all three workers run, and then for some rounds."""
+        wait_for(lambda: (_events(folder / "run", "workers") or ["all 3"])[-1].startswith("all 3"), 600)
+        rounds = len(read_lines(folder / "run" / file_names.METRICS)) + 10
+        wait_for(lambda: len(read_lines(folder / "run" / file_names.METRICS)) > rounds, 600)
+
+    wait_for_rounds()
+    wait_for_rounds()
+    connect(victim, False)
+    began = time.monotonic()
+    wait_for(lambda: _events(folder / "run", "retried"), 600)
+    stalled_s = time.monotonic() - began
+    end(victim)
+    wait_for(lambda: (_events(folder / "run", "workers") or [""])[-1].startswith("all 2"), 600)
+    connect(victim, True)
+    start(machines, victim)
+    wait_for_rounds()
+    process.send_signal(signal.SIGINT)
+    process.communicate(timeout=600)
+    return stalled_s
