@@ -59,7 +59,7 @@ class CopyCheck:
         """Whether the generator copies no training samples."""
         share, usual = self.generated.copies(self.close), self.held_out.copies(self.close)
         found = (
-            f"about {100 * share:.0f} % of its samples are near copies of a training sample, against "
+            f"about {100 * share:.0f} % of the generated samples are near copies of a training sample, against "
             f"{100 * usual:.0f} % of the test samples"
         )
         drawn, held = len(self.generated.index), len(self.held_out.index)
