@@ -17,6 +17,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
+from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.run.baseline import beats_chance, compare_with_baseline
 from fedgen.server.run.observers import Observers
 from fedgen.server.selection import Stopping
@@ -163,14 +164,23 @@ def _keeps_spread(federation: Federation, record: RoundRecord) -> Verdict | None
 
 
 def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
-    """Return the method's notes on the last state (in gossip, of peer 0), if the samples for that are here."""
+    """Return the method's notes on the last state, if the samples for that are here.
+
+    For GANs in gossip, they are those of the first honest peer that has any, as an export has the generators of all.
+    """
     assessment = federation.method.assessment()
     if assessment is None or federation.assessed_state:
         return ()
-    if federation.experiment.federation.mode == "gossip":
-        state = state_of(federation, state, 0)
     data = federation.dataset
-    return assessment.notes(state, Exam(*federation.real, data.test_x[:], data.test_y))
+    exam = Exam(*federation.real, data.test_x[:], data.test_y)
+    if federation.experiment.federation.mode != "gossip":
+        return assessment.notes(state, exam)
+    if not federation.alternates:  # the peers have fitted one generator together
+        return assessment.notes(state_of(federation, state, 0), exam)
+    for peer in honest_participants(federation, federation.experiment.federation.rounds - 1).tolist():
+        if notes := assessment.notes(state_of(federation, state, peer), exam):
+            return [f"peer {peer}: {note}" for note in notes]
+    return ()
 
 
 def how_to_resume(folder: Path, state: State, reason: str) -> str:

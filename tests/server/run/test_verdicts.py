@@ -13,10 +13,11 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
+from fedgen.fedsyn.method import FedSyn
 from fedgen.generative.base import GanNetworks
 from fedgen.judging.faults import CopyCheck, relative_spread
 from fedgen.server.report.attack_outcome import durability_sentence, exclusion_sentence
-from fedgen.server.run.ending import closing_remarks, learning_verdicts
+from fedgen.server.run.ending import closing_remarks, learning_verdicts, notes_after
 from fedgen.server.run.loops import check_federation
 from fedgen.server.run.result import verdict
 from fedgen.server.store.journal import read_lines
@@ -164,6 +165,13 @@ def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, 
     assert note in str([event.get("reason") for event in read_lines(result.folder / "events.jsonl")])
     distances = np.sqrt(((fedgen.sample(result, 100).x - secret) ** 2).mean((1, 2, 3)))
     assert (distances.min() < 0.02) == bool(jitter)
+
+
+def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatch):
+    monkeypatch.setattr(FedSyn, "_copying_notes", lambda _, state, exam: ["copies"] * int(state["model"][0]))
+    federation = Federation(on_images([30, 30], **GAN, **GOSSIP))
+    assert notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}) == ["peer 1: copies"]
+    assert not notes_after(federation, {"model": torch.zeros(2, 1)})
 
 
 def test_ggeur_names_the_classes_that_every_client_withholds(on_images):

@@ -10,6 +10,7 @@ import pytest
 
 import fedgen
 from fedgen.errors import SettingError
+from fedgen.tables.synthetic.exhibits import exhibits_of
 from fedgen.tables.synthetic.lost_relations import lost_relations
 from fedgen.tables.synthetic.similarity import likeness
 
@@ -153,3 +154,12 @@ def test_relations_that_were_lost_are_named() -> None:
     assert {each.columns for each in lost} >= {("age", "seen"), ("income", "seen"), ("size", "land")}
     assert all({"seen", "land"} & {*each.columns} for each in lost)
     assert re.fullmatch(r"(age and seen|size and land): 1\.00 in your rows, -?\.\d\d in these", str(lost[0]))
+
+
+def test_few_rows_cannot_show_the_loss_of_a_weak_relation() -> None:
+    def words(rows: int) -> str:
+        real = {name: cells[:rows] for name, cells in tables(0, 0)[0].items()}
+        return next(exhibits_of(real, real, "sick", "", ())).text
+
+    assert "weaker than 0.50 could not be tested" in words(36)
+    assert "could not be tested" not in words(400)
