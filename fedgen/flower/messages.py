@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from io import BytesIO
 from linecache import getline
-from math import prod
 from traceback import walk_tb
 from typing import Any, NamedTuple
 
@@ -71,15 +70,30 @@ def arrays_of(content: RecordDict) -> dict[str, Array]:
 
 
 def decode_array(array: Array) -> np.ndarray:
-    """Return a read-only view of an array's values, or of its bytes if they are not numbers in NumPy's .npy format."""
-    with suppress(ValueError, KeyError):
-        stream = BytesIO(array.data)
-        readers = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
-        shape, is_fortran, dtype = readers[np.lib.format.read_magic(stream)](stream)
+    """Return a read-only view of an array's numbers, or of its bytes if it has none.
+
+    The data may be in NumPy's .npy format, or be the raw values of the dtype and shape that the array declares.
+    """
+    with suppress(ValueError, KeyError, TypeError):
+        stream, shape, is_fortran = BytesIO(array.data), array.shape, False
+        if array.data.startswith(np.lib.format.MAGIC_PREFIX):
+            readers = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
+            shape, is_fortran, dtype = readers[np.lib.format.read_magic(stream)](stream)
+        else:
+            dtype = np.dtype(array.dtype)
         if dtype.kind in "biuf":
-            values = np.frombuffer(array.data, dtype, prod(shape), stream.tell())
-            return values.reshape(shape, order="F" if is_fortran else "C")
+            return np.frombuffer(array.data, dtype, offset=stream.tell()).reshape(
+                shape, order="F" if is_fortran else "C"
+            )
     return np.frombuffer(array.data, np.uint8)
+
+
+def encode_like(array: Array, values: np.ndarray) -> Array:
+    """Return an array with other values, in the dtype and format that `decode_array` has read."""
+    with np.errstate(over="ignore"):
+        values = values.astype(decode_array(array).dtype)
+    data = Array(values).data if array.data.startswith(np.lib.format.MAGIC_PREFIX) else values.tobytes()
+    return Array(array.dtype, array.shape, array.stype, data)
 
 
 def vectors_beside_arrays(content: RecordDict) -> Iterator[tuple[str, str]]:

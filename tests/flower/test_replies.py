@@ -49,6 +49,11 @@ def train(message, context):
     return Message(content_of(records), reply_to=message)
 
 
+@client.evaluate()
+def evaluate(message, context):
+    return Message(content_of({"config": {"gradient": STEP.tobytes()}}), reply_to=message)
+
+
 class Custom(strategies.FedAvg):
     def configure_train(self, server_round, arrays, config, grid):
         self.model, self.nodes = arrays["model"].numpy(), grid.get_node_ids()
@@ -199,6 +204,11 @@ def test_control_variates_that_are_sent_and_returned_are_left_alone(run, reply, 
     assert f"the arrays {'1' if in_one_list else 'control/0'!r}" in note
 
 
+def test_the_note_names_other_messages_whose_replies_hold_vectors(run):
+    (note,) = run(MEDIAN, strategy=strategies.FedAvg, rounds=1)[1]
+    assert "the replies to messages of type 'evaluate' and scalar metrics bypass it" in note
+
+
 def test_a_reply_may_hold_a_part_of_the_model(run):
     def send(model, k):
         return {"arrays": {"frozen": np.ones((5, 5)), "model": model}}
@@ -211,6 +221,28 @@ def test_a_reply_may_hold_a_part_of_the_model(run):
     np.testing.assert_allclose(
         run(FLIP, lambda *given: {"arrays": reply(*given)["arrays"]}, send=send)[0], START + 1.8 * STEP
     )
+
+
+def test_raw_values_are_read_and_written_as_their_arrays_declare(run, monkeypatch):
+    def raw(values):
+        return {"arrays": [Array("float64", values.shape, "raw", values.tobytes())]}
+
+    monkeypatch.setattr(
+        Array, "numpy", lambda self, load=Array.numpy: np.frombuffer(self.data) if self.stype == "raw" else load(self)
+    )
+    model, *_ = run(FLIP, lambda sent, k: raw(sent["arrays"][0] + STEP), send=lambda model, k: raw(model))
+    np.testing.assert_allclose(model, START + 3 * 0.6 * STEP)
+
+
+def test_a_second_model_is_covered_once_it_is_sent(run):
+    def send(model, k):
+        return {"arrays": [model] if (model == START).all() else [model, model[::-1]]}
+
+    def reply(sent, k):
+        return {"arrays": [sent["arrays"][0] + STEP, sent["arrays"][-1] + STEP]}
+
+    run(FLIP, reply, send=send, rounds=2)
+    np.testing.assert_allclose(APP["received"][0]["arrays"][1], (START + 0.6 * STEP)[::-1] - STEP)
 
 
 def zipped(values):

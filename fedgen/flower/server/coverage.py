@@ -34,7 +34,10 @@ class Coverage:
             self.arrays, self.values = max(self.arrays, len(match.values)), max(self.values, size_of(match.values))
             self.has_start |= bool(match.counterparts)
             for kind, name in match.bypassing:
-                self.bypassing.setdefault(kind, {})[name] = None
+                self.add_bypassing(kind, name)
+
+    def add_bypassing(self, kind: str, name: str) -> None:
+        self.bypassing.setdefault(kind, {})[name] = None
 
     def describe(self, actors: Sequence[str], kind: str) -> str:
         """Word the note. `actors` are those of "the attack", "admission" and "the rule" that the user has set."""

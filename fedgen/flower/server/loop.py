@@ -196,6 +196,8 @@ class Recorder:
             pairs = zip(batch, replies.values(), strict=True)
             screened = self._screening.screen([pair for pair in pairs if pair[1].has_content()], one_by_one)
             current.screened.add(screened)
+        else:
+            self._screening.see_other_replies(kind, replies.values())
         for message, (client, reply) in zip(batch, replies.items(), strict=True):
             if reply.has_error():
                 continue

@@ -150,7 +150,7 @@ def _align(part: Part, sent: Part, used: Collection[str]) -> dict[str, str]:
 
 
 class Matcher:
-    """Matches replies with their messages. An array keeps the role that it had when it first appeared."""
+    """Matches replies with their messages. An array keeps the role that it had when it first had a counterpart."""
 
     def __init__(self) -> None:
         self._began_as_zeros: dict[tuple[str, Shape], bool] = {}
@@ -164,7 +164,7 @@ class Matcher:
             if (name, array.shape) not in self._began_as_zeros:
                 self._began_as_zeros[name, array.shape] = not array.any()
         pairs, is_known = self._pair(parts, sent_parts, sent)
-        if pairs and any((name, array.shape) not in self._holds_model for name, array in values.items()):
+        if any((name, values[name].shape) not in self._holds_model for name in pairs):
             self._assign_roles(parts, pairs, sent)
         covered = {name: other for name, other in pairs.items() if self._holds_model[name, values[name].shape]}
         trained = {name: covered[name] for name in _without_idle_copies(parts, covered, sent)}
@@ -223,7 +223,7 @@ class Matcher:
         """Tell the model from other vectors.
 
         Those have no counterpart, or are sent as zeros at first, as control variates are, or are changes where the
-        model's arrays are weights, or the reverse.
+        model's arrays are weights, or the reverse. What joins the model later must clearly be weights.
         """
         starts = {part: {name: sent[pairs[name]] for name in part.arrays if name in pairs} for part in parts}
         zeros = {part: self._are_zeros([pairs[name] for name in start], sent) for part, start in starts.items()}
@@ -232,13 +232,15 @@ class Matcher:
         main = max(
             parts, key=lambda part: (2 * size_of(starts[part]) >= largest, not zeros[part], part.record == "arrays")
         )
+        is_late = bool(self._holds_model)
         for part in parts:
             is_one_of_a_list = part.record == main.record and len(part.arrays) == 1
             repeats = part.shapes[0] == main.shapes[0] and not is_one_of_a_list
             is_other = zeros[part] and (repeats or not zeros[main])
             is_other |= {kinds[part], kinds[main]} == {"weights", "deltas"}
-            for name, array in part.arrays.items():
-                self._holds_model.setdefault((name, array.shape), name in pairs and (part is main or not is_other))
+            is_other |= is_late and kinds[part] != "weights"
+            for name, start in starts[part].items():
+                self._holds_model.setdefault((name, start.shape), part is main or not is_other)
 
 
 def _without_idle_copies(parts: list[Part], covered: Mapping[str, str], sent: Arrays) -> Iterator[str]:

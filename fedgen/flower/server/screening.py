@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import cast
@@ -18,7 +18,7 @@ from fedgen.clients.cohort import apply_attack, decode_arrivals, honest_among, v
 from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.flower import private
-from fedgen.flower.messages import WEIGHTS, metrics_of, payload_bytes
+from fedgen.flower.messages import WEIGHTS, arrays_of, encode_like, metrics_of, payload_bytes, vectors_beside_arrays
 from fedgen.flower.method import FlowerApp
 from fedgen.flower.server.coverage import Coverage
 from fedgen.flower.server.model import Model, flat_row
@@ -53,8 +53,7 @@ class ReplyUpdate:
         for key, record in content.array_records.items():
             for name in list(record):
                 if (full := name if len(content.array_records) == 1 else f"{key}/{name}") in values:
-                    with np.errstate(over="ignore"):
-                        record[name] = Array(np.asarray(values[full]).astype(self.match.values[full].dtype))
+                    record[name] = encode_like(record[name], np.asarray(values[full]))
         for metrics in content.metric_records.values():
             metrics.update({name: weight for name in WEIGHTS if name in metrics and weight is not None})
 
@@ -136,6 +135,12 @@ class Screening:
         """Check the final model, and raise SettingError if no reply has held anything to act on."""
         self.see_model(arrays)
         self._check(replies_without_model=not self._coverage.arrays)
+
+    def see_other_replies(self, kind: str, replies: Iterable[Message]) -> None:
+        """Record it if replies to messages of another type than training hold vectors."""
+        contents = (reply.content for reply in replies if reply.has_content())
+        if self._actors and any(arrays_of(each) or any(vectors_beside_arrays(each)) for each in contents):
+            self._coverage.add_bypassing("replies to messages of type", kind)
 
     def _check(self, **situation: bool) -> None:
         if self._actors and any(situation.values()):
