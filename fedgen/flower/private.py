@@ -114,7 +114,7 @@ def too_few_nodes(nodes: int, wanted: int | str = "more") -> SettingError:
 
 
 def _wait_for(manager: SimpleClientManager, num_clients: int, timeout: int = 0) -> bool:
-    if len(manager) < num_clients:
+    if len(manager) < num_clients and manager.num_available() < num_clients:  # that call registers the nodes
         raise too_few_nodes(len(manager), num_clients)
     return True
 

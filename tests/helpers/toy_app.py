@@ -128,8 +128,13 @@ class Client(NumPyClient):
         return 0.5, 5, {"eval_acc": accuracy(parameters[0])}
 
 
+class Waiting(LegacyFedAvg):
+    def initialize_parameters(self, client_manager):
+        client_manager.wait_for(2)  # before Flower has registered any node
+
+
 def server_fn(context):
-    strategy = LegacyFedAvg(min_available_clients=context.run_config["nodes"])
+    strategy = Waiting(min_available_clients=context.run_config["nodes"])
     return ServerAppComponents(strategy=strategy, config=ServerConfig(context.run_config["num-server-rounds"]))
 
 
