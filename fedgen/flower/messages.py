@@ -98,8 +98,10 @@ def encode_like(array: Array, values: np.ndarray) -> Array:
 
 def vectors_beside_arrays(content: RecordDict) -> Iterator[tuple[str, str]]:
     """Yield (kind, name) of the entries of config and metric records that can carry a vector."""
-    records: list[Mapping[str, Any]] = [*content.config_records.values(), *content.metric_records.values()]
-    for name, value in (item for record in records for item in record.items()):
+    records: dict[str, Mapping[str, Any]] = {**content.config_records, **content.metric_records}
+    for name, value in (
+        item for key, record in records.items() if not key.endswith(".status") for item in record.items()
+    ):
         if isinstance(value, bytes | list) and value:
             yield "bytes" if isinstance(value, bytes) else "list", name
         elif isinstance(value, str) and len(value) >= LONG_TEXT:

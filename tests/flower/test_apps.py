@@ -225,6 +225,7 @@ def test_what_cannot_run_is_explained(run, settings, config, message, monkeypatc
         ("pyproject.toml", "0.5", "[0.5]", "a number or a string for solver.rate"),
         ("pyproject.toml", '"small"', '"large"', "federation 'large' has no table"),
         ("pyproject.toml", "supernodes = 5", "supernodes = 0", "num-supernodes must be a positive"),
+        ("pyproject.toml", "copied_app:server", "absent:server", "the ServerApp 'absent:server' cannot be imported"),
         ("copied_app.py", "import numpy", "import absent_library", "needs 'absent_library', which is not installed"),
     ],
 )

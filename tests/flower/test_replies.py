@@ -151,6 +151,8 @@ def test_from_a_model_of_zeros_the_servers_step_shows_what_replies_are(run):
     np.testing.assert_allclose(run(late, deltas, adds, **zeros)[0], (2 + 2 * 0.6) * STEP)
     with pytest.raises(fedgen.RunFailed, match=r'looked like weights.*training.method.replies = "deltas"'):
         run(FLIP, deltas, adds, **zeros)
+    with pytest.raises(fedgen.RunFailed, match="looked like weights"):
+        run(FLIP, deltas, lambda model, replies: model + mean(replies) / 4, start=0 * START, rounds=2)
     np.testing.assert_allclose(run(FLIP, deltas, adds, "deltas", **zeros)[0], 4 * 0.6 * STEP)
 
 

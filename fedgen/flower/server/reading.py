@@ -50,6 +50,7 @@ class Reading:
         self.was_used = self._has_guess = self._is_doubtful = False
         self._keeps_looking = self._is_first = True
         self._step: Step | None = None
+        self._rates: dict[str, float] = {}
 
     def see_replies(self, matches: Sequence[Match], averages_weights: bool) -> None:
         """Update `kind`. averages_weights: Whether the strategy is one of Flower's, which expect weights."""
@@ -69,7 +70,8 @@ class Reading:
             self._is_doubtful |= ratio < 0.6
         else:
             self.kind = "weights" if ratio >= 0.5 else "deltas"
-            self._has_guess, self._is_doubtful, self._keeps_looking = True, not kind_of(ratio), ratio > 1.25
+            self._is_doubtful = not kind_of(ratio) or ratio > 2
+            self._has_guess, self._keeps_looking = True, ratio > 1.25
 
     def require_setting(self) -> None:
         """Raise SettingError unless the user has said what the replies are."""
@@ -100,8 +102,13 @@ class Reading:
             return
         votes = {}
         for name, sent in step.match.counterparts.items():
-            if (after := _successor(arrays, sent, step.match.sent[sent])) is not None:
-                votes[_use_of(step.match.sent[sent], after, [mean[name] for mean in step.means])] = name
+            before, means = step.match.sent[sent], [mean[name] for mean in step.means]
+            if (after := _successor(arrays, sent, before)) is None:
+                continue
+            if before.any():
+                votes[_use_of(before, after, means, self._rates.get(name, 1.0))] = name
+            elif rate := projection({name: after}, {name: means[0]}):  # both readings imply this server learning rate
+                self._rates[name] = rate
         votes.pop("", None)
         other = "deltas" if self.kind == "weights" else "weights"
         if other in votes and (self.was_used or self.kind in votes):
@@ -122,8 +129,10 @@ def _successor(arrays: Mapping[str, SentArray], name: str, before: Array) -> Arr
     return after if after is not None and after.shape == before.shape else None
 
 
-def _use_of(before: Array, after: Array, means: Sequence[Array]) -> str:
+def _use_of(before: Array, after: Array, means: Sequence[Array], rate: float = 1.0) -> str:
     """Return "weights" if the server stepped to the replies' mean, "deltas" if along it, and "" if it is not evident.
+
+    A step with the server learning rate `rate` decides first, and then one with any rate.
 
     >>> before, mean = np.array([4.0, 1.0]), np.array([1.0, 1.0])
     >>> _use_of(before, mean, [mean]), _use_of(before, before - 0.1 * mean, [mean]), _use_of(0 * before, mean, [mean])
@@ -138,7 +147,7 @@ def _use_of(before: Array, after: Array, means: Sequence[Array]) -> str:
             return ""
 
         def errors(directions: list[Array], scaled: bool) -> float:
-            factors = [step @ each / (each @ each) if scaled else 1.0 for each in directions]
+            factors = [step @ each / (each @ each) if scaled else rate for each in directions]
             residuals = [np.linalg.norm(step - factor * each) for factor, each in zip(factors, directions, strict=True)]
             return float(np.nanmin([length, *residuals]))
 
