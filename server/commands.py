@@ -254,14 +254,14 @@ def _export(parsed: argparse.Namespace) -> int:
     from fedgen.server.samples.export import export
     from fedgen.server.samples.exported import read_card
     from fedgen.server.samples.trained import REVEALING, notice_of_rows
-    from fedgen.server.store.file_names import CARD, CODE, README
+    from fedgen.server.store.file_names import CARD, CODE, KIND, README
     from fedgen.server.store.run_folder import read_object
 
     folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
     if (folder / CODE).exists():
         print(f"Wrote {folder}. {folder / README} says what it needs, and has the lines that use it.")
         return 0
-    if parsed.adapter or (folder / "config.json").exists():
+    if read_object(folder / CARD).get("kind") == KIND:
         print(f"Wrote {folder}. {folder / README} has the lines that load it with Hugging Face's libraries.")
         if unchecked := read_object(folder / CARD).get("unchecked"):
             print(f"Note: {unchecked}")

@@ -6,6 +6,7 @@ import csv
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.models.hub.prompt import Prompted
 from fedgen.models.pretrained import text_generator
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.server.exports.alone import Model
@@ -88,6 +90,9 @@ def export_model(run: Path, folder: Path, best: bool = False, client: str | int 
     files, described = standard_network(trained)
     if not described and isinstance(trained.module, Pretrained) and trained.preparation.scaling is None:
         return _write_pretrained(folder, trained.module, trained.preparation, origin)
+    if not described and (prompted := PromptedExport.of(trained)):
+        verify = partial(prompted.verify, folder)
+        return _write_for_transformers(folder, prompted.module, prompted.files(), prompted.remark(), origin, verify)
     if not described:
         sources, described = source_of(run, Recorded.read(run).experiment({}), trained.preparation)
         files |= sources
@@ -117,14 +122,25 @@ def _write_pretrained(folder: Path, module: Pretrained, preparation: Preparation
     tensors = {name: value.detach().clone().contiguous() for name, value in module.state_dict().items()}
     files = {WEIGHTS: save(tensors, {"format": "pt"}), **files_of(module, preparation)}
     files[PREPARATION] = (json.dumps(preparation.record(), indent=2) + "\n").encode()
+    verify = partial(verify_pretrained, folder, module, preparation)
+    return _write_for_transformers(folder, module, files, remark_on(module, preparation), origin, verify)
+
+
+def _write_for_transformers(
+    folder: Path,
+    module: Pretrained | Prompted,
+    files: Mapping[str, bytes],
+    remark: str,
+    origin: Mapping[str, Json],
+    verify: Callable[[], None],
+) -> Path:
     parameters = sum(each.numel() for each in module.parameters())
-    usage = ["A fine-tuned model. It needs neither fedgen nor the training data.\n"]
-    usage.append(remark_on(module, preparation))
+    usage = ["A fine-tuned model. It needs neither fedgen nor the training data.\n", remark]
     write_files(folder, files)
     described = {"network": {"transformers": type(module.model).__name__}, "parameters": parameters, **origin}
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
     with verifying(folder):
-        verify_pretrained(folder, module, preparation)
+        verify()
     return folder
 
 

@@ -94,6 +94,9 @@ def test_a_prompted_model_predicts_in_transformers_and_with_model_py(name, folde
         (of_model_py,), of_transformers = run_card(exported, text, monkeypatch)
         for found in (of_model_py["probabilities"], of_transformers):
             np.testing.assert_allclose([found["x"], found["y"]], expected, atol=1e-4)
+    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *given: None)
+    untraced = fedgen.export(result.folder, exported.with_name("untraced"))
+    assert run_card(untraced, TEXTS[-1], monkeypatch) == [of_transformers]
 
 
 class BagOfTokens(torch.nn.Sequential):
