@@ -7,7 +7,9 @@ import os
 import random
 import signal
 import time
-from collections import Counter
+from collections.abc import Iterator
+from itertools import groupby, islice, product
+from operator import itemgetter
 from pathlib import Path
 from threading import Timer
 
@@ -15,14 +17,14 @@ from benchmarks.harness import table
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, undisturbed, verdict
 from benchmarks.traffic.cases import TRANSPORTS
 from benchmarks.traffic.cluster import HEAD, Machines, cluster, start
-from fedgen import Experiment, Observer, Plan, RoundRecord, run
+from fedgen import Experiment, Observer, Plan, RoundRecord, RunFailed, run
 from fedgen.server import experiment_file
 from fedgen.server.pools import ray_supervisor
 from fedgen.server.pools.ray_workers import workers_kept
 from fedgen.server.store import file_names
 from fedgen.server.store.journal import read_lines
 
-ROUNDS = 12
+ROUNDS, PASSES = 12, 8
 FROZEN_S = 10.0
 
 
@@ -42,33 +44,38 @@ class Fault(Observer):
             Timer(self._draw.uniform(0, sum(record.seconds.values())), os.kill, (pid, self._number)).start()
 
 
+def _faults(passes: int) -> Iterator[tuple[str, str, signal.Signals]]:
+    """Yield (mode, transport, signal). The object store gives up a frozen worker's block, so its workers only die."""
+    for number, mode, transport in product(range(passes), MODES, TRANSPORTS):
+        is_frozen = transport == "collective" and number % 4 == 1
+        yield mode, transport, signal.SIGSTOP if is_frozen else signal.SIGKILL
+
+
 def signals(seeds: list[int], tiny: bool) -> str:
     """One of three Ray workers is killed or frozen at a random moment. The transports take turns."""
-    modes = list(MODES)[:1] if tiny else list(MODES)
-    faults = [(transport, signal.SIGKILL) for transport in TRANSPORTS] * (1 if tiny else 8)
-    if not tiny:  # the object store gives up the block of a frozen worker, which changes the result by design
-        faults[-1] = "collective", signal.SIGSTOP
+
+    def disturb() -> None:
+        ray_supervisor.PATIENCE_S = 600  # every run begins with all workers, however busy the machine is
+        with workers_kept(), (folder / "ends").open("w") as ends:
+            for number, (mode, transport, sent) in enumerate(islice(_faults(PASSES), 2 if tiny else None)):
+                limit = {"block_timeout_s": FROZEN_S} if sent == signal.SIGSTOP else {}
+                chosen = experiment(mode, ROUNDS, backend="ray", workers=3, transport=transport, **limit)
+                done = folder / str(number)
+                try:
+                    run(chosen, done, observers=[Fault(sent, random.Random(f"{number} {seeds}"))])
+                except RunFailed as error:  # which counts as a different result
+                    print(f"{transport}, {mode}, {sent.name}: {error}", flush=True)
+                end = transport, sent.name, bool(_events(done, "retried")), outcome(done) == expected[mode]
+                print(json.dumps(end), file=ends, flush=True)
+
     with home() as folder:
-        expected = {mode: undisturbed(experiment(mode, ROUNDS), folder / mode) for mode in modes}
-
-        def disturb() -> None:
-            ray_supervisor.PATIENCE_S = 600  # every run begins with all workers, however busy the machine is
-            with workers_kept(), (folder / "counts").open("w") as counts:
-                for number, (mode, (transport, sent)) in enumerate((mode, each) for mode in modes for each in faults):
-                    limit = {"block_timeout_s": FROZEN_S} if sent == signal.SIGSTOP else {}
-                    chosen = experiment(mode, ROUNDS, backend="ray", workers=3, transport=transport, **limit)
-                    fault = Fault(sent, random.Random(f"{number} {seeds}"))
-                    done = run(chosen, folder / str(number), observers=[fault]).folder
-                    ends = ["run", *["noticed"] * bool(_events(done, "retried"))]
-                    ends += ["equal"] * (outcome(done) == expected[mode])
-                    print(*(json.dumps([transport, sent.name, end]) for end in ends), sep="\n", file=counts, flush=True)
-
-        assert child(disturb) == 0, "a run has failed"
-        count = Counter(tuple(json.loads(line)) for line in (folder / "counts").read_text().splitlines())
-    rows = [
-        [*key, count[*key, "noticed"], verdict(count[*key, "equal"], count[*key, "run"])]
-        for key in sorted({key[:2] for key in count})
-    ]
+        expected = {mode: undisturbed(experiment(mode, ROUNDS), folder / mode) for mode in MODES}
+        assert child(disturb) == 0
+        ends = sorted(map(json.loads, (folder / "ends").read_text().splitlines()))
+    rows = []
+    for key, runs in groupby(ends, itemgetter(0, 1)):
+        *_, recovered, same = zip(*runs, strict=True)
+        rows.append([*key, sum(recovered), verdict(sum(same), len(same))])
     return table(("transport", "signal", "runs that had to recover", "equal runs"), rows)
 
 
