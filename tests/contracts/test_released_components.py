@@ -119,7 +119,8 @@ def test_findings_of_a_method_are_in_the_report(run_in: Callable[..., Result]) -
     assert "Findings" in result.report.read_text()
 
 
-def test_a_rule_in_a_wrapper_decides_by_inner_products_without_a_base_class() -> None:
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_a_rule_without_a_base_class_works_in_a_wrapper() -> None:
     rows = [[0.0], [1.0], [2.0], [4.0], [1e9]]
     nearest = aggregate(rows, "parts:Medoid", f=1, wrappers=["nnm"])
     assert nearest.coefficients is not None
