@@ -21,6 +21,7 @@ from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
 from fedgen.server.run.cluster_plan import check_needs, needs_of
 from fedgen.server.run.loops import loop_of
+from fedgen.server.run.resident_loop import ResidentLoop
 
 
 def plan_inputs(case, memory_bytes=10**9, store_bytes=10**9):
@@ -62,7 +63,7 @@ def test_the_plan_of_every_loop_is_compared():
     unplanned = ("fedgen.sites", "fedgen.flower")  # sites use no cluster, and an app's messages are unknown
     ours = {loop for loop in loops(Loop) if loop.__module__.startswith("fedgen.")}
     simulated = {loop for loop in ours if not loop.__module__.startswith(unplanned)}
-    assert planned == simulated
+    assert planned == simulated - {ResidentLoop}  # which wraps one of the others after the plan is made
 
 
 def medoid(updates, f):
