@@ -51,6 +51,8 @@ def _sum_up(about: str, tests: Sequence[Verdict], remedy: str) -> AuditVerdict:
 
 
 def _describe_untested(tests: Sequence[Verdict]) -> str:
+    if not tests:
+        return "no attack was run"
     reasons = [test.reason for test in tests if test.untested]
     which = "the attack" if len(tests) == 1 else f"{len(reasons)} of {len(tests)} attacks"
     return f"{which} could not be tested, as {join_words(dict.fromkeys(reasons))}"
