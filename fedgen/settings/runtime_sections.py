@@ -73,7 +73,7 @@ class RuntimeSection(Section):
     )
     transport: Literal["object_store", "collective"] = Field(
         "object_store",
-        description="how Ray workers exchange tensors: through Ray's object store, or by torch.distributed, with "
+        description="how workers exchange tensors: by Ray's object store, or by torch.distributed, with "
         "every worker running the rounds",
     )
     allow_unencrypted: bool = Field(
