@@ -229,11 +229,11 @@ def test_samples_load_as_a_data_set(name, tiny, generator, tmp_path):
 
 
 def test_a_loaded_experiment_finds_the_modules_and_data_beside_its_file(tmp_path):
-    (tmp_path / "beside_the_file.py").write_text("def rule(updates, f):\n    return updates.mean(0)\n")
+    (tmp_path / "beside_it.py").write_text("def rule(updates, f):\n    return updates.mean(0)\n")
     images(tmp_path / "beside.npz")
     (tmp_path / "experiment.toml").write_text(
         'data = { dataset = { name = "images", path = "beside.npz" }, clients = 4 }\n'
-        'aggregation.rule = "beside_the_file:rule"\nruntime.backend = "serial"\ntracking.report = false\n'
+        'aggregation.rule = "beside_it:rule"\nruntime.backend = "serial"\ntracking.report = false\n'
     )
     experiment = fedgen.load_experiment(tmp_path / "experiment.toml").replace(federation={"rounds": 1})
     result = fedgen.run(experiment, tmp_path / "run")
