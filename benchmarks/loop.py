@@ -146,7 +146,7 @@ def fedgen_runner(federation: Federation, folder: Path) -> RunRounds:
     return lambda: session.journal.commit(star.run_round(session, evaluate=False))
 
 
-def in_turns(runners: dict[str, RunRounds], repeats: int) -> dict[str, list[float]]:
+def alternating(runners: dict[str, RunRounds], repeats: int) -> dict[str, list[float]]:
     """CPU seconds of every round of each, after one that does not count."""
     spent: dict[str, list[float]] = {name: [] for name in runners}
     for number in range(repeats + 1):
@@ -178,7 +178,7 @@ def measure(case: Case, engines: list[str], repeats: int) -> list[str]:
             folder.mkdir()
             runners[engine] = fedgen_runner(federation, folder)
         runners["loop"] = loop(auto, case)
-        seconds = in_turns(runners, repeats)
+        seconds = alternating(runners, repeats)
     rates = {name: case.cohort / median(each) for name, each in seconds.items()}
     best = max((name for name in rates if name not in ("loop", "native")), key=rates.__getitem__)  # none is native
 

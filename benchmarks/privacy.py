@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from benchmarks.harness import header, table
 from fedgen import Experiment
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.privacy.accountant import compose_epsilon
 from fedgen.sites.client.masks import Participant, SumParameters, unmask_sum
 
@@ -51,7 +51,7 @@ def timed(work: Callable[[], Result]) -> tuple[Result, float]:
 def of_sum(count: int, size: int) -> list[object]:
     """CPU seconds of a participant and of the server, and the bytes that a participant sends beside its numbers."""
     members = [*range(count)]
-    terms = SumParameters("a sum", tuple(members), Experiment(privacy={"sums": "secure"}).fewest_of(count))
+    terms = SumParameters("a sum", tuple(members), Experiment(privacy={"sums": "secure"}).min_clients_of(count))
     privates = [ec.generate_private_key(ec.SECP384R1()) for _ in members]
     publics = {member: private.public_key() for member, private in enumerate(privates)}
     parts = [Participant(terms, member, privates[member], publics) for member in members]
@@ -75,7 +75,7 @@ def of_sum(count: int, size: int) -> list[object]:
 
 def of_accountants(release: tuple[float, float, int], python: str | None) -> list[object]:
     multiplier, rate, steps = release
-    results = [timed(lambda: compose_epsilon((Spent("steps", multiplier, rate=rate, times=steps),), 1e-5))]
+    results = [timed(lambda: compose_epsilon((PrivacyCost("steps", multiplier, rate=rate, times=steps),), 1e-5))]
     if python:
         results.append(json.loads(subprocess.check_output([python, "-c", OF_GOOGLE, json.dumps(release)])))
     return [*release, *(f"{epsilon:.4f} in {seconds:.3f} s" for epsilon, seconds in results)]
@@ -90,7 +90,7 @@ def main() -> None:
     print(header("python -m benchmarks.privacy", ("torch", "numpy", "cryptography", "pycryptodome")))
     columns = ("sites", "parameters", "per site (s)", "server (s)", "overhead per site (bytes)")
     print(table(columns, [of_sum(*case) for case in SUMS[cases]]))
-    compose_epsilon((Spent("loads scipy", 2.0, rate=0.5),), 1e-5)
+    compose_epsilon((PrivacyCost("loads scipy", 2.0, rate=0.5),), 1e-5)
     columns_of_epsilon = ["multiplier", "rate", "steps", "fedgen", *(["dp-accounting"] if parsed.dp_accounting else [])]
     print(table(columns_of_epsilon, [of_accountants(release, parsed.dp_accounting) for release in RELEASES[cases]]))
 

@@ -48,7 +48,7 @@ def of_fedgen(chosen: Experiment) -> float:
 def of_pfl(chosen: Experiment, python: Path) -> float:
     """The same clients, start, clip and noise, in the environment of the other systems."""
     federation = Federation(chosen)
-    release = federation.release
+    release = federation.privacy_mechanism
     assert isinstance(release, PerParticipant)
     dataset = federation.dataset
     # pfl-research cuts batches in the order that it is given, and a shard may have one class after another.

@@ -24,7 +24,7 @@ import torch
 
 from benchmarks.harness import PEERS as ENVIRONMENT_OF_PEERS
 from benchmarks.harness import MeasurementError, header, measured, table
-from fedgen.contracts import SlabFunction
+from fedgen.contracts import ChunkFunction
 from fedgen.rows import LocalRows
 
 ALIE = "optimal ALIE"
@@ -67,7 +67,7 @@ class Counted(LocalRows):
 
     reads: list[str] = field(default_factory=list)
 
-    def map(self, function: SlabFunction) -> Counted:
+    def map(self, function: ChunkFunction) -> Counted:
         return Counted(self.data, self.slice, (*self.functions, function), self.reads)
 
     def each(self, function: Callable[[torch.Tensor], torch.Tensor]) -> Iterator[torch.Tensor]:

@@ -26,7 +26,7 @@ import numpy as np
 
 from benchmarks.harness import header, measured, python_of_peers, spread, table
 from benchmarks.small_tables import MADE_UP, PUBLIC, Cells, Sample, sample_of
-from fedgen import Experiment, judge, load_generator, registry, run
+from fedgen import Experiment, evaluate_samples, load_generator, registry, run
 from fedgen.contracts.dataset import Dataset
 from fedgen.parameters import Array
 from fedgen.tables.cells import cells_of, fill_in
@@ -188,7 +188,8 @@ def lines_of(
                 if not found:
                     continue
                 judged = [
-                    judge(rows, files.sample.real, files.sample.test, label=files.sample.label) for rows, _ in found
+                    evaluate_samples(rows, files.sample.real, files.sample.test, label=files.sample.label)
+                    for rows, _ in found
                 ]
                 cells = [spread([each[score] for each in judged], 3) for score in SCORES]
                 lines.append([name, str(epsilon), system, *cells, spread([spent for _, spent in found], 0)])

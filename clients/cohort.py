@@ -13,76 +13,76 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, HonestMean, admission_of, admit, as_sent, check_update
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.own_code import check_return_type, format_exception
 from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.clients.compressing import upload
-from fedgen.contracts import Block, Broadcast, Context, Rows, Update, View
+from fedgen.contracts import AttackContext, Block, Broadcast, Context, Rows, Update
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import HOST, gpu_errors, on_host
 from fedgen.machine.faults import check_machine
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.fixed_point import on_grid
-from fedgen.privacy.release import Release
+from fedgen.privacy.release import PrivacyMechanism
 from fedgen.rows import AddedRows, LocalRows, columns_of
 
 FLOAT32_COLUMNS = 1 << 20
 """The row size from which the reduction tree adds in float32, which halves the traffic."""
 
 
-def sum_dtype(agreement: Agreement, broadcast: Broadcast, exact: torch.dtype) -> torch.dtype:
+def sum_dtype(components: Components, broadcast: Broadcast, exact: torch.dtype) -> torch.dtype:
     """Return the dtype in which the tree adds. Noisy, securely aggregated and plain sums keep that of the blocks."""
-    large = broadcast.expects.dtype == torch.float32 and broadcast.expects.size >= FLOAT32_COLUMNS
-    noiseless = type(agreement.release) is Release and exact.is_floating_point
+    large = broadcast.reply_layout.dtype == torch.float32 and broadcast.reply_layout.size >= FLOAT32_COLUMNS
+    noiseless = type(components.privacy_mechanism) is PrivacyMechanism and exact.is_floating_point
     return torch.float32 if large and noiseless and broadcast.reduce != "sum" else exact
 
 
 def view_of(
-    agreement: Agreement,
+    components: Components,
     context: Context,
     weights: Tensor,
     *,
     memory: Tensors | None = None,
     receiver: int | None = None,
     start: Tensor | None = None,
-) -> View:
-    """Build the attacker's `View` of the rows that `context` describes."""
-    byzantine = agreement.byzantine_among(context.clients, context.round)
-    return View(byzantine, weights, context, agreement.rule, memory or {}, receiver, start)
+) -> AttackContext:
+    """Build the attacker's `AttackContext` of the rows that `context` describes."""
+    byzantine = components.byzantine_among(context.clients, context.round)
+    return AttackContext(byzantine, weights, context, components.rule, memory or {}, receiver, start)
 
 
-def apply_attack(agreement: Agreement, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+def apply_attack(components: Components, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
     """Return the rows, the weights and the attack's memory after the attack."""
-    attack = agreement.attack
-    sent: tuple[Any, ...] = check_return_type(attack.corrupt(rows, view), tuple, attack, "corrupt")
+    attack = components.attack
+    sent: tuple[Any, ...] = check_return_type(attack.corrupt(updates, view), tuple, attack, "corrupt")
     if len(sent) != 3:
         raise FedgenError(
             f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(sent)} values"
         )
-    rows, weights, memory = sent
-    if weights is not view.weights and not agreement.experiment.weighs_samples:
+    updates, weights, memory = sent
+    if weights is not view.weights and not components.experiment.weighs_samples:
         # Receivers ignore reported weights, but admission still rejects a message with an invalid one.
         weights = torch.where((weights > 0) & (weights <= WEIGHT_LIMIT), view.weights, weights)
-    return rows, weights, memory
+    return updates, weights, memory
 
 
-def honest_among(agreement: Agreement, decision: Decision) -> HonestMean | None:
+def honest_among(components: Components, decision: Decision) -> HonestMean | None:
     """Return the mean of the honest rows that the rule sees, if the experiment has Byzantine clients."""
-    if not agreement.experiment.byzantine.clients:
+    if not components.experiment.byzantine.clients:
         return None
     context = decision.context
-    byzantine = agreement.byzantine_among(context.clients, context.round)
-    return HonestMean.of(decision.rows, decision.weights, byzantine, context.layout)
+    byzantine = components.byzantine_among(context.clients, context.round)
+    return HonestMean.of(decision.updates, decision.weights, byzantine, context.layout)
 
 
 @dataclass(frozen=True)
 class Training:
     """The inputs of an exchange that all its blocks share.
 
-    If `summed`, a block returns the sum of its rows, weighted unless `plain`. Otherwise it returns slabs of `stripe`
-    columns, or a single slab for 0.
+    If `summed`, a block returns the sum of its rows, weighted unless `plain`. Otherwise it returns chunks of `stripe`
+    columns, or a single chunk for 0.
     """
 
     round: int
@@ -107,7 +107,7 @@ class Members:
     clients: Tensor
     client_state: Tensors
     state: Tensors | None = None
-    sent: Callable[[Agreement, Training], Sent] | None = None
+    sent: Callable[[Components, Training], Sent] | None = None
 
 
 @dataclass(frozen=True)
@@ -142,13 +142,13 @@ class Root:
 
 @dataclass(frozen=True)
 class TrainedBlock:
-    """The result of a block: the column stripes (`slabs`) of its admitted rows, or their sum `total`.
+    """The result of a block: the column stripes (`chunks`) of its admitted rows, or their sum `total`.
 
     The sum is float64[d], or int64 under secure aggregation. `honest` is the honest clients' part, None if all are.
     """
 
     report: BlockReport
-    slabs: tuple[Held[Tensor], ...] = ()
+    chunks: tuple[RemoteRef[Tensor], ...] = ()
     total: Tensor | None = None
     honest: Tensor | None = None
 
@@ -184,7 +184,7 @@ def _sum_block(federation: Federation, training: Training, members: Members) -> 
     """Sum a block without materialising its rows. Return None if they are needed, for example after a rejection."""
     broadcast = training.broadcast
     plain = federation.experiment.privacy.sums is None and not federation.experiment.compresses
-    exact = plain and type(federation.release) is Release and not broadcast.expects.statistics
+    exact = plain and type(federation.privacy_mechanism) is PrivacyMechanism and not broadcast.reply_layout.statistics
     if not federation.learner.trainer.adds or not training.summed or training.plain or not exact:
         return None
     if federation.byzantine_among(members.clients, training.round).any():
@@ -205,37 +205,37 @@ def _sum_block(federation: Federation, training: Training, members: Members) -> 
 def answer(federation: Federation, training: Training, members: Members) -> Sent:
     """Run the clients' side of an exchange: their local computation, and row-wise attacks on it."""
     broadcast = training.broadcast
-    expects = broadcast.expects
+    reply_layout = broadcast.reply_layout
     start = broadcast.start if members.state is None else members.state["model"]
     block = federation.block(members.clients, start, members.client_state, training.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
-    sent, weights = sent_by(federation, training, expects, block, update, broadcast.reference)
-    if channel := federation.channel(expects, broadcast.local, broadcast.phase):
+    sent, weights = sent_by(federation, training, reply_layout, block, update, broadcast.reference)
+    if channel := federation.channel(reply_layout, broadcast.local, broadcast.phase):
         weights = weights.clone()
         got = upload(federation, channel, block, sent, weights)
         state = update.client_state | got.state
         return Sent(
             block.clients, got.rows, weights, got.malformed, failed, state, update.metrics, noisy_steps, got.sizes
         )
-    sent, weights, malformed = decode_arrivals(federation, expects, training.round, block.clients, sent, weights)
+    sent, weights, malformed = decode_arrivals(federation, reply_layout, training.round, block.clients, sent, weights)
     return Sent(block.clients, sent, weights, malformed, failed, update.client_state, update.metrics, noisy_steps)
 
 
-def admit_block(agreement: Agreement, training: Training, sent: Sent) -> TrainedBlock:
+def admit_block(components: Components, training: Training, sent: Sent) -> TrainedBlock:
     """Run the server's side, which needs no samples: admission, and the sum if the rule needs no rows."""
     broadcast = training.broadcast
-    expects = broadcast.expects
-    rows = LocalRows(sent.rows, agreement.slice_width)
+    reply_layout = broadcast.reply_layout
+    rows = LocalRows(sent.rows, components.slice_width)
     shares = torch.ones_like(sent.weights) if training.plain else sent.weights
-    secure = training.summed and agreement.experiment.privacy.sums == "secure"
-    in_float32 = not secure and sum_dtype(agreement, broadcast, torch.float64) == torch.float32
+    secure = training.summed and components.experiment.privacy.sums == "secure"
+    in_float32 = not secure and sum_dtype(components, broadcast, torch.float64) == torch.float32
     if training.summed and not in_float32:
         rows = AddedRows(rows.data, rows.slice, weights=shares)
-    limits = agreement.limits(broadcast.changes)
-    admission = admission_of(rows, sent.weights, broadcast.reference, expects, limits)
+    limits = components.limits(broadcast.changes)
+    admission = admission_of(rows, sent.weights, broadcast.reference, reply_layout, limits)
     if secure:  # clients check their own rows, and Byzantine clients do not
         weighty = admit(torch.zeros_like(sent.weights), sent.weights, limits.norm).mask
-        admission = admission.despite(weighty & agreement.byzantine_among(sent.clients, training.round))
+        admission = admission.despite(weighty & components.byzantine_among(sent.clients, training.round))
     admission = admission.without(sent.malformed)
 
     def of_admitted(values: Tensor) -> Tensor:
@@ -263,12 +263,12 @@ def admit_block(agreement: Agreement, training: Training, sent: Sent) -> Trained
 
     if training.summed:
         shares = of_admitted(shares)
-        honest = ~agreement.byzantine_among(report.clients, training.round)
-        mixed = broadcast.ruled and not bool(honest.all())
+        honest = ~components.byzantine_among(report.clients, training.round)
+        mixed = broadcast.uses_aggregator and not bool(honest.all())
         of_honest = add_rows(data[honest.to(data.device)], shares[honest]) if mixed else None
         return TrainedBlock(report, total=add_rows(data, shares), honest=of_honest)
-    stripes = columns_of(expects.size, training.stripe or max(1, expects.size))
-    return TrainedBlock(report, tuple(Held(data[:, stripe]) for stripe in stripes))
+    stripes = columns_of(reply_layout.size, training.stripe or max(1, reply_layout.size))
+    return TrainedBlock(report, tuple(RemoteRef(data[:, stripe]) for stripe in stripes))
 
 
 def train_root(federation: Federation, training: Training, members: Members) -> Root:
@@ -276,12 +276,12 @@ def train_root(federation: Federation, training: Training, members: Members) -> 
     broadcast = training.broadcast
     block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
     update = federation.method.client_update(broadcast, block)
-    check_update(update, broadcast.expects, 1)
-    return Root(members.clients, as_sent(update.rows, broadcast.expects.dtype)[0], update.client_state)
+    check_update(update, broadcast.reply_layout, 1)
+    return Root(members.clients, as_sent(update.rows, broadcast.reply_layout.dtype)[0], update.client_state)
 
 
 def sent_by(
-    agreement: Agreement,
+    components: Components,
     training: Training,
     layout: Layout,
     block: Block,
@@ -294,16 +294,16 @@ def sent_by(
     Row-wise attacks are applied here. Omniscient attacks are applied to the whole round, and inbox attacks at the
     merge. `layout` is that of the rows. start[n, d] holds the models before training, if the rows are models.
     """
-    attack = agreement.attack
-    byzantine = agreement.byzantine_among(block.clients, training.round)
-    equal = agreement.experiment.aggregation.weights == "equal"
+    attack = components.attack
+    byzantine = components.byzantine_among(block.clients, training.round)
+    equal = components.experiment.aggregation.weights == "equal"
     weights = torch.ones_like(update.weights) if equal else update.weights
-    if attack.omniscient or agreement.attacks_inboxes(training.broadcast.phase) or not byzantine.any():
+    if attack.omniscient or components.attacks_inboxes(training.broadcast.phase) or not byzantine.any():
         return update.rows, weights
-    context = agreement.context(reference, layout, block.clients, training.round)
-    view = view_of(agreement, context, weights, start=start)
-    rows, weights, memory = apply_attack(agreement, LocalRows(update.rows, agreement.slice_width), view)
-    if memory and not agreement.attacks_inboxes("train"):  # each inbox has a memory
+    context = components.context(reference, layout, block.clients, training.round)
+    view = view_of(components, context, weights, start=start)
+    rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), view)
+    if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
         raise FedgenError(
             f"{type(attack).__name__}.corrupt returns a memory, which only an omniscient attack keeps between rounds, "
             "because others run once per block; set omniscient = True in the class, or return view.memory"
@@ -312,25 +312,25 @@ def sent_by(
 
 
 def decode_arrivals(
-    agreement: Agreement, expects: Layout, round: int, clients: Tensor, rows: Tensor, weights: Tensor
+    components: Components, reply_layout: Layout, round: int, clients: Tensor, rows: Tensor, weights: Tensor
 ) -> tuple[Tensor, Tensor, dict[int, str]]:
     """Return the decoded rows and weights, and {position: why the message could not be decoded}.
 
     Rows are encoded as messages only if Byzantine clients forge message bytes.
     """
-    forge = agreement.attack.forger()
-    byzantine = agreement.byzantine_among(clients, round)
+    forge = components.attack.forger()
+    byzantine = components.byzantine_among(clients, round)
     if forge is None or not byzantine.any():
         return rows, weights, {}
     rows = rows.clone()
     weights = weights.clone()
     reasons = {}
     for position, client in enumerate(clients.tolist()):
-        message = encode(rows[position], float(weights[position]), expects, round, client)
+        message = encode(rows[position], float(weights[position]), reply_layout, round, client)
         if byzantine[position]:
             message = forge(message)
         try:
-            rows[position], weights[position] = decode(message, expects, round, client)
+            rows[position], weights[position] = decode(message, reply_layout, round, client)
         except Malformed as error:
             reasons[position] = str(error)
     return rows, weights, reasons
@@ -371,8 +371,8 @@ def _one_by_one(federation: Federation, broadcast: Broadcast, block: Block) -> t
         except Exception as error:
             check_machine(error)
             failed[client] = format_exception(error)
-    expects = broadcast.expects
-    none = torch.empty(0, expects.size, dtype=expects.dtype, device=block.start.device)
+    reply_layout = broadcast.reply_layout
+    none = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype, device=block.start.device)
     nothing = Update(none, torch.empty(0, dtype=torch.float64))
     return _join_updates(updates) if updates else nothing, _part(block, torch.tensor(alive, dtype=torch.int64)), failed
 
@@ -383,12 +383,12 @@ def _update(federation: Federation, broadcast: Broadcast, block: Block) -> Updat
     method = federation.method
     with federation.guard_frozen():
         update = check_return_type(method.client_update(broadcast, poisoned), Update, method, "client_update")
-    check_update(update, broadcast.expects, len(block.clients))
+    check_update(update, broadcast.reply_layout, len(block.clients))
     weights = on_host(update.weights)
-    leaving = federation.leaving(
-        block.clients, weights, broadcast.expects, block.round, broadcast.everyone, broadcast.reduce
+    mechanism_context = federation.mechanism_context(
+        block.clients, weights, broadcast.reply_layout, block.round, broadcast.everyone, broadcast.reduce
     )
-    update = replace(update, rows=federation.release.sent(update.rows, leaving))
+    update = replace(update, rows=federation.privacy_mechanism.sent(update.rows, mechanism_context))
     if block.start.device == HOST:
         return update
     metrics = {name: on_host(value) for name, value in update.metrics.items()}

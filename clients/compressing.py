@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.basics.wire import decode, encode, unpack_message
 from fedgen.compression.channel import PREFIX, Channel, DecodedRows
 from fedgen.contracts import Block, Columns
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, place_rows, rows_at
 from fedgen.parameters import Layout, Tensors
 
@@ -28,20 +28,20 @@ PUBLIC = f"{PREFIX}public"
 ROWS, SIZES = "rows", "sizes"
 
 
-def upload(agreement: Agreement, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
+def upload(components: Components, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
     """Send the updates rows[n, d] to the server. A forged message may change its entry of weights[n].
 
     p = update + error;  message = encode(p);  error <- p - decode(message)
     """
     if not channel.feedback:
-        return _send_rows(agreement, channel, block, rows, weights)
+        return _send_rows(components, channel, block, rows, weights)
     corrected = rows + block.stored(ERROR, rows)
-    received = _send_rows(agreement, channel, block, corrected, weights)
+    received = _send_rows(components, channel, block, corrected, weights)
     return replace(received, state={**received.state, ERROR: corrected - received.rows})
 
 
 def publish(
-    agreement: Agreement, channel: Channel, block: Block, models: Tensor, weights: Tensor, start: Tensor
+    components: Components, channel: Channel, block: Block, models: Tensor, weights: Tensor, start: Tensor
 ) -> DecodedRows:
     """Send models[n, d] to the neighbours. The received rows are the new public copies, which begin as start[n, d].
 
@@ -50,7 +50,7 @@ def publish(
     Source: A. Koloskova, S. U. Stich, M. Jaggi, arXiv 1902.00340 (2019), algorithm 2.
     """
     public = public_or(block.stored(PUBLIC, start), start)
-    return advance_public(public, _send_rows(agreement, channel, block, models - public, weights))
+    return advance_public(public, _send_rows(components, channel, block, models - public, weights))
 
 
 def public_or(public: Tensor, models: Tensor) -> Tensor:
@@ -66,8 +66,8 @@ def advance_public(public: Tensor, received: DecodedRows) -> DecodedRows:
     return replace(received, rows=rows, state={**received.state, PUBLIC: torch.where(usable, rows, public)})
 
 
-def _send_rows(agreement: Agreement, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
-    forge = agreement.attack.forger()
+def _send_rows(components: Components, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
+    forge = components.attack.forger()
 
     def forge_message(position: int, message: bytes) -> bytes:
         assert forge is not None
@@ -77,7 +77,7 @@ def _send_rows(agreement: Agreement, channel: Channel, block: Block, rows: Tenso
         data, weights[position] = decode(framed, _frame(len(unpack_message(framed)[1])), block.round, client)
         return data.numpy().tobytes()
 
-    forgers = agreement.byzantine_among(block.clients, block.round).nonzero().flatten().tolist() if forge else []
+    forgers = components.byzantine_among(block.clients, block.round).nonzero().flatten().tolist() if forge else []
     tampers = {position: partial(forge_message, position) for position in forgers}
     return channel.send(rows, block.clients, block.round, block.client_state, tampers)
 
@@ -95,13 +95,13 @@ class Resend:
     round: int
 
     def __call__(
-        self, agreement: Agreement, clients: Tensor, honest: Tensor, crafted: Tensor, *public: Tensor
+        self, components: Components, clients: Tensor, honest: Tensor, crafted: Tensor, *public: Tensor
     ) -> Tensors:
         """Return the ROWS[n, d] that arrive, and the SIZES[n] of the messages, which are -1 for unchanged rows.
 
         In gossip, `public` holds the stored public copies and the models before training, and PUBLIC the new copies.
         """
-        channel = agreement.channel(self.layout, self.local)
+        channel = components.channel(self.layout, self.local)
         assert channel is not None
         changed = on_host((honest != crafted).any(1)).nonzero().flatten()
         wanted = rows_at(crafted, changed)
@@ -124,13 +124,13 @@ def resent_sizes(clients: Tensor, resent: Tensors) -> dict[int, int]:
 
 @dataclass(frozen=True)
 class Put:
-    """Replaces the rows places[k] of a slab by the matching columns of rows[k, d]."""
+    """Replaces the rows places[k] of a chunk by the matching columns of rows[k, d]."""
 
     places: Tensor
     rows: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab.index_copy(0, self.places.to(slab.device), self.rows[:, columns].to(slab))
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk.index_copy(0, self.places.to(chunk.device), self.rows[:, columns].to(chunk))
 
 
 def for_one_receiver(

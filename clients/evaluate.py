@@ -12,13 +12,13 @@ from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples
 from fedgen.clients.cohort import Members
-from fedgen.contracts.method import Exam
+from fedgen.contracts.method import EvalData
 from fedgen.contracts.old_parts import values_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import BLOCK, declared_traits, finish_metric, finish_metrics, is_mean, tally_of
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
@@ -102,7 +102,7 @@ def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Eval
 
 @dataclass(frozen=True)
 class Examinee:
-    """The server or a `peer`, to assess on set `number`. `client_state` is as in `Exam`, `state` as in `Members`."""
+    """The server or a `peer`, to evaluate on set `number`. See `EvalData.client_state` and `Members.state`."""
 
     number: int
     client_state: Tensors
@@ -110,20 +110,20 @@ class Examinee:
     state: Tensors | None = None
 
 
-def state_of(federation: Agreement, state: Tensors, peer: int) -> Tensors:
+def state_of(federation: Components, state: Tensors, peer: int) -> Tensors:
     """Select one peer from the state {name: [N, ...]}, keeping the entries that are common to all."""
     common = federation.common_state
     return {name: value if name in common else value[peer] for name, value in state.items()}
 
 
 def assess_state(federation: Federation, state: Tensors, candidate: Examinee) -> dict[str, float]:
-    """Return the assessment's metrics by name, for a state {name: [...]}, or {name: [N, ...]} in gossip."""
-    assessment = federation.method.assessment()
-    assert assessment is not None
+    """Return the evaluator's metrics by name, for a state {name: [...]}, or {name: [N, ...]} in gossip."""
+    evaluator = federation.method.state_evaluator()
+    assert evaluator is not None
     if candidate.peer is not None:
         state = state_of(federation, state | (candidate.state or {}), 0 if candidate.state else candidate.peer)
     evaluation = federation.evaluations[candidate.number]
-    exam = Exam(
+    eval_data = EvalData(
         real_x=federation.real[0],
         real_y=federation.real[1],
         x=evaluation.x[:],
@@ -131,7 +131,7 @@ def assess_state(federation: Federation, state: Tensors, candidate: Examinee) ->
         first=candidate.number == 0,
         client_state=candidate.client_state,
     )
-    return {str(MetricName(name, evaluation.split)): value for name, value in assessment.judge(state, exam).items()}
+    return {str(MetricName(name, evaluation.split)): value for name, value in evaluator.judge(state, eval_data).items()}
 
 
 @dataclass(frozen=True)
@@ -201,7 +201,7 @@ def _models(federation: Federation, measuring: Measuring, members: Members) -> T
     model = measuring.state["model"]
     start = model if model.dim() == 1 else canonical(rows_at(model, _places(members)))
     block = federation.block(members.clients, start, members.client_state, measuring.round)
-    models = method.own_models(replace(block, server_state=measuring.state) if model.dim() == 1 else block)
+    models = method.personalised_models(replace(block, server_state=measuring.state) if model.dim() == 1 else block)
     broadcast = method.broadcast(measuring.state, measuring.round)
     steps = federation.experiment.federation.finetune_steps
     if not steps or broadcast.phase != "train":

@@ -13,26 +13,26 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, with_leaves
+from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockReport, Members, TrainedBlock, Training, sum_dtype, train_block
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging
 from fedgen.contracts import Columns
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import HOST, on_host
 from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
 
 
-def summand(agreement: Agreement, training: Training, trained: TrainedBlock) -> Tensor | None:
+def summand(components: Components, training: Training, trained: TrainedBlock) -> Tensor | None:
     """Return a block's leaf [k, d]. Row 0 is its sum; with Byzantine clients, row 1 is the honest part of it."""
     total = trained.total
     if total is None:
         return None
-    dtype = sum_dtype(agreement, training.broadcast, total.dtype)
-    if not (agreement.experiment.byzantine.clients and training.broadcast.ruled):
+    dtype = sum_dtype(components, training.broadcast, total.dtype)
+    if not (components.experiment.byzantine.clients and training.broadcast.uses_aggregator):
         return total.to(dtype)[None]
     return torch.stack([total, total if trained.honest is None else trained.honest]).to(dtype)
 
@@ -88,44 +88,44 @@ class Group:
 
 @dataclass(frozen=True)
 class TrainedGroup:
-    """The reports of a group's blocks, the pages of their client state, and their sum or one slab per stripe."""
+    """The reports of a group's blocks, the pages of their client state, and their sum or one chunk per stripe."""
 
     reports: dict[int, BlockReport]
     client_state: dict[int, tuple[Page, ...]]
-    slabs: list[Any]
-    total: Held[Tensor] | Tensor | None
+    chunks: list[Any]
+    total: RemoteRef[Tensor] | Tensor | None
 
 
 def train_group(federation: Federation, shared: GroupTraining, group: Group) -> TrainedGroup:
     """Train the blocks of a group one after another, and add their sums."""
     tree = TreeSum(shared.blocks)
     result = TrainedGroup({}, {}, [], None)
-    slabs = []
+    chunks = []
     for number, members in group.members.items():
         trained = train_block(federation, shared.training, members)
         tree.add(Subtree(0, number), summand(federation, shared.training, trained))
-        slabs.append([slab.value for slab in trained.slabs] if shared.resident else _on_host(trained.slabs))
+        chunks.append([chunk.value for chunk in trained.chunks] if shared.resident else _on_host(trained.chunks))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:
             pages = shared.paging.split(trained.report.client_state)
             # Client state may be many times as large as a GPU, and a view would keep its whole block alive.
             result.client_state[number] = with_leaves(pages, Tensor, _host_copy) if shared.resident else pages
             result.reports[number] = replace(trained.report, client_state={})
-    for stripe in zip(*slabs, strict=True):
-        slab = torch.cat(stripe) if len(stripe) > 1 else stripe[0]
-        result.slabs.append(Held(slab) if shared.holds_rows else slab)
+    for stripe in zip(*chunks, strict=True):
+        chunk = torch.cat(stripe) if len(stripe) > 1 else stripe[0]
+        result.chunks.append(RemoteRef(chunk) if shared.holds_rows else chunk)
     total = tree.total()
     total = total if total is None or shared.resident else on_host(total)
-    return replace(result, total=Held(total) if shared.holds_sum and total is not None else total)
+    return replace(result, total=RemoteRef(total) if shared.holds_sum and total is not None else total)
 
 
 def _host_copy(tensor: Tensor) -> Tensor:
     return tensor.to(HOST, copy=True)
 
 
-def _on_host(slabs: tuple[Held[Tensor], ...]) -> Sequence[Tensor]:
+def _on_host(chunks: tuple[RemoteRef[Tensor], ...]) -> Sequence[Tensor]:
     """Copy updates off the GPU at once. Nodes reduce them on the host, as each pass would upload them again."""
-    values = [slab.value for slab in slabs]
+    values = [chunk.value for chunk in chunks]
     if not values or values[0].device == HOST:
         return values
     return torch.split(on_host(torch.cat(values, dim=1)), [value.shape[1] for value in values], dim=1)
@@ -149,22 +149,22 @@ class Summation:
 
 
 def add_on_node(
-    agreement: Agreement, summation: Summation, groups: dict[Subtree, Held[Tensor] | None]
-) -> tuple[Held[PartialSums], ...]:
+    components: Components, summation: Summation, groups: dict[Subtree, RemoteRef[Tensor] | None]
+) -> tuple[RemoteRef[PartialSums], ...]:
     """Add the sums of the groups of one node as far as the tree allows, and cut the result into stripes."""
     tree = TreeSum(summation.blocks)
     for subtree, total in groups.items():
         tree.add(subtree, None if total is None else total.value)
     sums = tree.partial_sums
     return tuple(
-        Held({subtree: None if total is None else total[:, stripe] for subtree, total in sums.items()})
+        RemoteRef({subtree: None if total is None else total[:, stripe] for subtree, total in sums.items()})
         for stripe in summation.stripes
     )
 
 
 def add_stripe(
-    agreement: Agreement, summation: Summation, nodes: Sequence[Held[PartialSums]]
-) -> tuple[Held[Tensor], Tensor | None]:
+    components: Components, summation: Summation, nodes: Sequence[RemoteRef[PartialSums]]
+) -> tuple[RemoteRef[Tensor], Tensor | None]:
     """Complete the tree for one stripe, from the partial sums of all nodes; returns the fields of `StripeSums`."""
     tree = TreeSum(summation.blocks)
     for sums in nodes:
@@ -173,4 +173,4 @@ def add_stripe(
     root = tree.total()
     assert root is not None
     result = StripeSums.of(root, summation.weight)
-    return Held(result.aggregate), result.honest
+    return RemoteRef(result.aggregate), result.honest

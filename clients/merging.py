@@ -20,7 +20,7 @@ from fedgen.clients.compressing import PUBLIC, for_one_receiver, public_or
 from fedgen.clients.peers import LENGTH, SOUND, Mail, Messages, observe
 from fedgen.clients.sharded import select_rows
 from fedgen.contracts import Aggregation, Diagnostics, Inbox, Inboxes
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, rows_at
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Layout, Tensors, canonical
@@ -143,51 +143,51 @@ class Merged:
     lowered: dict[int, int] = field(default_factory=dict)
 
 
-def merge_peers(agreement: Agreement, merge: Merge, delivery: Delivery) -> MergeReport:
+def merge_peers(components: Components, merge: Merge, delivery: Delivery) -> MergeReport:
     """Merge each receiver's inbox into its own model, then run the method's `server_update` on its state."""
-    return merge_block(agreement, merge.of(delivery.receivers), delivery)
+    return merge_block(components, merge.of(delivery.receivers), delivery)
 
 
-def merge_block(agreement: Agreement, merge: Merge, delivery: Delivery) -> MergeReport:
+def merge_block(components: Components, merge: Merge, delivery: Delivery) -> MergeReport:
     """Merge like `merge_peers`, from tables that hold only the rows of the receivers."""
     clients = delivery.receivers
     own_models = private = canonical(merge.own)
     if merge.public is not None:  # CHOCO-SGD merges the public models, and moves the private one by part of the change
-        honest = ~agreement.byzantine_among(clients, merge.round).to(private.device)
+        honest = ~components.byzantine_among(clients, merge.round).to(private.device)
         own_models = canonical(public_or(merge.public.to(private) * honest[:, None], private))
-    seen = observe(agreement, own_models) if merge.own_seen is None else merge.own_seen
+    seen = observe(components, own_models) if merge.own_seen is None else merge.own_seen
     mail = Mail(merge.messages, delivery.received)
     peers = Receivers(clients, own_models, seen, mail, delivery.stacked, delivery.memories)
-    if agreement.attacks_inboxes("train"):
-        peers = attacked_inboxes(agreement, merge, peers)
-    admitted, refused = _admit_messages(agreement, merge.layout, peers)
-    merged = (_merge_all if agreement.mixes else _merge_each)(agreement, merge, peers, admitted)
-    diagnostics = merged.diagnostics | _honest_distance(agreement, merge, peers, admitted, merged)
-    size = agreement.method.layout.size
+    if components.attacks_inboxes("train"):
+        peers = attacked_inboxes(components, merge, peers)
+    admitted, refused = _admit_messages(components, merge.layout, peers)
+    merged = (_merge_all if components.mixes else _merge_each)(components, merge, peers, admitted)
+    diagnostics = merged.diagnostics | _honest_distance(components, merge, peers, admitted, merged)
+    size = components.method.layout.size
     equal = torch.ones(len(clients), dtype=torch.float64)
-    leaving = agreement.leaving(clients, equal, merge.layout, merge.round)
+    mechanism_context = components.mechanism_context(clients, equal, merge.layout, merge.round)
 
     def combine() -> Aggregation:
         change = merged.models.sub_(own_models)[:, :size]
         if merge.public is not None:
-            change = change * agreement.experiment.gossip.consensus_step
-        return Aggregation(agreement.release.combined(change, leaving))
+            change = change * components.experiment.gossip.consensus_step
+        return Aggregation(components.privacy_mechanism.combined(change, mechanism_context))
 
     inbox = Inbox(clients, equal, None, combine)
-    state = agreement.method.server_update({**merge.others, "model": private[:, :size]}, inbox, merge.round)
+    state = components.method.server_update({**merge.others, "model": private[:, :size]}, inbox, merge.round)
     memories = Memories(merged.memories, peers.memories.attack)
     return MergeReport(clients, state, refused, merged.alone, merged.stacked, memories, diagnostics, merged.lowered)
 
 
-def attacked_inboxes(agreement: Agreement, merge: Merge, peers: Receivers) -> Receivers:
+def attacked_inboxes(components: Components, merge: Merge, peers: Receivers) -> Receivers:
     """Apply an attack to each receiver's inbox, and update the attack's memory of it.
 
     As for the rule, the rows are differences from the receiver's model.
     """
     mail = peers.mail.received_only()
     messages = mail.messages
-    byzantine = agreement.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
-    shares = _share(agreement, normalise_rows(mail.received)[1])
+    byzantine = components.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
+    shares = _share(components, normalise_rows(mail.received)[1])
     places: list[Array] = [np.empty(0, np.int64)]
     sent = [messages.models[:0]]
     weights = [messages.weights[:0]]
@@ -200,7 +200,7 @@ def attacked_inboxes(agreement: Agreement, merge: Merge, peers: Receivers) -> Re
         if attacked.any():
             own_model = peers.own[place]
             rule_memory = {name: value[place] for name, value in peers.stacked.items()}
-            context = agreement.context(
+            context = components.context(
                 own_model,
                 merge.layout,
                 torch.from_numpy(messages.senders[received]),
@@ -212,13 +212,13 @@ def attacked_inboxes(agreement: Agreement, merge: Merge, peers: Receivers) -> Re
             before = torch.from_numpy(mixing * messages.weights[received])
             copies = {name: value for name, value in memory.items() if name.startswith(PUBLIC)}
             memory = {name: value for name, value in memory.items() if name not in copies}
-            view = view_of(agreement, context, before, memory=memory, receiver=receiver)
-            honest = LocalRows(messages.models[torch.from_numpy(received)].sub_(own_model), agreement.slice_width)
-            rows, after, memory = apply_attack(agreement, honest, view)
+            view = view_of(components, context, before, memory=memory, receiver=receiver)
+            honest = LocalRows(messages.models[torch.from_numpy(received)].sub_(own_model), components.slice_width)
+            rows, after, memory = apply_attack(components, honest, view)
             changed = (after != before).numpy()
             places.append(inside.start + np.flatnonzero(attacked))
             sent.append(as_sent(rows.collect()[view.byzantine] + own_model, messages.models.dtype))
-            if channel := agreement.channel(merge.layout):
+            if channel := components.channel(merge.layout):
                 senders, public = context.clients[view.byzantine], messages.models[torch.from_numpy(received[attacked])]
                 sent[-1], newer = for_one_receiver(channel, senders, public, sent[-1], copies, merge.round)
                 memory = memory | copies | newer
@@ -226,28 +226,28 @@ def attacked_inboxes(agreement: Agreement, merge: Merge, peers: Receivers) -> Re
         if memory:
             memories[receiver] = memory
     replies = torch.cat(sent)
-    mail = mail.with_replies(np.concatenate(places), replies, np.concatenate(weights), observe(agreement, replies))
+    mail = mail.with_replies(np.concatenate(places), replies, np.concatenate(weights), observe(components, replies))
     return replace(peers, mail=mail, memories=replace(peers.memories, attack=memories))
 
 
-def _merge_all(agreement: Agreement, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
+def _merge_all(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
     """Merge all inboxes at once, for a rule with a batched form."""
     weights, received = normalise_rows(admitted)
     inboxes = Inboxes(
         own=peers.own,
         sent=peers.mail.messages.models,
         weights=weights,
-        share=_share(agreement, received),
+        share=_share(components, received),
         layout=merge.layout,
         seen=peers.mail.messages.seen,
         own_seen=peers.seen,
         memory=peers.stacked,
     )
-    mixed = mixed_inboxes(agreement.rule, inboxes)
+    mixed = mixed_inboxes(components.rule, inboxes)
     return Merged(mixed.models, [], mixed.memory, {}, mixed.diagnostics)
 
 
-def _merge_each(agreement: Agreement, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
+def _merge_each(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
     """Merge one inbox after another, with any rule; rows are differences from the receiver's model."""
     merged = peers.own.clone()
     messages = peers.mail.messages
@@ -255,12 +255,12 @@ def _merge_each(agreement: Agreement, merge: Merge, peers: Receivers, admitted: 
     lowered: dict[int, int] = {}
     memories: dict[int, Tensors] = {}
     reported: list[Diagnostics] = []
-    shares = _shares(agreement, peers.mail, admitted)
+    shares = _shares(components, peers.mail, admitted)
     lacking = np.diff(peers.mail.received.indptr) - np.diff(admitted.indptr)
     for place, receiver in enumerate(peers.clients.tolist()):
         inside = slice(admitted.indptr[place], admitted.indptr[place + 1])
         received = torch.from_numpy(admitted.indices[inside].astype(np.int64))
-        context = agreement.context(
+        context = components.context(
             peers.own[place],
             merge.layout,
             torch.from_numpy(messages.senders)[received],
@@ -268,9 +268,9 @@ def _merge_each(agreement: Agreement, merge: Merge, peers: Receivers, admitted: 
             memory=peers.memories.rule.get(receiver, {}),
             share=float(shares[place]),
         )
-        rows = LocalRows(rows_at(messages.models, received).sub_(peers.own[place]), agreement.slice_width)
+        rows = LocalRows(rows_at(messages.models, received).sub_(peers.own[place]), components.slice_width)
         weights = torch.from_numpy(admitted.data[inside])
-        decision = decide(agreement.rule, rows, weights, context, rejected=int(lacking[place]))
+        decision = decide(components.rule, rows, weights, context, rejected=int(lacking[place]))
         if not decision.quorum.met:
             alone.append(receiver)
             reported.append(Diagnostics())
@@ -281,23 +281,23 @@ def _merge_each(agreement: Agreement, merge: Merge, peers: Receivers, admitted: 
         merged[place].add_(result.aggregate, alpha=context.share)
         if result.memory:
             memories[receiver] = result.memory
-        byzantine = agreement.byzantine_among(context.clients, merge.round)
+        byzantine = components.byzantine_among(context.clients, merge.round)
         trust = trust_in(byzantine, result.trust)
-        if agreement.experiment.byzantine.clients:
+        if components.experiment.byzantine.clients:
             trust |= exclusion_scores(result, byzantine)
         reported.append(result.diagnostics | Diagnostics(scalars=trust))
     return Merged(merged, alone, {}, memories, _stack_diagnostics(reported), lowered)
 
 
 def _honest_distance(
-    agreement: Agreement, merge: Merge, peers: Receivers, admitted: Matrix, merged: Merged
+    components: Components, merge: Merge, peers: Receivers, admitted: Matrix, merged: Merged
 ) -> Diagnostics:
     """Measure each receiver's aggregate against the mean of its honest messages, if there are Byzantine peers."""
-    if not agreement.experiment.byzantine.clients or agreement.rule.sends_change:
+    if not components.experiment.byzantine.clients or components.rule.sends_change:
         return Diagnostics()
     messages = peers.mail.messages
-    honest = ~agreement.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
-    share = np.where(np.isin(peers.clients, merged.alone), 0, _shares(agreement, peers.mail, admitted))
+    honest = ~components.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
+    share = np.where(np.isin(peers.clients, merged.alone), 0, _shares(components, peers.mail, admitted))
     weights = with_data(admitted, admitted.data * honest[admitted.indices])
     return Diagnostics(
         scalars=apart_in_inboxes(peers.own, messages.models, merged.models, weights, share, merge.layout)
@@ -330,24 +330,24 @@ def _with_blanks(inboxes: Sequence[Tensors]) -> Tensors:
     return stacked
 
 
-def _shares(agreement: Agreement, mail: Mail, admitted: Matrix) -> Array:
+def _shares(components: Components, mail: Mail, admitted: Matrix) -> Array:
     """Return the neighbours' total mixing weight float64[k]. Under a robust rule, reported weights cannot change it."""
-    if agreement.facts.robust and not agreement.mixes:
+    if components.facts.robust and not components.mixes:
         admitted = with_data(admitted, admitted.data / mail.messages.weights[admitted.indices])
-    return _share(agreement, normalise_rows(admitted)[1])
+    return _share(components, normalise_rows(admitted)[1])
 
 
-def _share(agreement: Agreement, received: Array) -> Array:
-    section = agreement.experiment.gossip
-    return mixing_of(section.mixing, section.keep).share(received)
+def _share(components: Components, received: Array) -> Array:
+    section = components.experiment.gossip
+    return mixing_of(section.mixing, section.self_weight).share(received)
 
 
-def _admit_messages(agreement: Agreement, layout: Layout, peers: Receivers) -> tuple[Matrix, Refused]:
+def _admit_messages(components: Components, layout: Layout, peers: Receivers) -> tuple[Matrix, Refused]:
     """Return the weights of the messages that pass admission, and the senders of rejected ones with the reason.
 
     As |sent - own| <= |sent| + |own|, almost no message needs its difference from the receiver's model.
     """
-    limits = agreement.limits()
+    limits = components.limits()
     messages = peers.mail.messages
     received = peers.mail.received
     message = peers.mail.received.indices

@@ -21,7 +21,7 @@ from fedgen.clients.peers import Mail, Models, train_peers
 from fedgen.clients.remote import Fetch, Page
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, join_pages
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors, canonical
 
@@ -96,9 +96,9 @@ class MergeInPlace:
     into: Tensors
 
 
-def merge_in_place(agreement: Agreement, shared: MergeInPlace, delivery: Delivery) -> MergeReport:
+def merge_in_place(components: Components, shared: MergeInPlace, delivery: Delivery) -> MergeReport:
     """Merge the peers, and report only the state that `into` does not take."""
-    report = merge_peers(agreement, shared.merge, delivery)
+    report = merge_peers(components, shared.merge, delivery)
     for name in report.state.keys() & shared.into.keys():
         place_rows(shared.into[name], report.receivers, report.state[name])
     return replace(report, state={name: rows for name, rows in report.state.items() if name not in shared.into})
@@ -126,13 +126,13 @@ class Stub:
     key: str
 
 
-def merge_on_node(agreement: Agreement, paging: Paging, plan: tuple[Merge, Delivery, list[int]]) -> list[PagedMerge]:
+def merge_on_node(components: Components, paging: Paging, plan: tuple[Merge, Delivery, list[int]]) -> list[PagedMerge]:
     """Merge consecutive blocks of these sizes, and leave their large results on the node."""
     merge, delivery, sizes = plan
     if len(sizes) == 1:
-        return [_to_pages(paging, merge_block(agreement, merge, delivery))]
+        return [_to_pages(paging, merge_block(components, merge, delivery))]
     blocks = (restrict_inputs(merge, delivery, torch.arange(rows.start, rows.stop)) for rows in _ranges(sizes))
-    return [_to_pages(paging, merge_block(agreement, *block)) for block in blocks]
+    return [_to_pages(paging, merge_block(components, *block)) for block in blocks]
 
 
 def restrict_inputs(merge: Merge, delivery: Delivery, places: Tensor) -> tuple[Merge, Delivery]:
@@ -159,16 +159,16 @@ RowFunction = Callable[..., Tensors]
 """(agreement, peers[n], rows[n, ...] of each table) -> {name: [n, ...]}."""
 
 
-def measure_rows(agreement: Agreement, function: RowFunction, arguments: tuple[Tensor, ...]) -> Tensors:
+def measure_rows(components: Components, function: RowFunction, arguments: tuple[Tensor, ...]) -> Tensors:
     """Apply a function with a small result to the rows of some peers."""
-    return function(agreement, *arguments)
+    return function(components, *arguments)
 
 
 def compute_rows(
-    agreement: Agreement, shared: tuple[RowFunction, Paging], arguments: tuple[Tensor, ...]
+    components: Components, shared: tuple[RowFunction, Paging], arguments: tuple[Tensor, ...]
 ) -> tuple[tuple[Page, ...], Tensors]:
     """Apply a function to the rows of some peers. Tables stay on the node, and one number per row is returned."""
     function, paging = shared
-    result = function(agreement, *arguments)
+    result = function(components, *arguments)
     numbers = {name: value for name, value in result.items() if value.dim() == 1}
     return paging.split({name: table for name, table in result.items() if name not in numbers}), numbers

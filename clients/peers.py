@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import refused_statistics
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.cohort import BlockReport, Members, Training, decode_arrivals, sent_by, train_survivors
 from fedgen.clients.compressing import publish
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, rows_at
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors, canonical
@@ -87,26 +87,26 @@ class Mail:
         return Mail(self.messages + Messages(models, senders, weights, seen), received)
 
 
-def observe(agreement: Agreement, models: Tensor) -> Tensors:
+def observe(components: Components, models: Tensor) -> Tensors:
     """{name: [n, ...]} on the host: quantities of models[n, d] that are computed once and used by every receiver.
 
     LENGTH: Euclidean norms without statistics, rounded up; infinite or NaN if a square overflows float32.
     SOUND, if the layout has statistics: bool[n], whether they pass admission. Other names belong to the rule.
     """
-    layout = agreement.method.layout
+    layout = components.method.layout
     without_statistics = models
     if layout.statistics:
         without_statistics = models.clone()
-        without_statistics[:, layout.measured] = 0
+        without_statistics[:, layout.statistics_slice] = 0
     lengths = torch.linalg.vector_norm(without_statistics, dim=1)
     seen = {LENGTH: on_host(lengths).double().mul_(1 + 1e-4)}
     if layout.statistics:
-        limit = agreement.limits().statistic
+        limit = components.limits().statistic
         sound = torch.ones(len(models), dtype=torch.bool)
-        sound[list(refused_statistics(models[:, layout.measured], layout.of_statistics, limit))] = False
+        sound[list(refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit))] = False
         seen[SOUND] = sound
-    if (batched := agreement.rule.batched()) is not None:
-        by_rule = batched.observe(on_host(models) if agreement.rule.host else models, layout)
+    if (batched := components.rule.batched()) is not None:
+        by_rule = batched.observe(on_host(models) if components.rule.host else models, layout)
         seen |= {name: on_host(value) for name, value in by_rule.items()}
     return seen
 
@@ -129,7 +129,7 @@ class TrainedPeers:
     """The result of a block of peers: its report, and a handle of its models."""
 
     report: BlockReport
-    models: Held[Models]
+    models: RemoteRef[Models]
 
 
 def train_peers(federation: Federation, training: Training, members: Members) -> TrainedPeers:
@@ -142,7 +142,7 @@ def train_peers(federation: Federation, training: Training, members: Members) ->
         broadcast = replace(broadcast, start=partly_known(federation.facts.clients, members.clients, start))
     block = federation.block(members.clients, start, members.client_state, round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
-    layout = federation.sent_layout(broadcast.expects)
+    layout = federation.sent_layout(broadcast.reply_layout)
     if layout.size > update.rows.shape[1]:
         changed = update.rows[:, federation.method.layout.parameters]
         own_models = torch.cat([update.rows + block.start, changed], dim=1)
@@ -172,4 +172,4 @@ def train_peers(federation: Federation, training: Training, members: Members) ->
     same = sent is own_models
     seen = observe(federation, own_models)
     models = Models(own_models, seen, None if same else sent, None if same else observe(federation, sent))
-    return TrainedPeers(report, Held(models))
+    return TrainedPeers(report, RemoteRef(models))

@@ -14,14 +14,14 @@ from typing import Any, ClassVar, Self, TypeVar
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, with_leaves
-from fedgen.federation.agreement import Agreement
+from fedgen.basics.leaves import RemoteRef, with_leaves
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
 
 Record = TypeVar("Record")
 
-Fetch = Callable[[Held[Any]], Any]
+Fetch = Callable[[RemoteRef[Any]], Any]
 """Copies a held value into this process; see `Pool.fetch`."""
 
 Form = tuple[tuple[int, ...], torch.dtype]
@@ -47,10 +47,10 @@ def portable(record: Record) -> Record:
     return with_leaves(record, Remote, lambda tensor: tensor.defer())
 
 
-def resolve_remote(record: Record, agreement: Agreement) -> Record:
+def resolve_remote(record: Record, components: Components) -> Record:
     """Undo `portable` on a worker."""
     return with_leaves(
-        record, TensorRecipe, lambda each: each.function(agreement, *resolve_remote(each.arguments, agreement))
+        record, TensorRecipe, lambda each: each.function(components, *resolve_remote(each.arguments, components))
     )
 
 
@@ -108,12 +108,12 @@ class Remote(Tensor):
 class HeldTensor(Remote):
     """One of the named tensors that a task has left on its node."""
 
-    held: Held[Tensors]
+    held: RemoteRef[Tensors]
     key: str
     _fetch: Fetch
 
     @classmethod
-    def of(cls, held: Held[Tensors], key: str, form: Form, fetch: Fetch) -> HeldTensor:
+    def of(cls, held: RemoteRef[Tensors], key: str, form: Form, fetch: Fetch) -> HeldTensor:
         tensor = cls.blank(form)
         tensor.held, tensor.key, tensor._fetch = held, key, fetch
         return tensor
@@ -125,7 +125,7 @@ class HeldTensor(Remote):
         return TensorRecipe(_held_tensor, (self.held, self.key))
 
 
-def _held_tensor(agreement: Agreement, held: Held[Tensors], key: str) -> Tensor:
+def _held_tensor(components: Components, held: RemoteRef[Tensors], key: str) -> Tensor:
     return held.value[key]
 
 
@@ -134,35 +134,35 @@ class InitialTensor(Remote):
 
     replica: int
     key: str
-    _agreement: Agreement
+    _components: Components
 
     @classmethod
-    def of(cls, agreement: Agreement, replica: int, key: str, like: Tensor) -> InitialTensor:
+    def of(cls, components: Components, replica: int, key: str, like: Tensor) -> InitialTensor:
         tensor = cls.blank(((1, *like.shape), like.dtype))
-        tensor.replica, tensor.key, tensor._agreement = replica, key, agreement
+        tensor.replica, tensor.key, tensor._components = replica, key, components
         return tensor
 
     def fetch(self) -> Tensor:
-        return on_host(_initial_tensor(self._agreement, self.replica, self.key))
+        return on_host(_initial_tensor(self._components, self.replica, self.key))
 
     def defer(self) -> TensorRecipe:
         return TensorRecipe(_initial_tensor, (self.replica, self.key))
 
 
-def _initial_tensor(agreement: Agreement, replica: int, key: str) -> Tensor:
-    return agreement.method.initial_state(replica)[key][None]
+def _initial_tensor(components: Components, replica: int, key: str) -> Tensor:
+    return components.method.initial_state(replica)[key][None]
 
 
 @dataclass(frozen=True)
 class Page:
     """Named tensors that a task leaves on its node as one object, with their forms for the coordinator."""
 
-    held: Held[Tensors]
+    held: RemoteRef[Tensors]
     forms: dict[str, Form]
 
     @classmethod
     def of(cls, tensors: Tensors) -> Page:
-        return cls(Held(tensors), {name: (tuple(value.shape), value.dtype) for name, value in tensors.items()})
+        return cls(RemoteRef(tensors), {name: (tuple(value.shape), value.dtype) for name, value in tensors.items()})
 
     def tensors(self, fetch: Fetch) -> Tensors:
         """Return its tensors as remote tensors."""

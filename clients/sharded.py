@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.clients.remote import Fetch, Form, HeldTensor, Page, Remote, TensorRecipe, fetch_remote, portable
 from fedgen.errors import FedgenError
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import HOST, on_host, place_rows, rows_at
 from fedgen.machine.memory import free_heap
 from fedgen.parameters import Array, Tensors, canonical
@@ -100,8 +100,8 @@ def _take_rows(page: Tensor, rows: Array) -> Tensor:
     return rows_at(page, torch.from_numpy(rows.copy()))
 
 
-def _gather_table(agreement: Agreement, form: Form, *parts: Any) -> Tensor:
-    return _assemble_table(agreement.learner.device, form, *parts)
+def _gather_table(components: Components, form: Form, *parts: Any) -> Tensor:
+    return _assemble_table(components.learner.device, form, *parts)
 
 
 def _assemble_table(

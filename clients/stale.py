@@ -11,7 +11,7 @@ from fedgen.clients.cohort import Members, Sent, Training, answer
 from fedgen.clients.remote import Fetch, Page
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Layout
 
 ROWS, ORIGIN = "#rows", "#origin"
@@ -32,11 +32,11 @@ class StaleUpdate:
         rows, origin = tensors.pop(ROWS), tensors.pop(ORIGIN)
         return cls(replace(sent, rows=rows, client_state=tensors), origin)
 
-    def __call__(self, agreement: Agreement, training: Training) -> Sent:
+    def __call__(self, components: Components, training: Training) -> Sent:
         """Return it as an update of the current model."""
         now = training.broadcast
         rows = self.sent.rows.to(now.start.device, copy=True)
-        return replace(self.sent, rows=rebase_rows(rows, self.scale, self.origin, now, agreement.method.layout))
+        return replace(self.sent, rows=rebase_rows(rows, self.scale, self.origin, now, components.method.layout))
 
 
 def train_on_version(
@@ -53,7 +53,7 @@ def train_on_version(
 def origin_of(broadcast: Broadcast, model: Layout) -> Tensor:
     """Return the statistics of a version, followed by its tensors that stay with the clients."""
     own = [part for name, (part, _) in model.columns.items() if name in broadcast.local - model.statistics]
-    return torch.cat([broadcast.start[part] for part in (model.measured, *own)])
+    return torch.cat([broadcast.start[part] for part in (model.statistics_slice, *own)])
 
 
 def rebase_rows(rows: Tensor, scale: float, origin: Tensor, now: Broadcast, model: Layout) -> Tensor:
@@ -63,9 +63,9 @@ def rebase_rows(rows: Tensor, scale: float, origin: Tensor, now: Broadcast, mode
     values, so their rows become differences from the current values. Further tensors stay as they are.
     """
     shift = origin.to(rows.device) - origin_of(now, model)
-    statistics = len(now.start[model.measured])
+    statistics = len(now.start[model.statistics_slice])
     rows[:, model.parameters] *= scale
-    rows[:, model.measured] += shift[:statistics]
+    rows[:, model.statistics_slice] += shift[:statistics]
     if len(shift) > statistics:
         rows[:, model.size :] += shift[statistics:]
     return rows

@@ -28,8 +28,8 @@ from fedgen.clients.placing import place_inputs
 from fedgen.clients.remote import resolve_remote
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.division import Division, divide_dataset
-from fedgen.federation.probing import Findings
+from fedgen.federation.client_split import ClientSplit, divide_dataset
+from fedgen.federation.probing import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import GIVEN
@@ -59,16 +59,16 @@ class Greeting:
 class WorkerSetup:
     """The inputs with which a worker starts.
 
-    Without `data` it reads the data set itself, and without `division` it partitions it. `stack` limits the clients
-    that train at once. `findings` and `measurements` come from the coordinator's probes of the model and the data.
+    Without `data` it reads the data set itself, and without `client_split` it partitions it. `stack` limits the clients
+    that train at once. `probe` and `measurements` come from the coordinator's probes of the model and the data.
     """
 
     experiment: Experiment
     modules: OwnModules
     data: Loaded | None = None
     stack: Stack = field(default_factory=Stack)
-    findings: Findings | None = None
-    division: Division | None = None
+    probe: ProbeResult | None = None
+    client_split: ClientSplit | None = None
     measurements: Mapping[str, Measurement] = field(default_factory=dict)
     synthetic: SyntheticPool | None = None
 
@@ -90,7 +90,7 @@ class Worker:
             setup.install()
             with gpu_errors():
                 self.federation = Federation(
-                    setup.experiment, setup.data, setup.division, findings=setup.findings, on_host=False
+                    setup.experiment, setup.data, setup.client_split, probe=setup.probe, on_host=False
                 )
                 self.federation.learner.model.load()
             vars(self.federation)["synthetic"] = setup.synthetic  # this machine may lack the generator
@@ -124,15 +124,17 @@ def compute_task(
     return deterministic_if_possible(work)
 
 
-def divided_data(setup: WorkerSetup) -> tuple[Loaded, Division]:
+def divided_data(setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
     """Load and partition the data set as the clients see it, for all workers of a node."""
     setup.install()
     experiment = setup.experiment
     prepare_process(experiment.training.threads, experiment.training.device, experiment.training.precision)
     data = setup.data or load_dataset(experiment)
     skew = experiment.data.feature_skew
-    changed, division = divide_dataset(experiment, data.dataset, registry.build("feature_skew", skew.name, skew.params))
-    return data if changed is data.dataset else Loaded.of(changed), division
+    changed, client_split = divide_dataset(
+        experiment, data.dataset, registry.build("feature_skew", skew.name, skew.params)
+    )
+    return data if changed is data.dataset else Loaded.of(changed), client_split
 
 
 def _why(error: Exception) -> str:

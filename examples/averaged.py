@@ -10,8 +10,8 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Inbox, Occasion, Traits
-from fedgen.exhibits import Exhibit, Heatmap, Images
+from fedgen.contracts import Inbox, ReportContext, Traits
+from fedgen.exhibits import Heatmap, Images, ReportItem
 from fedgen.methods.sgd import LocalSgd
 
 
@@ -33,11 +33,11 @@ class Averaged(LocalSgd):
     def evaluate(self, state: dict[str, Tensor], x: Tensor, y: Tensor) -> dict[str, Tensor]:
         return super().evaluate({**state, "model": state["average"]}, x, y)
 
-    def exhibits(self, state: dict[str, Tensor], occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: dict[str, Tensor], context: ReportContext) -> Sequence[ReportItem]:
         """The weights of each digit as an image, and the confusion matrix of the test set."""
         weights, bias = self.layout.view(state["average"]).values()
         looks = weights.view(10, 8, 8) / (2 * weights.abs().max()) + 0.5  # grey: weight 0
-        digits, x, y = occasion.dataset.classes, occasion.dataset.test_x, occasion.dataset.test_y
+        digits, x, y = context.dataset.classes, context.dataset.test_x, context.dataset.test_y
         confused = torch.zeros(10, 10)
         confused.index_put_((y, (x.flatten(1) @ weights.T + bias).argmax(1)), torch.ones(len(y)), accumulate=True)
         return [

@@ -6,7 +6,7 @@ import torch
 from torch.nn.functional import normalize, one_hot
 
 from fedgen import SettingError
-from fedgen.contracts import Block, Broadcast, Inbox, Spent, Tensors, Update
+from fedgen.contracts import Block, Broadcast, Inbox, PrivacyCost, Tensors, Update
 from fedgen.machine.exact_noise import add_noise
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Layout
@@ -26,17 +26,17 @@ class FedProto(LocalSgd):
         return {**super().initial_state(replica), "prototypes": torch.zeros(self.facts.targets.classes, self.width)}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        expects = Layout({"sums": tuple(state["prototypes"].shape)})
-        return Broadcast(state["model"], expects, {"prototypes": state["prototypes"]}, values=True, shared=0)
+        reply_layout = Layout({"sums": tuple(state["prototypes"].shape)})
+        return Broadcast(state["model"], reply_layout, {"prototypes": state["prototypes"]}, values=True, shared=0)
 
-    def own_models(self, block: Block) -> torch.Tensor:
+    def personalised_models(self, block: Block) -> torch.Tensor:
         return block.start + block.stored("change", block.start)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         def distance(features: torch.Tensor, outputs: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
             return self.weight * (normalize(features, dim=1) - broadcast.tensors["prototypes"][y]).square().sum(1)
 
-        trained = self.learner.trainer.train(replace(block, start=self.own_models(block)), extra_loss=distance)
+        trained = self.learner.trainer.train(replace(block, start=self.personalised_models(block)), extra_loss=distance)
         features = torch.stack(
             [self.learner.model.features(row, x) for row, x in zip(trained.rows, block.x, strict=True)]
         )
@@ -48,10 +48,10 @@ class FedProto(LocalSgd):
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         return {**state, "prototypes": normalize(inbox.aggregate.view(-1, self.width), dim=1)}
 
-    def planned(self, round: int) -> tuple[Spent, ...]:
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         if self.facts.private and not self.noise:
             raise SettingError("prototypes without noise would bypass privacy.epsilon; set training.method.noise")
-        return (Spent("prototypes", self.noise),) if self.noise else ()
+        return (PrivacyCost("prototypes", self.noise),) if self.noise else ()
 
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         return self.planned(0)

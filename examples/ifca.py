@@ -22,8 +22,8 @@ class Ifca(LocalSgd):
         return {"model": models[0].clone(), "clusters": models}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        expects = self.layout.extended(cluster=(self.k,))
-        return Broadcast(state["model"], expects, {"others": state["clusters"][1:]}, reduce="derive")
+        reply_layout = self.layout.extended(cluster=(self.k,))
+        return Broadcast(state["model"], reply_layout, {"others": state["clusters"][1:]}, reduce="derive")
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         models = torch.cat([broadcast.start[None], broadcast.tensors["others"]])
@@ -35,14 +35,14 @@ class Ifca(LocalSgd):
         return Update(rows, block.counts.double(), {**trained.client_state, "cluster": cluster}, trained.metrics)
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        assert inbox.rows is not None
+        assert inbox.updates is not None
         assert inbox.derive is not None
-        updates, chosen = inbox.rows.collect().tensor_split([self.layout.size], 1)
+        updates, chosen = inbox.updates.collect().tensor_split([self.layout.size], 1)
         models = state["clusters"].clone()
         for cluster, model in enumerate(state["clusters"]):
             group = Derived(updates, self.layout, model, group=cluster, groups=chosen.argmax(1))
             models[cluster] += inbox.derive(group).aggregate
         return {"model": models[0].clone(), "clusters": models}
 
-    def own_models(self, block: Block) -> torch.Tensor:
+    def personalised_models(self, block: Block) -> torch.Tensor:
         return block.server_state["clusters"][block.stored("cluster", block.clients)]

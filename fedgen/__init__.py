@@ -9,14 +9,14 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from fedgen.old_names import OldModules
+from fedgen.old_names import OldModules, warn
 from fedgen.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from fedgen.aggregation.aggregate import aggregate as aggregate
     from fedgen.errors import FedgenError as FedgenError
     from fedgen.errors import SettingError as SettingError
-    from fedgen.judging.judge import judge as judge
+    from fedgen.judging.judge import evaluate_samples as evaluate_samples
     from fedgen.server.compare.stress_result import StressResult as StressResult
     from fedgen.server.experiment_file import load_experiment as load_experiment
     from fedgen.server.exports.folder import predict as predict
@@ -46,8 +46,8 @@ _HOMES = {
     "FedgenError": "fedgen.errors",
     "aggregate": "fedgen.aggregation.aggregate",
     "audit": "fedgen.tables.audit.audit",
+    "evaluate_samples": "fedgen.judging.judge",
     "export": "fedgen.server.samples.export",
-    "judge": "fedgen.judging.judge",
     "load_experiment": "fedgen.server.experiment_file",
     "load_generator": "fedgen.server.samples.exported",
     "Observer": "fedgen.tracking.observer",
@@ -85,6 +85,7 @@ __all__ = [
     "__version__",
     "aggregate",
     "audit",
+    "evaluate_samples",
     "export",
     "judge",
     "load_experiment",
@@ -97,6 +98,20 @@ __all__ = [
     "stress",
     "sweep",
 ]
+
+
+def judge(
+    synthetic: Any,
+    real: Any,
+    test: Any = None,
+    classifiers: Any = ("knn", "logistic"),
+    standardise: bool = False,
+    label: str | None = None,
+    encoder: Any = None,
+) -> Any:
+    """Call `evaluate_samples`, of which this is the deprecated name."""
+    warn("fedgen.judge", "evaluate_samples")  # on the call, so that `from fedgen import *` stays silent
+    return __getattr__("evaluate_samples")(synthetic, real, test, classifiers, standardise, label, encoder)
 
 
 def __getattr__(name: str) -> Any:

@@ -145,6 +145,8 @@ def _find_faults(kind: str, part: object) -> Iterator[str]:
         return
     declared = DECLARED.get(contract.__name__, vars(contract).keys() - SPARED)
     for name, declared_member in vars(contract).items():
+        if name in getattr(contract, "old_names", ()):  # checked under its new name
+            continue
         changed = inspect.getattr_static(type(part), name, declared_member) is not declared_member
         wanted = name in declared or (changed and name not in SPARED)
         if wanted and not name.startswith("_") and (wrong := _member_fault(part, name, declared_member)):

@@ -11,10 +11,12 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
+
+from fedgen.old_names import old_functions
 
 Numbers = NDArray[np.float64]
 Labels = NDArray[np.int64]
@@ -26,7 +28,7 @@ MOST_PIXELS = 1 << 24
 
 
 @dataclass(frozen=True, eq=False)
-class Exhibit(ABC):
+class ReportItem(ABC):
     """A report item. Every kind raises ValueError for data of the wrong form.
 
     `name` is unique within the component; the report shows the newest item of each name. `caption` explains how to read
@@ -84,7 +86,7 @@ class Exhibit(ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class Text(Exhibit):
+class Text(ReportItem):
     """Paragraphs separated by blank lines. The title is not shown."""
 
     kind: ClassVar[str] = "text"
@@ -95,7 +97,7 @@ class Text(Exhibit):
 
 
 @dataclass(frozen=True, eq=False)
-class Table(Exhibit):
+class Table(ReportItem):
     """Rows of strings and numbers, with one cell per head. A `folded` table opens on a click."""
 
     kind: ClassVar[str] = "table"
@@ -123,7 +125,7 @@ class Curve:
 
 
 @dataclass(frozen=True, eq=False)
-class Curves(Exhibit):
+class Curves(ReportItem):
     """Lines over a common axis. With the `x_label` "round", negative numbers are shown as "before".
 
     `steps` draws one level for each x, such as each client. `log` makes the y axis logarithmic.
@@ -150,7 +152,7 @@ class Curves(Exhibit):
 
 
 @dataclass(frozen=True, eq=False)
-class Heatmap(Exhibit):
+class Heatmap(ReportItem):
     """Panels values[rows, columns] side by side on one colour scale. Negative values have another hue, NaN none.
 
     `row_names` and `column_names` replace the indices. `most` is the value of the full colour (default: the maximum),
@@ -181,7 +183,7 @@ class Heatmap(Exhibit):
 
 
 @dataclass(frozen=True, eq=False)
-class Points(Exhibit):
+class Points(ReportItem):
     """Scatter plots of points[p, 2], side by side on the same axes.
 
     `labels` {panel: [p]} gives each point's group as an index into `names`. `groups` is the title of the legend.
@@ -216,7 +218,7 @@ class Points(Exhibit):
 
 
 @dataclass(frozen=True, eq=False)
-class Images(Exhibit):
+class Images(ReportItem):
     """A grid of images[n, height, width], or [n, height, width, 3] in colour; integers 0 .. 255 or floats 0 .. 1.
 
     `names` appear below the images. `split` inserts a wider gap after that many columns. With `series`, the report also
@@ -246,10 +248,10 @@ class Images(Exhibit):
         self._set(series=bool(self.series))
 
 
-KINDS: Mapping[str, type[Exhibit]] = {each.kind: each for each in (Text, Table, Curves, Heatmap, Points, Images)}
+KINDS: Mapping[str, type[ReportItem]] = {each.kind: each for each in (Text, Table, Curves, Heatmap, Points, Images)}
 
 
-def read(value: Json) -> Exhibit:
+def read(value: Json) -> ReportItem:
     """Build an exhibit from its JSON form. Raises ValueError if that is invalid."""
     record = dict(value)
     kind = KINDS.get(str(record.pop("kind", "")))
@@ -286,3 +288,7 @@ def _unpack_pixels(packed: Json) -> Pixels:
         return np.frombuffer(data, np.uint8).reshape(packed["shape"])
     except (KeyError, TypeError, binascii.Error, zlib.error) as error:
         raise ValueError(f"images cannot be unpacked: {error}") from error
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -19,12 +19,20 @@ Made = TypeVar("Made", bound=Callable[..., Any])
 class OldName(NamedTuple):
     """A deprecated name in the module, function or class `of`.
 
-    An "argument" is also readable as an attribute; "arguments" is a whole old signature. An "ability" is a method that
-    custom components define, and a "joined" one has become part of another. `by` is the lazily imported adapter
-    "module:function", which returns the new arguments, the attribute's value, or the ability's new method.
+    Attributes:
+        kind: What was renamed.
+            "module", or "function": a function, class or constant of a module.
+            "member": a method or attribute of a class. Subclasses may read, set and override it by its old name.
+            "field": a member that is also an argument of the constructor.
+            "argument": one argument, which is also readable as an attribute. "arguments": a whole old signature.
+            "attribute": a value that can be read, but is now computed or stored elsewhere.
+            "ability": a method that custom components define, and that has another form now.
+            "joined": an ability that has become part of another.
+        by: The lazily imported adapter "module:function". It returns the new arguments, the attribute's value, or the
+            ability's new method.
     """
 
-    kind: Literal["module", "function", "member", "argument", "arguments", "attribute", "ability", "joined"]
+    kind: Literal["module", "function", "member", "field", "argument", "arguments", "attribute", "ability", "joined"]
     of: str
     old: str
     new: str
@@ -39,18 +47,42 @@ _OPTIMIZERS = "fedgen.training.server_optimizers"
 
 _TRAITS = ("in_turns", "gradients", "replicated", "running_mean", "suggested", "once")
 
+COMPONENT = "Component"
+"""Stands in `OldName.of` for every registered component."""
+
 _CONTEXT = {name: name for name in ("clients", "round", "streams", "reference", "f", "layout", "root", "share")}
 _CONTEXT |= {"rule_memory": "memory"}
 
 _RENAMED = {
     "aggregation.base": {"centred": "centre_gram", "refuse_broken": "check_finite"},
     "aggregation.krum": {"Best": "BestRows", "Selection": "BestRows", "by_score": "krum_order"},
+    "basics.idle": {"Idle": "NoEffect"},
+    "basics.leaves": {"Held": "RemoteRef"},
+    "contracts": {
+        "Added": "WeightedSum",
+        "Assessment": "Evaluator",
+        "Exhibit": "ReportItem",
+        "Facts": "RunInfo",
+        "Mixed": "MergeResult",
+        "Occasion": "ReportContext",
+        "SlabFunction": "ChunkFunction",
+        "Spent": "PrivacyCost",
+        "View": "AttackContext",
+    },
+    "contracts.attack": {"View": "AttackContext"},
+    "contracts.exchange": {"Added": "WeightedSum", "Occasion": "ReportContext"},
+    "contracts.generators": {"Learned": "GeneratorState", "Ready": "StandaloneGenerator"},
+    "contracts.intake": {"Intake": "InputReader"},
+    "contracts.method": {"Assessment": "Evaluator", "Exam": "EvalData", "Facts": "RunInfo", "Spent": "PrivacyCost"},
+    "contracts.rule": {"Mixed": "MergeResult", "SlabFunction": "ChunkFunction"},
+    "data.intake": {"Intake": "InputReader"},
     "data.dataset": {
         **{name: f"fedgen.contracts.samples.{name}" for name in ("Change", "Making", "Samples")},
         **{name: f"fedgen.contracts.dataset.{name}" for name in ("FAR", "MEASURED_NUMBERS", "Places")},
         "twins": "count_duplicates",
     },
     "evaluation.measure": {"finished_each": "finish_metrics"},
+    "exhibits": {"Exhibit": "ReportItem"},
     "files.folders": {"located": "locate"},
     "geometry.sampler": {"Augmented": "AugmentedSet"},
     "geometry.shapes": {"truncated": "truncate_axes"},
@@ -61,8 +93,10 @@ _RENAMED = {
         "packed": "pack_triangle",
         "unpacked": "unpack_triangle",
     },
-    "privacy.release": {"clipped": "clip_rows"},
+    "judging.judge": {"judge": "evaluate_samples"},
+    "privacy.release": {"clipped": "clip_rows", "Leaving": "MechanismContext", "Release": "PrivacyMechanism"},
     "registry": {"declared": "declared_class", "imported": "import_object", "searched": "search_folders"},
+    "rows": {"slab_gram": "chunk_gram", "slab_squares": "chunk_squares"},
     "training.learner": {
         **{name: f"fedgen.federation.learning.{name}" for name in ("engine_of", "learner_of")},
         "tried_model": "fedgen.federation.learning.build_model",
@@ -70,8 +104,64 @@ _RENAMED = {
 }
 """Module -> old name of a function, class or constant -> its name in that module, or its full name."""
 
+_MEMBERS = {
+    "Attack": {"takes": "target_types"},
+    "Broadcast": {"ruled": "uses_aggregator"},
+    COMPONENT: {"idle": "ignored_settings"},
+    "ErrorCollector": {"noted": "collecting"},
+    "Experiment": {
+        "apart": "cross_silo",
+        "fewest_of": "min_clients_of",
+        "idle": "ignored_settings",
+        "sealed": "end_to_end_encrypted",
+    },
+    "GeneratorState": {"law": "label_distribution"},
+    "Layout": {"measured": "statistics_slice"},
+    "LocalRows": {"slabs": "chunks"},
+    "Measure": {"takes": "target_types"},
+    "Method": {
+        "assessment": "state_evaluator",
+        "idle": "ignored_settings",
+        "own_models": "personalised_models",
+        "takes": "target_types",
+        "trainings": "step_multiplier",
+    },
+    "Model": {"arranged": "arrange", "moved": "apply_update"},
+    "Partition": {"takes": "target_types"},
+    "PrivacyMechanism": {"expects": "fixed_divisor"},
+    "StandaloneGenerator": {"law": "label_distribution"},
+    "Trainer": {"slopes": "gradients"},
+}
+"""Class -> old name of a member -> its new name."""
+
+_FIELDS = {
+    "Broadcast": {"expects": "reply_layout", "lasting": "static_tensors"},
+    "Declared": {"takes": "target_types"},
+    "Generators": {"law": "label_distribution"},
+    "Inbox": {"rows": "updates"},
+    "RunInfo": {"apart": "cross_silo", "held": "class_counts"},
+    "TrainedGenerator": {"law": "label_distribution"},
+    "Traits": {"in_turns": "alternating", "once": "one_shot"},
+}
+"""Dataclass -> old name of a field -> its new name."""
+
+_ARGUMENTS = {
+    **{f"{base}.exhibits": {"occasion": "context"} for base in ("Attack", "Method", "Rule")},
+    **{name: {"rows": "updates"} for name in ("aggregate", "best_rows", "finite_gram")},
+    **{name: {"rows": "updates"} for name in ("Attack.corrupt", "Rule.aggregate")},
+    **{f"{name}.__call__": {"slab": "chunk"} for name in ("Combine", "Distort", "Replace", "Scaled")},
+    **{name: {"slab": "chunk"} for name in ("apply", "carrier", "chunk_gram", "chunk_squares", "total", "wide")},
+    "PrivacyMechanism.combined": {"leaving": "context"},
+    "PrivacyMechanism.sent": {"leaving": "context", "rows": "updates"},
+    "PrivacyMechanism.spent": {"leaving": "context"},
+    "Trainer.gradients": {"goal": "objective"},
+    "Trainer.train": {"goals": "objectives"},
+}
+"""Function or method -> old name of an argument -> its new name. It holds for fedgen's overrides of a method, too."""
+
 OLD = (
     *(OldName("function", f"fedgen.{home}", *pair) for home, names in _RENAMED.items() for pair in names.items()),
+    OldName("function", "fedgen", "judge", "evaluate_samples"),
     OldName("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
     OldName("function", _OPTIMIZERS, "opened", "initial_server_state"),
     OldName("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),
@@ -81,11 +171,9 @@ OLD = (
     OldName("function", "fedgen.errors", "SeveralMistakes", "SeveralErrors"),
     OldName("function", "fedgen.evaluation.measure", "declared", "declared_traits"),
     OldName("function", "fedgen.evaluation.measure", "finished", "finish_metric"),
-    OldName("member", "ErrorCollector", "noted", "collecting"),
-    OldName("member", "Experiment", "sealed", "end_to_end_encrypted"),
-    OldName("member", "Model", "arranged", "arrange"),
-    OldName("member", "Model", "moved", "apply_update"),
-    OldName("member", "Trainer", "slopes", "gradients"),
+    *(OldName("member", of, *pair) for of, names in _MEMBERS.items() for pair in names.items()),
+    *(OldName("field", of, *pair) for of, names in _FIELDS.items() for pair in names.items()),
+    *(OldName("argument", of, *pair) for of, names in _ARGUMENTS.items() for pair in names.items()),
     OldName("argument", "run", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "resume", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "BaseAttack.__call__", "liars", "byzantine"),
@@ -97,21 +185,21 @@ OLD = (
     OldName("argument", "Distort", "lie", "replacement"),
     OldName("argument", "Weighing", "diagnostics", "by_row"),
     OldName(
-        "arguments", "Facts", "classes, model, trainer, server_optimizer", "targets, weights", f"{_PARTS}:new_facts"
+        "arguments", "RunInfo", "classes, model, trainer, server_optimizer", "targets, weights", f"{_PARTS}:new_facts"
     ),
-    OldName("attribute", "Facts", "classes", "targets.classes"),
-    OldName("attribute", "Facts", "model", "Learner.model, of a field `learner`", f"{_PARTS}:model_of"),
-    OldName("attribute", "Facts", "trainer", "Learner.trainer, of a field `learner`", f"{_PARTS}:trainer_of"),
+    OldName("attribute", "RunInfo", "classes", "targets.classes"),
+    OldName("attribute", "RunInfo", "model", "Learner.model, of a field `learner`", f"{_PARTS}:model_of"),
+    OldName("attribute", "RunInfo", "trainer", "Learner.trainer, of a field `learner`", f"{_PARTS}:trainer_of"),
     OldName(
         "attribute",
-        "Facts",
+        "RunInfo",
         "server_optimizer",
         "Learner.server_optimizer, of a field `learner`",
         f"{_PARTS}:server_of",
     ),
-    OldName("arguments", "View", ", ".join(_CONTEXT), "context", f"{_PARTS}:new_view"),
-    *(OldName("attribute", "View", old, f"context.{new}") for old, new in _CONTEXT.items()),
-    OldName("attribute", "Rule", "needs", "idle"),
+    OldName("arguments", "AttackContext", ", ".join(_CONTEXT), "context", f"{_PARTS}:new_view"),
+    *(OldName("attribute", "AttackContext", old, f"context.{new}") for old, new in _CONTEXT.items()),
+    OldName("attribute", "Rule", "needs", "ignored_settings"),
     OldName("attribute", "Rule", "from_gram", "gram_weights()", f"{_PARTS}:needs_gram_only"),
     OldName("attribute", "Rule", "mixes", "batched()", f"{_PARTS}:merges_many"),
     OldName("attribute", "Rule", "observe", "batched().observe", f"{_PARTS}:observe_of"),
@@ -121,15 +209,17 @@ OLD = (
     OldName("ability", "Rule", "mix", "batched", f"{_PARTS}:batched"),
     OldName("ability", "Rule", "deltas", "sends_change", f"{_PARTS}:sends_change"),
     OldName("ability", "Attack", "forge", "forger", f"{_PARTS}:forger"),
-    OldName("attribute", "Method", "unused", "idle", f"{_PARTS}:unused_of"),
+    OldName("attribute", "Method", "unused", "ignored_settings", f"{_PARTS}:unused_of"),
     OldName("ability", "Method", "findings", "exhibits", f"{_PARTS}:exhibits"),
     OldName("ability", "Method", "logged", "log", f"{_PARTS}:log"),
     OldName("ability", "Method", "replayed", "log", f"{_PARTS}:log"),
     *(OldName("ability", "Method", name, "traits", f"{_PARTS}:traits") for name in _TRAITS),
-    OldName("joined", "Method", "generators", "assessment", f"{_PARTS}:assessment"),
+    OldName("joined", "Method", "generators", "state_evaluator", f"{_PARTS}:state_evaluator"),
     OldName("joined", "Partition", "split_domains", "split", f"{_PARTS}:split"),
 )
-"""Keys of the experiment file that have moved are in `fedgen.settings.old_keys`."""
+
+RENAMED_KEYS = {"federation.fewest": "federation.min_clients", "gossip.keep": "gossip.self_weight"}
+"""Keys of the experiment file that stored runs have under their old names. See `fedgen.settings.old_keys`."""
 
 
 def warn(old: str, new: str) -> None:
@@ -158,21 +248,97 @@ def old_functions(module: str) -> Callable[[str], Any]:
 
 
 class _OldMember:
+    """The old name of a member, on the class that has renamed it."""
+
     def __init__(self, row: OldName) -> None:
         self.row = row
 
     def __get__(self, instance: object, owner: type) -> Any:
         if instance is not None:  # tools read all members of a class
             warn(f"{self.row.of}.{self.row.old}", self.row.new)
-        return getattr(owner if instance is None else instance, self.row.new)
+        target = owner if instance is None else instance
+        # An override under the old name gets here through super(), and must not be called again under the new one.
+        overriding = [each for each in owner.__mro__ if _defines(each, self.row.old)]
+        return getattr(super(overriding[-1], target) if overriding else target, self.row.new)
+
+    def __set__(self, instance: object, value: object) -> None:
+        object.__setattr__(instance, self.row.new, value)
+
+
+class _Forwarded:
+    """The new name of a value that a subclass has under the old one, as a class attribute or as a field."""
+
+    def __init__(self, old: str) -> None:
+        self.old = old
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner if instance is None else instance, self.old)
+
+
+def _defines(part: type, old: str) -> bool:
+    return old in vars(part) and not isinstance(vars(part)[old], _OldMember)
+
+
+def _members_of(name: str) -> list[OldName]:
+    return [row for row in OLD if row.kind in ("member", "field") and row.of == name]
+
+
+def _adopt_overrides(part: type, rows: Sequence[OldName]) -> None:
+    """Make the members that a class or its mixins define under old names take effect under the new names."""
+    for row in rows:
+        for each in part.__mro__:
+            if _defines(each, row.old) and row.new not in vars(each):
+                member = vars(each)[row.old]
+                setattr(each, row.new, member if hasattr(member, "__get__") else _Forwarded(row.old))
+
+
+def _accept_old_arguments(part: type, base: str) -> None:
+    """Let the methods that a class defines accept the old argument names of the methods of `base`."""
+    for name, member in list(vars(part).items()):
+        if (method := f"{base}.{name}") in _ARGUMENTS:
+            setattr(part, name, _with_old_arguments(member, [row for row in OLD if row.of == method], method))
 
 
 def with_old_members(part: Made) -> Made:
-    """Give a class its renamed methods and properties under their old names."""
-    for row in OLD:
-        if row.kind == "member" and row.of == part.__name__ and hasattr(part, row.new):  # two are called Model
+    """Give a class and its subclasses the old names of their members, fields and method arguments."""
+    assert isinstance(part, type)
+    base = part.__name__
+    rows = _members_of(base)
+    for row in rows:
+        if base != "Model" or hasattr(part, row.new):  # two classes have this name
             setattr(part, row.old, _OldMember(row))
+    if fields := [row._replace(kind="argument") for row in rows if row.kind == "field"]:
+        part.__init__ = _with_old_arguments(part.__init__, fields, base)  # type: ignore[misc]
+    _accept_old_arguments(part, base)
+
+    def init_subclass(subclass: type, **keywords: Any) -> None:
+        super(part, subclass).__init_subclass__(**keywords)  # type: ignore[arg-type]
+        _adopt_overrides(subclass, rows)
+        if subclass.__module__.startswith("fedgen."):  # other classes choose their own argument names
+            _accept_old_arguments(subclass, base)
+
+    part.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign, arg-type]
+    part.old_names = getattr(part, "old_names", frozenset()) | {row.old for row in rows}  # type: ignore[attr-defined]
     return part
+
+
+def add_old_component_members(part: object) -> None:
+    """Give a registered component the old names of the members that components of all kinds may have."""
+    for row in _members_of(COMPONENT):
+        if isinstance(part, type) and hasattr(part, row.new) and not hasattr(part, row.old):
+            setattr(part, row.old, _OldMember(row))
+
+
+def declared_member(part: object, name: str, default: Any) -> Any:
+    """Return an optional member of a class, instance or function that needs no base class, also by its old name."""
+    old = next(row.old for row in OLD if row.kind == "member" and row.new == name)
+    for holder in part.__mro__ if isinstance(part, type) else (part, *type(part).__mro__):
+        members = getattr(holder, "__dict__", {})
+        if old in members and not isinstance(members[old], _OldMember):
+            return getattr(part, old)
+        if name in members:
+            return getattr(part, name)
+    return default
 
 
 def with_old_names(part: Made) -> Made:
@@ -191,7 +357,7 @@ def with_old_names(part: Made) -> Made:
         warn(f"{type(self).__name__}.{name}", row.new)
         return value
 
-    part.old_names = frozenset(readable)  # type: ignore[attr-defined]
+    part.old_names = getattr(part, "old_names", frozenset()) | {*readable}  # type: ignore[attr-defined]
     part.__getattr__ = read  # type: ignore[attr-defined]
     return part
 
@@ -215,12 +381,14 @@ def _with_old_arguments(function: Callable[..., Any], rows: Sequence[OldName], n
         warn(f"{name} with its old arguments", f"{name}({', '.join(today)})")
         return function(*args[:1], **today)
 
-    vars(call)["old_arguments"] = frozenset(renamed) | frozenset(others.old.split(", ") if others else ())
+    accepted = {*renamed, *(others.old.split(", ") if others else ()), *getattr(function, "old_arguments", ())}
+    vars(call)["old_arguments"] = frozenset(accepted)
     return call
 
 
 def with_new_abilities(base: type, part: type) -> type:
     """Return a subclass with adapters for the methods that a component defines under old names, if any."""
+    _adopt_overrides(part, _members_of(base.__name__))  # of a duck-typed class, or set after its definition
     abilities = dict(_abilities(base, part))
     return type(part.__name__, (part,), abilities) if abilities else part
 

@@ -13,12 +13,14 @@ from torch import Tensor
 from fedgen.basics.arrays import Array as Array
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.leaves import without_leaves
+from fedgen.old_names import with_old_members
 
 Tensors = dict[str, Tensor]
 
 ALIGNMENT_BYTES = 64
 
 
+@with_old_members
 @without_leaves
 @dataclass(frozen=True)
 class Layout:
@@ -37,7 +39,7 @@ class Layout:
         appended: The names of the tensors that `extended` has added after the model.
 
     >>> layout = Layout({"weight": (2, 3), "bias": (2,), "mean": (2,)}, statistics=frozenset({"mean"}))
-    >>> layout.size, layout.measured
+    >>> layout.size, layout.statistics_slice
     (10, slice(8, 10, None))
     >>> {name: tuple(t.shape) for name, t in layout.view(torch.zeros(5, 10)).items()}
     {'weight': (5, 2, 3), 'bias': (5, 2), 'mean': (5, 2)}
@@ -88,7 +90,7 @@ class Layout:
         return [name for name, shape in self.shapes.items() if len(shape) > 1 and name not in self.statistics]
 
     @lazy_property
-    def measured(self) -> slice:
+    def statistics_slice(self) -> slice:
         """The columns of the statistics; an empty slice at the end if there are none."""
         parts = [part for name, (part, _) in self.columns.items() if name in self.statistics]
         return slice(parts[0].start, parts[-1].stop) if parts else slice(self.size, self.size)
@@ -96,7 +98,7 @@ class Layout:
     @lazy_property
     def parameters(self) -> slice:
         """The columns before the statistics. In a model, these are the parameters."""
-        return slice(0, self.measured.start)
+        return slice(0, self.statistics_slice.start)
 
     @lazy_property
     def of_statistics(self) -> Layout:

@@ -25,7 +25,7 @@ from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.errors import SettingError, nearest, suggest
-from fedgen.old_names import old_functions
+from fedgen.old_names import add_old_component_members, old_functions
 
 if TYPE_CHECKING:
     from fedgen.contracts.table import Tables
@@ -84,7 +84,7 @@ PLUGINS = {
     "cross_silo": "fedgen.sites.server.deployment:CrossSilo",
     "synthetic": "fedgen.server.samples.synthetic:draw_pool",
     "tables": "fedgen.tables.interface:INTERFACE",
-    "table_intake": "fedgen.tables.table_intake:TableIntake",
+    "table_intake": "fedgen.tables.table_intake:TableInputReader",
 }
 """Name -> the object through which all other packages use a plug-in. It is imported on first use."""
 
@@ -130,6 +130,7 @@ def register(kind: str, name: str) -> Callable[[T], T]:
         if name in _MEMBERS[kind]:
             raise ValueError(f"{kind} {name!r} is registered twice: {_MEMBERS[kind][name]} and {member}")
         _MEMBERS[kind][name] = member
+        add_old_component_members(member)
         return member
 
     return add

@@ -1,17 +1,19 @@
-"""Rows cut into column slices (slabs), with the map and the two reductions from which rules and attacks are built."""
+"""Rows cut into column slices (chunks), with the map and the two reductions from which rules and attacks are built."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Columns, SlabFunction
+from fedgen.contracts import ChunkFunction, Columns
 from fedgen.machine.device import HOST, on_host
+from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import canonical
 
 SLICE = 65_536
@@ -47,31 +49,34 @@ def inside(part: Columns, columns: Columns) -> Columns:
     return slice(first, max(first, min(part.stop, columns.stop) - columns.start))
 
 
-def apply(functions: Sequence[SlabFunction], slab: Tensor, columns: Columns) -> Tensor:
-    """Pass slab[n, c] through each function in order."""
+@with_old_names
+def apply(functions: Sequence[ChunkFunction], chunk: Tensor, columns: Columns) -> Tensor:
+    """Pass chunk[n, c] through each function in order."""
     for function in functions:
-        slab = function(slab, columns)
-    return slab
+        chunk = function(chunk, columns)
+    return chunk
 
 
-def slab_gram(slab: Tensor) -> Tensor:
-    """Return the exactly symmetric Gram matrix float64[n, n] of slab[n, c], on the host."""
-    if slab.device != HOST:
-        wide = slab.double()
+@with_old_names
+def chunk_gram(chunk: Tensor) -> Tensor:
+    """Return the exactly symmetric Gram matrix float64[n, n] of chunk[n, c], on the host."""
+    if chunk.device != HOST:
+        wide = chunk.double()
         products = on_host(wide @ wide.T)
         return (products + products.T) / 2
-    n, d = slab.shape
+    n, d = chunk.shape
     gram = np.zeros((n, n))
     wide = canonical(torch.empty(n, min(d, GRAM_COLUMNS), dtype=torch.float64))
     for columns in columns_of(d, GRAM_COLUMNS):
-        part = wide[:, : columns.stop - columns.start].copy_(slab[:, columns]).numpy()
+        part = wide[:, : columns.stop - columns.start].copy_(chunk[:, columns]).numpy()
         gram += part @ part.T  # numpy computes one triangle, with syrk
     return torch.from_numpy(gram)
 
 
-def slab_squares(slab: Tensor) -> Tensor:
-    """Return the squared L2 norms of the rows of slab[n, c], as float64[n] on the host."""
-    return on_host(_squares(slab))
+@with_old_names
+def chunk_squares(chunk: Tensor) -> Tensor:
+    """Return the squared L2 norms of the rows of chunk[n, c], as float64[n] on the host."""
+    return on_host(_squares(chunk))
 
 
 def _lengths(squares: list[Tensor]) -> Tensor:
@@ -79,44 +84,45 @@ def _lengths(squares: list[Tensor]) -> Tensor:
     return on_host(torch.stack(squares)).sum(0).sqrt()
 
 
-def _squares(slab: Tensor) -> Tensor:
-    if slab.device != HOST:
-        exact = slab.double()
+def _squares(chunk: Tensor) -> Tensor:
+    if chunk.device != HOST:
+        exact = chunk.double()
         return torch.linalg.vecdot(exact, exact)  # type: ignore[no-any-return]
-    wide = slab.double().numpy(force=True)
+    wide = chunk.double().numpy(force=True)
     return torch.from_numpy(np.vecdot(wide, wide))
 
 
+@with_old_members
 @dataclass(frozen=True)
 class LocalRows:
-    """Rows data[n, d] in this process. `slice` is the experiment's slab width, as it fixes the summation order."""
+    """Rows data[n, d] in this process. `slice` is the experiment's chunk width, as it fixes the summation order."""
 
     data: Tensor
     slice: int = SLICE
-    functions: tuple[SlabFunction, ...] = ()
+    functions: tuple[ChunkFunction, ...] = ()
 
     @property
     def size(self) -> int:
         return self.data.shape[1]
 
-    def map(self, function: SlabFunction) -> LocalRows:
+    def map(self, function: ChunkFunction) -> LocalRows:
         return LocalRows(self.data, self.slice, (*self.functions, function))
 
-    def slabs(self) -> Iterator[Tensor]:
+    def chunks(self) -> Iterator[Tensor]:
         for each in columns_of(self.size, self.slice):
             yield apply(self.functions, canonical(self.data[:, each]), each)
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
         # Where no function reads the slices first, `function` makes the copy whose memory is canonical.
         plain = (self.data[:, each] for each in columns_of(self.size, self.slice))
-        yield from map(function, self.slabs() if self.functions else plain)
+        yield from map(function, self.chunks() if self.functions else plain)
 
     def gram(self) -> Tensor:
-        return torch.stack(list(self.each(slab_gram))).sum(0)
+        return torch.stack(list(self.each(chunk_gram))).sum(0)
 
     def norms(self) -> Tensor:
-        slabs = self.slabs() if self.functions else (slab for _, slab in self.wide())
-        return _lengths([_squares(slab) for slab in slabs])
+        chunks = self.chunks() if self.functions else (chunk for _, chunk in self.wide())
+        return _lengths([_squares(chunk) for chunk in chunks])
 
     def wide(self, width: int | None = None) -> Iterator[tuple[Columns, Tensor]]:
         """Yield the slices in float64, at most `width` wide, in one reused buffer so as not to fragment the heap."""
@@ -129,7 +135,7 @@ class LocalRows:
             yield columns, buffer[: rows * width].view(rows, width).copy_(self.data[:, columns])
 
     def collect(self) -> Tensor:
-        return torch.cat(list(self.slabs()), dim=1) if self.functions else self.data
+        return torch.cat(list(self.chunks()), dim=1) if self.functions else self.data
 
 
 @dataclass(frozen=True)
@@ -160,53 +166,59 @@ class AddedRows(LocalRows):
 
 @dataclass(frozen=True)
 class Combine:
-    """slab -> coefficients[k, n] @ slab[n, c]."""
+    """chunk -> coefficients[k, n] @ chunk[n, c]."""
 
     coefficients: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        wide = slab.float() if slab.dtype in HALF else slab
-        return (self.coefficients.to(wide) @ wide).to(slab.dtype)
+    @with_old_names
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        wide = chunk.float() if chunk.dtype in HALF else chunk
+        return (self.coefficients.to(wide) @ wide).to(chunk.dtype)
 
 
 @dataclass(frozen=True)
 class Take:
-    """Maps slab[n, c] to its row `row`, [c]. Like `Combine`, it turns -0 into 0."""
+    """Maps chunk[n, c] to its row `row`, [c]. Like `Combine`, it turns -0 into 0."""
 
     row: int
 
-    def __call__(self, slab: Tensor) -> Tensor:
-        return slab[self.row] + 0.0
+    def __call__(self, chunk: Tensor) -> Tensor:
+        return chunk[self.row] + 0.0
 
 
 @dataclass(frozen=True)
 class Append:
-    """Maps slab[n, c] to [n + 1, c] by appending the matching columns of row[d]."""
+    """Maps chunk[n, c] to [n + 1, c] by appending the matching columns of row[d]."""
 
     row: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return torch.cat([slab, self.row[None, columns].to(slab)])
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return torch.cat([chunk, self.row[None, columns].to(chunk)])
 
 
 @dataclass(frozen=True)
 class Select:
     mask: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab[self.mask.to(slab.device)]
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk[self.mask.to(chunk.device)]
 
 
 @dataclass(frozen=True)
 class Only:
-    """Maps slab[n, c] to [n, k]: those of its columns that lie in `part` of the row."""
+    """Maps chunk[n, c] to [n, k]: those of its columns that lie in `part` of the row."""
 
     part: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab[:, inside(self.part, columns)]
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk[:, inside(self.part, columns)]
 
 
-def total(slab: Tensor, columns: Columns) -> Tensor:
-    """Sum slab[n, c] to float64[1, c]."""
-    return slab.sum(0, keepdim=True, dtype=torch.float64)
+@with_old_names
+def total(chunk: Tensor, columns: Columns) -> Tensor:
+    """Sum chunk[n, c] to float64[1, c]."""
+    return chunk.sum(0, keepdim=True, dtype=torch.float64)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -27,12 +27,12 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
         metrics |= {evaluation.report_name(name): declared[name] for name in evaluation.only or declared}
         if evaluation.domain:
             metrics[evaluation.domain_mean] = declared["accuracy"]
-    assessment = federation.method.assessment()
-    if assessment is not None:
+    evaluator = federation.method.state_evaluator()
+    if evaluator is not None:
         for number, evaluation in enumerate(federation.evaluations):
-            measured = [name for name in assessment.lower_is_better if not number or name not in assessment.first_only]
+            measured = [name for name in evaluator.lower_is_better if not number or name not in evaluator.first_only]
             if evaluation.only is None:
-                metrics |= {evaluation.report_name(name): assessment.lower_is_better[name] for name in measured}
+                metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
     for name in metrics.keys() & {"backdoor_rate", "validation_backdoor_rate"}:
         metrics[name] = True  # an accuracy, but on the attack's labels
     if federation.experiment.data.client_test:

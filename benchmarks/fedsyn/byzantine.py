@@ -12,7 +12,7 @@ from benchmarks.fedsyn.findings import run_cached
 from benchmarks.fedsyn.setting import Tables, spread, trained
 from benchmarks.harness import table
 from fedgen.attacks.base import BaseAttack, Distort, Scaled
-from fedgen.contracts import Rows, View
+from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 
 ATTACKS: dict[str, Any] = {
@@ -43,8 +43,8 @@ SERVERGEN = {"name": "servergen", "generator_steps": 1, "generator_batch": 16, "
 class Silent(BaseAttack):
     """Sends what admission refuses, so that the honest participants are alone."""
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        return rows.map(Distort.of(view, Scaled(nan))), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(view, Scaled(nan))), view.weights, view.memory
 
 
 def byzantine(seeds: list[int], tiny: bool) -> str:

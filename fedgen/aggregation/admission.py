@@ -81,13 +81,13 @@ def admit(norms: Tensor, weights: Tensor, norm_limit: float) -> Admission:
     return Admission(torch.from_numpy(mask), reasons)
 
 
-def admission_of(rows: Rows, weights: Tensor, reference: Tensor, layout: Layout, limits: Limits) -> Admission:
-    """Check rows[n, d], the differences from reference[d] or [n, d]. Statistics are checked as absolute values."""
-    admission = admit(without_statistics(rows, layout).norms(), weights, limits.norm)
+def admission_of(updates: Rows, weights: Tensor, reference: Tensor, layout: Layout, limits: Limits) -> Admission:
+    """Check updates[n, d], the differences from reference[d] or [n, d]. Statistics are checked as absolute values."""
+    admission = admit(without_statistics(updates, layout).norms(), weights, limits.norm)
     if not layout.statistics:
         return admission
-    changes = statistics_of(rows, layout).double()
-    before = reference[..., layout.measured].double()
+    changes = statistics_of(updates, layout).double()
+    before = reference[..., layout.statistics_slice].double()
     refused = refused_statistics(before + changes, layout.of_statistics, limits.statistic)
     return admission.without({row: reason for row, reason in refused.items() if row not in admission.reasons})
 
@@ -133,14 +133,14 @@ def _format_distinct(large: float, small: float) -> tuple[str, str]:
     return next(pair for pair in pairs if pair[0] != pair[1])
 
 
-def check_update(update: Update, expects: Layout, clients: int) -> None:
+def check_update(update: Update, reply_layout: Layout, clients: int) -> None:
     """Raise FedgenError if a block's update lacks the form that the broadcast expects, which is a bug in a method."""
-    want = (clients, expects.size)
+    want = (clients, reply_layout.size)
     got = tuple(update.rows.shape)
-    if got != want or update.rows.dtype != expects.dtype:
+    if got != want or update.rows.dtype != reply_layout.dtype:
         raise FedgenError(
             f"training.method: client_update returned rows {got} of {update.rows.dtype}, the broadcast expects "
-            f"{want} of {expects.dtype}"
+            f"{want} of {reply_layout.dtype}"
         )
     weights = update.weights
     if tuple(weights.shape) != (clients,) or weights.dtype != torch.float64:
@@ -162,8 +162,8 @@ def as_sent(rows: Tensor, dtype: torch.dtype) -> Tensor:
 class AsSent:
     dtype: torch.dtype
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return as_sent(slab, self.dtype)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return as_sent(chunk, self.dtype)
 
 
 @dataclass(frozen=True)
@@ -210,7 +210,7 @@ class Decision:
     rule: Rule
     admission: Admission | None
     quorum: Quorum
-    rows: Rows
+    updates: Rows
     weights: Tensor
     context: Context
 
@@ -219,24 +219,24 @@ class Decision:
         """The result of the rule for the admitted rows. The rule runs once, on first access."""
         robust = self.context.robust and not self.rule.linear
         weights = cap_weights(self.weights, self.context.f) if robust else self.weights
-        return apply_rule(self.rule, self.rows, weights, self.context)
+        return apply_rule(self.rule, self.updates, weights, self.context)
 
 
 def decide(
-    rule: Rule, rows: Rows, weights: Tensor, context: Context, limits: Limits | None = None, rejected: int = 0
+    rule: Rule, updates: Rows, weights: Tensor, context: Context, limits: Limits | None = None, rejected: int = 0
 ) -> Decision:
-    """Admit rows[n, d] and prepare their aggregation. Without `limits` they have passed, and `rejected` have not."""
+    """Admit updates[n, d] and prepare their aggregation. Without `limits` they have passed, and `rejected` have not."""
     admission = None
     if limits is not None:
-        admission = admission_of(rows, weights, context.reference, context.layout, limits)
+        admission = admission_of(updates, weights, context.reference, context.layout, limits)
         if admission.reasons:
             mask = admission.mask
-            rows = rows.map(Select(mask))
+            updates = updates.map(Select(mask))
             weights = weights[mask]
             context = replace(context, clients=context.clients[mask])
             rejected += len(admission.reasons)
     reached = quorum(rule, context.f, len(weights), rejected)
-    return Decision(rule, admission, reached, rows, weights, replace(context, f=reached.f))
+    return Decision(rule, admission, reached, updates, weights, replace(context, f=reached.f))
 
 
 DISTANCE, COSINE = "honest_distance", "honest_cosine"
@@ -255,12 +255,12 @@ class HonestMean:
     layout: Layout
 
     @classmethod
-    def of(cls, rows: Rows, weights: Tensor, byzantine: Tensor, layout: Layout) -> HonestMean | None:
+    def of(cls, updates: Rows, weights: Tensor, byzantine: Tensor, layout: Layout) -> HonestMean | None:
         """Build the mean with weights[n]. Return None if no client is honest."""
         shares = weights.double() * ~byzantine
-        return cls(rows, shares / shares.sum(), layout) if bool(shares.any()) else None
+        return cls(updates, shares / shares.sum(), layout) if bool(shares.any()) else None
 
-    def apart(self, aggregate: Tensor) -> dict[str, float]:
+    def deviation(self, aggregate: Tensor) -> dict[str, float]:
         """Return the distance and cosine of aggregate[d] over the parameters, omitting values that are undefined."""
         squares = self.rows.map(Squares(aggregate, self.shares, self.layout.parameters)).collect()
         distance, cosine = (
@@ -303,15 +303,15 @@ def _distance_cosine(squares: Array) -> tuple[Array, Array]:
 
 @dataclass(frozen=True)
 class Squares:
-    """slab[n, c] -> float64[1, 3]: |a - m|^2, |m|^2, |a|^2 over the columns inside `part`; m = shares @ slab."""
+    """chunk[n, c] -> float64[1, 3]: |a - m|^2, |m|^2, |a|^2 over the columns inside `part`; m = shares @ chunk."""
 
     aggregate: Tensor
     shares: Tensor
     part: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         here = inside(self.part, columns)
-        wide = slab if slab.dtype == torch.float64 else slab.float()
+        wide = chunk if chunk.dtype == torch.float64 else chunk.float()
         mean = (self.shares.to(wide) @ wide)[here].double()
         moved = self.aggregate[columns][here].to(mean)
         return torch.stack([(moved - mean).square().sum(), mean.square().sum(), moved.square().sum()])[None]

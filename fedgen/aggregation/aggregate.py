@@ -16,6 +16,7 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.errors import FedgenError, SettingError
+from fedgen.old_names import with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.settings.explain import validate_params
 
@@ -102,7 +103,7 @@ def _flat(layout: Layout, tensors: Tensors, what: str) -> Tensor:
 class Aggregates(Protocol):
     """A duck-typed rule, as opposed to a plain function."""
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation: ...
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation: ...
 
 
 @dataclass(frozen=True)
@@ -112,8 +113,9 @@ class Aggregated(Aggregation):
     aggregate: Any
 
 
+@with_old_names
 def aggregate(
-    rows: Any,
+    updates: Any,
     rule: Any = "mean",
     *,
     f: int = 0,
@@ -126,7 +128,7 @@ def aggregate(
     """Aggregate updates with a (robust) aggregation rule, outside a run.
 
     Args:
-        rows: The updates: a floating-point numpy array or tensor [n, d], or a list with one state dict, list of
+        updates: A floating-point numpy array or tensor [n, d], or a list with one state dict, list of
             arrays or array per participant. Integer tensors get their middle value, and the running_... tensors of a
             state dict do not influence the rule.
         rule: A registered name, "module:Class", a table of name and parameters as in the experiment file, a rule
@@ -152,12 +154,12 @@ def aggregate(
     [[0.5, 0.5], [0.5, 0.5]]
     """
     part = rule_of(rule, wrappers, parameters)
-    updates = updates_of(rows)
-    trusted = updates.row(root)
+    flat = updates_of(updates)
+    trusted = flat.row(root)
     result: Aggregation = BaseRule.__call__(
-        part, updates.rows, f=f, weights=weights, memory=memory, root=trusted, layout=updates.layout
+        part, flat.rows, f=f, weights=weights, memory=memory, root=trusted, layout=flat.layout
     )
-    return Aggregated(**{**vars(result), "aggregate": updates.restored(result.aggregate)})
+    return Aggregated(**{**vars(result), "aggregate": flat.restored(result.aggregate)})
 
 
 def rule_of(rule: object, wrappers: Sequence[str | Mapping[str, object]], parameters: Mapping[str, object]) -> Any:
@@ -221,15 +223,15 @@ class FunctionRule(BaseRule):
     def gathered_columns(self, slices: Sequence[Columns]) -> int:
         return int(slices[-1].stop)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        updates = rows.collect().clone()  # which the function may write to
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        matrix = updates.collect().clone()  # which the function may write to
         try:
-            aggregate = torch.as_tensor(self.function(updates, context.f)).detach().to(updates.device)
+            aggregate = torch.as_tensor(self.function(matrix, context.f)).detach().to(matrix.device)
         except Exception as error:
             raise FedgenError(f"aggregation.rule {self.name!r} failed ({format_exception(error)})") from error
-        if aggregate.shape != updates.shape[1:] or aggregate.is_complex():
+        if aggregate.shape != matrix.shape[1:] or aggregate.is_complex():
             raise FedgenError(
-                f"aggregation.rule {self.name!r} must return [{updates.shape[1]}] numbers for updates "
-                f"{list(updates.shape)}; it returned {list(aggregate.shape)} of {aggregate.dtype}"
+                f"aggregation.rule {self.name!r} must return [{matrix.shape[1]}] numbers for updates "
+                f"{list(matrix.shape)}; it returned {list(aggregate.shape)} of {aggregate.dtype}"
             )
-        return Aggregation(aggregate.to(updates.dtype))
+        return Aggregation(aggregate.to(matrix.dtype))

@@ -41,14 +41,14 @@ class AlignIns(BaseRule):
     def host(self) -> bool:
         return True
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        gram = gram_with_model(rows, context)
-        count = max(1, int(self.top * (rows.size - context.layout.of_statistics.size)))
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        gram = gram_with_model(updates, context)
+        count = max(1, int(self.top * (updates.size - context.layout.of_statistics.size)))
         kept = _usual(cosines(gram)[-1, :-1], self.cosine_radius)
-        kept &= _usual(sign_agreement(rows, len(weights), count), self.sign_radius)
+        kept &= _usual(sign_agreement(updates, len(weights), count), self.sign_radius)
         norms = np.sqrt(np.diagonal(gram)[:-1])
         bound = float(np.quantile(norms[kept], 0.5, method="lower")) if kept.any() else 0.0
-        return clipped_mean(rows, kept, norms, bound)
+        return clipped_mean(updates, kept, norms, bound)
 
 
 def _usual(values: Array, radius: float) -> Array:
@@ -61,35 +61,35 @@ DIGITS = ((20, 11), (10, 10), (0, 10))
 """(shift, bits) of the digits of a float32 without its sign. Such floats are ordered like their bit patterns."""
 
 
-def sign_agreement(rows: Rows, n: int, count: int) -> Array:
+def sign_agreement(updates: Rows, n: int, count: int) -> Array:
     """Return the fraction [n] of each row's `count` largest values with the majority's sign, by radix selection."""
     prefix, wanted = np.zeros(n, np.int32), np.full(n, count)
     for shift, bits in DIGITS:
-        counts = sum(each.numpy() for each in rows.each(Histogram(prefix, shift, bits)))
+        counts = sum(each.numpy() for each in updates.each(Histogram(prefix, shift, bits)))
         from_top = np.cumsum(np.fliplr(counts), axis=1)
         place = (from_top < wanted[:, None]).sum(1)
         wanted = wanted - np.where(place > 0, from_top[np.arange(n), place - 1], 0)
         prefix = (prefix << bits | (1 << bits) - 1 - place).astype(np.int32)
-    above, at, tied = torch.stack(list(rows.each(Agreeing(prefix)))).sum(0).numpy()
+    above, at, tied = torch.stack(list(updates.each(Agreeing(prefix)))).sum(0).numpy()
     fractions: Array = (above + wanted * at / tied) / count
     return fractions
 
 
-def _magnitudes(slab: Tensor) -> Array:
-    return slab.float().abs().numpy().view(np.int32)
+def _magnitudes(chunk: Tensor) -> Array:
+    return chunk.float().abs().numpy().view(np.int32)
 
 
 @dataclass(frozen=True)
 class Histogram:
-    """Maps slab[n, c] to int32[n, 2^bits], the counts of a digit among the magnitudes that begin with prefix[n]."""
+    """Maps chunk[n, c] to int32[n, 2^bits], the counts of a digit among the magnitudes that begin with prefix[n]."""
 
     prefix: Array
     shift: int
     bits: int
 
-    def __call__(self, slab: Tensor) -> Tensor:
-        counts = np.zeros((len(slab), 1 << self.bits), np.int32)
-        for row, digits in enumerate(_magnitudes(slab) >> self.shift):
+    def __call__(self, chunk: Tensor) -> Tensor:
+        counts = np.zeros((len(chunk), 1 << self.bits), np.int32)
+        for row, digits in enumerate(_magnitudes(chunk) >> self.shift):
             matching = digits[digits >> self.bits == self.prefix[row]]
             counts[row] = np.bincount(matching & (1 << self.bits) - 1, minlength=1 << self.bits)
         return torch.from_numpy(counts)
@@ -97,14 +97,14 @@ class Histogram:
 
 @dataclass(frozen=True)
 class Agreeing:
-    """Maps slab[n, c] to int64[3, n]: the agreeing coordinates above and at the magnitudes limit[n], and all at it."""
+    """Maps chunk[n, c] to int64[3, n]: the agreeing coordinates above and at the magnitudes limit[n], and all at it."""
 
     limit: Array
 
-    def __call__(self, slab: Tensor) -> Tensor:
-        signs = slab.sign().float()
+    def __call__(self, chunk: Tensor) -> Tensor:
+        signs = chunk.sign().float()
         agrees = (signs == signs.sum(0).sign()).numpy()
-        magnitudes = _magnitudes(slab)
+        magnitudes = _magnitudes(chunk)
         tied = magnitudes == self.limit[:, None]
         masks = agrees & (magnitudes > self.limit[:, None]), agrees & tied, tied
         return torch.tensor([[np.count_nonzero(row) for row in mask] for mask in masks])

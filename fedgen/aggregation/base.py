@@ -117,20 +117,21 @@ class GramRule(BaseRule):
         """Return the coefficients float64[n] of rows with this Gram matrix."""
         return torch.from_numpy(self.weigh(gram.numpy(), weights.numpy(), context).coefficients)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        gram = finite_gram(rows)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        gram = finite_gram(updates)
         weighing = self.weigh(gram, weights.numpy(), context)
         coefficients = torch.from_numpy(weighing.coefficients)
         diagnostics = Diagnostics(
             scalars={"residual": torch.tensor(residual(gram, weighing.coefficients))},
             by_row={name: torch.from_numpy(values) for name, values in weighing.by_row.items()},
         )
-        return Aggregation(rows.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
+        return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
 
 
-def finite_gram(rows: Rows) -> Array:
+@with_old_names
+def finite_gram(updates: Rows) -> Array:
     """Return the Gram matrix float64[n, n]. Raises ValueError for rows that are not finite."""
-    gram: Array = rows.gram().numpy()
+    gram: Array = updates.gram().numpy()
     check_finite(np.isfinite(np.diagonal(gram)))
     return gram
 

@@ -35,10 +35,10 @@ class Bulyan(BaseRule):
     def minimum(self, f: int) -> int:
         return 4 * f + 3
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        mask = torch.from_numpy(select_by_krum(squared_distances(finite_gram(rows)), context.f))
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        mask = torch.from_numpy(select_by_krum(squared_distances(finite_gram(updates)), context.f))
         return Aggregation(
-            rows.map(Select(mask)).map(AroundMedian(2 * context.f)).collect()[0],
+            updates.map(Select(mask)).map(AroundMedian(2 * context.f)).collect()[0],
             diagnostics=Diagnostics(by_row={"chosen": mask, EXCLUDED: ~mask}),
         )
 

@@ -55,11 +55,11 @@ class CentredClipping(GramRule):
             return Weighing(self._move_centre(distances, np.eye(n)[-1], n - 1))
         return Weighing(self._move_centre(distances, weiszfeld(distances), n))
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         if self.centre != "last":
-            return super().aggregate(rows, weights, context)
-        last = context.memory.get("last", torch.zeros(rows.size))
-        among = super().aggregate(rows.map(Append(last)), weights, context)
+            return super().aggregate(updates, weights, context)
+        last = context.memory.get("last", torch.zeros(updates.size))
+        among = super().aggregate(updates.map(Append(last)), weights, context)
         return replace(among, coefficients=None, memory={"last": among.aggregate})
 
     def _move_centre(self, distances: Array, centre: Array, pulling: int) -> Array:

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.running_statistics import apply_rule
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, Mixed, Rows, Rule
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import beside
 from fedgen.parameters import Array, Layout
 from fedgen.registry import register
@@ -52,7 +52,7 @@ class DeltaSum(RuleWrapper):
     inner: Rule
     scale: Annotated[float, Field(gt=0, description="fraction of the summed updates that is applied")] = 0.25
     merges_statistics: ClassVar[bool] = True
-    idle: ClassVar[tuple[Idle, ...]] = (ONLY_MERGES,)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (ONLY_MERGES,)
 
     @property
     def sends_change(self) -> bool:
@@ -62,14 +62,14 @@ class DeltaSum(RuleWrapper):
         inner = self.inner.batched()
         return None if inner is None else BatchedMerge(inner.observe, partial(self._merge, inner))
 
-    def _merge(self, inner: BatchedMerge, inboxes: Inboxes) -> Mixed:
+    def _merge(self, inner: BatchedMerge, inboxes: Inboxes) -> MergeResult:
         mixed = inner.merge(inboxes)
         received = np.diff(inboxes.weights.indptr).astype(np.float64)
         self._sum(mixed.models, inboxes.own, received, inboxes.share, inboxes.layout)
         return mixed
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        inner = apply_rule(self.inner, rows, weights, context)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        inner = apply_rule(self.inner, updates, weights, context)
         if DELTA not in context.layout.shapes or context.share == 0:
             return inner
         own_model = context.reference[None]

@@ -29,7 +29,7 @@ from fedgen.contracts import Rows
 from fedgen.machine.device import HOST
 from fedgen.native.library import missing, products
 from fedgen.parameters import Array
-from fedgen.rows import GRAM_COLUMNS, columns_of, slab_gram
+from fedgen.rows import GRAM_COLUMNS, chunk_gram, columns_of
 
 PIECE = 256
 """The number K of columns whose products are summed in float32."""
@@ -60,9 +60,9 @@ class DistanceBounds:
         return self.distances + self.errors
 
 
-def bound_distances(rows: Rows, foreseen: Callable[[DistanceBounds], bool]) -> DistanceBounds | None:
-    """Bound the distances between rows[n, d]. Return None if `foreseen` predicts from one slice that it won't pay."""
-    slices = rows.each(Rough(rows.size))
+def bound_distances(updates: Rows, foreseen: Callable[[DistanceBounds], bool]) -> DistanceBounds | None:
+    """Bound the distances between updates[n, d]; None if `foreseen` predicts from one slice that it won't pay."""
+    slices = updates.each(Rough(updates.size))
     first = next(slices)
     begun = _of(first)
     if begun is None or foreseen(begun):
@@ -77,17 +77,17 @@ def _of(sums: Tensor) -> DistanceBounds | None:
 
 @dataclass(frozen=True)
 class Rough:
-    """Maps slab[n, c] of rows with `size` columns to float32 distances and error bounds; inf unless host float32."""
+    """Maps chunk[n, c] of rows with `size` columns to float32 distances and error bounds; inf unless host float32."""
 
     size: int
 
-    def __call__(self, slab: Tensor) -> Tensor:
-        n, columns = slab.shape
-        if slab.device != HOST or slab.dtype != torch.float32:
+    def __call__(self, chunk: Tensor) -> Tensor:
+        n, columns = chunk.shape
+        if chunk.device != HOST or chunk.dtype != torch.float32:
             return torch.full((2, n, n), torch.inf, dtype=torch.float64)
         with np.errstate(all="ignore"):
-            centre = _central_row(slab)
-            gram = (plain if missing() else products)(slab.numpy(), centre)
+            centre = _central_row(chunk)
+            gram = (plain if missing() else products)(chunk.numpy(), centre)
             offset = 0.0 if centre is None else float(np.square(centre, dtype=np.float64).sum())
             squares = gram.diagonal()
             both = squares[:, None] + squares
@@ -98,26 +98,26 @@ class Rough:
             return torch.from_numpy(np.stack([both - 2 * gram, own + of_float64]))
 
 
-def _central_row(slab: Tensor) -> Array | None:
+def _central_row(chunk: Tensor) -> Array | None:
     """Pick a central row to subtract, or None unless most rows are twice as far from the origin as from it."""
-    gram = slab_gram(slab[:, :512]).numpy()
+    gram = chunk_gram(chunk[:, :512]).numpy()
     squares = gram.diagonal()
     half = len(squares) // 2
     typical = np.sort(squares[:, None] + squares - 2 * gram, axis=1)[:, half]
     nearest = int(typical.argmin())
-    return slab[nearest].numpy() if np.sort(squares)[half] > 4 * typical[nearest] else None
+    return chunk[nearest].numpy() if np.sort(squares)[half] > 4 * typical[nearest] else None
 
 
-def plain(slab: Array, centre: Array | None) -> Array:
-    """Return the Gram matrix float64[n, n] of slab - centre, like the faster C kernel `products`."""
+def plain(chunk: Array, centre: Array | None) -> Array:
+    """Return the Gram matrix float64[n, n] of chunk - centre, like the faster C kernel `products`."""
     if centre is None:
-        return _piecewise_gram(slab)
-    n, d = slab.shape
+        return _piecewise_gram(chunk)
+    n, d = chunk.shape
     gram = np.zeros((n, n))
     buffer = np.empty((n, min(d, GRAM_COLUMNS)), np.float32)
     for columns in columns_of(d, GRAM_COLUMNS):
         part = buffer[:, : columns.stop - columns.start]
-        gram += _piecewise_gram(np.subtract(slab[:, columns], centre[columns], out=part))
+        gram += _piecewise_gram(np.subtract(chunk[:, columns], centre[columns], out=part))
     return gram
 
 
@@ -136,7 +136,7 @@ COLUMNS = 32_768
 """The number of columns that are summed and converted to float64 at a time."""
 
 
-def least_of(rows: Rows, bounded: DistanceBounds, near: int, undecided: Array, count: int) -> Array | None:
+def least_of(updates: Rows, bounded: DistanceBounds, near: int, undecided: Array, count: int) -> Array | None:
     """Return the `count` undecided rows with the least sums of `near` distances, or None if that is uncertain."""
     surely, possible = _neighbours(bounded, near, undecided)
     core: Array = np.logical_and.reduce(surely)
@@ -146,7 +146,7 @@ def least_of(rows: Rows, bounded: DistanceBounds, near: int, undecided: Array, c
     if 2 * len(others) > len(core):
         return None
     shared = Shared(tuple(np.flatnonzero(core).tolist()), tuple(others.tolist()))
-    gram = torch.stack(list(rows.each(shared))).sum(0).numpy()
+    gram = torch.stack(list(updates.each(shared))).sum(0).numpy()
     if not np.isfinite(gram).all():
         return None
     compared = np.concatenate([np.flatnonzero(core), others])
@@ -158,8 +158,10 @@ def least_of(rows: Rows, bounded: DistanceBounds, near: int, undecided: Array, c
     cores = len(shared.core)
     scores = cores * squares[: len(undecided)] - 2 * gram[0, 1 : len(undecided) + 1]
     scores += np.sort(apart, axis=1)[:, : near - cores].sum(1)
-    of_sum = cores * (cores * 2.0**-24 * longest + np.sqrt(rows.size) * 2.0**-100)
-    errors = SLACK * (2 * np.sqrt(squares[: len(undecided)]) * of_sum + len(core) * rows.size * 2.0**-48 * longest**2)
+    of_sum = cores * (cores * 2.0**-24 * longest + np.sqrt(updates.size) * 2.0**-100)
+    errors = SLACK * (
+        2 * np.sqrt(squares[: len(undecided)]) * of_sum + len(core) * updates.size * 2.0**-48 * longest**2
+    )
     order = np.argsort(scores)
     chosen, left = order[:count], order[count:]
     clear = (scores + errors)[chosen].max() < (scores - errors)[left].min()
@@ -177,13 +179,13 @@ def _neighbours(bounded: DistanceBounds, near: int, undecided: Array) -> tuple[A
 
 @dataclass(frozen=True)
 class Shared:
-    """slab[n, c] -> float64[k + 1, k + 1]: inner products of t, g_a, y_b, ...; a, b, ... are the rows `others`."""
+    """chunk[n, c] -> float64[k + 1, k + 1]: inner products of t, g_a, y_b, ...; a, b, ... are the rows `others`."""
 
     core: tuple[int, ...]
     others: tuple[int, ...]
 
-    def __call__(self, slab: Tensor) -> Tensor:
-        rows = slab.numpy()
+    def __call__(self, chunk: Tensor) -> Tensor:
+        rows = chunk.numpy()
         first, *rest = self.others
         gram = np.zeros((len(self.others) + 1, len(self.others) + 1))
         with np.errstate(all="ignore"):

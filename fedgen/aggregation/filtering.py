@@ -23,11 +23,11 @@ def clipped_shares(kept: Array, norms: Array, bound: float) -> Tensor:
     return torch.from_numpy(factors * kept / max(1, kept.sum()))
 
 
-def clipped_mean(rows: Rows, kept: Array, norms: Array, bound: float) -> Aggregation:
+def clipped_mean(updates: Rows, kept: Array, norms: Array, bound: float) -> Aggregation:
     """Average the rows kept bool[n] after clipping their norms[n] to `bound`. If none is kept, the result is zero."""
     coefficients = clipped_shares(kept, norms, bound)
     diagnostics = Diagnostics(by_row={EXCLUDED: torch.from_numpy(~kept)})
-    return Aggregation(rows.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
+    return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
 
 
 def for_all_rows(values: Tensor, kept: Tensor) -> Tensor:
@@ -37,10 +37,10 @@ def for_all_rows(values: Tensor, kept: Tensor) -> Tensor:
     return expanded
 
 
-def gram_with_model(rows: Rows, context: Context) -> Array:
+def gram_with_model(updates: Rows, context: Context) -> Array:
     """Return float64[n + 1, n + 1], the Gram matrix of the rows followed by the parameters of the global model."""
     with np.errstate(invalid="ignore"):  # rows that are not finite are refused below
-        gram: Array = rows.map(Append(context.reference)).map(Blank(context.layout.measured)).gram().numpy()
+        gram: Array = updates.map(Append(context.reference)).map(Blank(context.layout.statistics_slice)).gram().numpy()
     check_finite(np.isfinite(np.diagonal(gram)[:-1]))
     return gram
 

@@ -11,7 +11,7 @@ from pydantic import Field
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -57,10 +57,12 @@ class Flag(GramRule):
     regularisation = n removes the rows' common direction: 0 by default.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         unless("form", "unit", "length"),
         without("regularisation", "pairs"),
-        Idle(("iterations",), ", as {form} fits the subspace once", when=lambda values: values["form"] == "weighted"),
+        NoEffect(
+            ("iterations",), ", as {form} fits the subspace once", when=lambda values: values["form"] == "weighted"
+        ),
     )
     form: Form = "unit"
     length: Annotated[

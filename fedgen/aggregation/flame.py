@@ -42,33 +42,33 @@ class Flame(BaseRule):
     ] = 0.001
     compare: Annotated[Literal["models", "updates"], Field(description="vectors that are clustered")] = "models"
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        gram = gram_with_model(rows, context)
-        updates, across = gram[:-1, :-1], gram[-1, :-1]
-        compared = updates + (across[:, None] + across) + gram[-1, -1] if self.compare == "models" else updates
-        norms = np.sqrt(np.diagonal(updates))
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        gram = gram_with_model(updates, context)
+        inner, across = gram[:-1, :-1], gram[-1, :-1]
+        compared = inner + (across[:, None] + across) + gram[-1, -1] if self.compare == "models" else inner
+        norms = np.sqrt(np.diagonal(inner))
         bound = float(np.median(norms))
         kept = majority_cluster(1 - cosines(compared))
         if not self.noise:
-            return clipped_mean(rows, kept, norms, bound)
+            return clipped_mean(updates, kept, norms, bound)
         noisy = NoisyMean(clipped_shares(kept, norms, bound), self.noise * bound, context.streams, context.round)
         diagnostics = Diagnostics(by_row={EXCLUDED: torch.from_numpy(~kept)})
-        return Aggregation(rows.map(noisy).collect()[0], diagnostics=diagnostics)
+        return Aggregation(updates.map(noisy).collect()[0], diagnostics=diagnostics)
 
 
 @dataclass(frozen=True)
 class NoisyMean:
-    """Maps slab[n, c] to [1, c]: coefficients[n] @ slab, plus Gaussian noise that is drawn by round and column."""
+    """Maps chunk[n, c] to [1, c]: coefficients[n] @ chunk, plus Gaussian noise that is drawn by round and column."""
 
     coefficients: Tensor
     deviation: float
     streams: Streams
     round: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        wide = slab.float() if slab.dtype in HALF else slab
-        noise = self.streams.normal("flame", self.round, torch.tensor([0]), slab.shape[1], columns.start)
-        return (self.coefficients.to(wide) @ wide + self.deviation * noise.to(wide)).to(slab.dtype)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        wide = chunk.float() if chunk.dtype in HALF else chunk
+        noise = self.streams.normal("flame", self.round, torch.tensor([0]), chunk.shape[1], columns.start)
+        return (self.coefficients.to(wide) @ wide + self.deviation * noise.to(wide)).to(chunk.dtype)
 
 
 TIED = 1e-14

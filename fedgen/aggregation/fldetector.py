@@ -61,28 +61,30 @@ class FLDetector(BaseRule):
         """Return the distance between the remembered coordinates of rows with `size` columns."""
         return -(-size // self.columns)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        stride = self._stride(rows.size)
-        updates = rows.map(EveryNth(stride)).collect()
-        check_finite(updates.isfinite().all(1).numpy())
-        model = Blank(context.layout.measured)(context.reference[None], slice(0, rows.size))[0, ::stride].clone()
-        memory = context.memory or _first_memory(updates, self.window)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        stride = self._stride(updates.size)
+        sampled = updates.map(EveryNth(stride)).collect()
+        check_finite(sampled.isfinite().all(1).numpy())
+        model = Blank(context.layout.statistics_slice)(context.reference[None], slice(0, updates.size))[
+            0, ::stride
+        ].clone()
+        memory = context.memory or _first_memory(sampled, self.window)
         if int(memory["calls"]) >= self.start and not len(memory["removed"]):
-            memory = self._update_scores(memory, updates, model, context.clients)
+            memory = self._update_scores(memory, sampled, model, context.clients)
             if int(memory["calls"]) >= self.start + self.window - 1:
                 memory = {**memory, "removed": _suspects(memory, context)}
         kept = ~torch.isin(context.clients, memory["removed"])
         coefficients = None
         if self.base == "median" and kept.any():
-            aggregate = rows.map(Select(kept)).map(median).collect()[0]
+            aggregate = updates.map(Select(kept)).map(median).collect()[0]
         else:
             coefficients = kept.double() / kept.sum().clamp_min(1)
-            aggregate = rows.map(Combine(coefficients[None])).collect()[0]
+            aggregate = updates.map(Combine(coefficients[None])).collect()[0]
         remembered = {
             "calls": memory["calls"] + 1,
             "clients": context.clients.clone(),
-            "updates": updates,
-            "models": torch.cat([memory["models"], model[None].to(updates)])[-self.window - 1 :],
+            "updates": sampled,
+            "models": torch.cat([memory["models"], model[None].to(sampled)])[-self.window - 1 :],
             "aggregates": torch.cat([memory["aggregates"], aggregate[None, ::stride]])[-self.window - 1 :],
         }
         return Aggregation(aggregate, coefficients, {**memory, **remembered}, Diagnostics(by_row={EXCLUDED: ~kept}))
@@ -113,12 +115,12 @@ def _first_memory(updates: Tensor, window: int) -> Tensors:
 
 @dataclass(frozen=True)
 class EveryNth:
-    """Maps slab[n, c] to the columns whose number in the row is a multiple of `stride`."""
+    """Maps chunk[n, c] to the columns whose number in the row is a multiple of `stride`."""
 
     stride: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab[:, -columns.start % self.stride :: self.stride]
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk[:, -columns.start % self.stride :: self.stride]
 
 
 def hessian_product(steps: Tensor, changes: Tensor, vector: Tensor) -> Tensor:

@@ -52,10 +52,10 @@ class FLTrust(GramRule):
         shares = trust / trust.sum() if trust.any() else trust
         return Weighing(np.append(lengths[-1] * shares * scale[:-1], 0.0), {"value": trust})
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         if context.root is None:
             raise ValueError(f"{type(self).__name__}: root must be the server's own update, [d] numbers; got none")
         root = context.root if context.root.isfinite().all() else torch.zeros_like(context.root)
-        among = super().aggregate(rows.map(Append(root)), weights, context)
+        among = super().aggregate(updates.map(Append(root)), weights, context)
         assert among.coefficients is not None
         return replace(among, coefficients=among.coefficients[:-1])

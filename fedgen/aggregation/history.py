@@ -81,15 +81,15 @@ class History(RuleWrapper):
         assert coefficients_of is not None
         return for_all_rows(coefficients_of(gram[kept][:, kept], weights[kept], inside), kept)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         kept, inside = self._select(context)
-        sketch = CountSketch.of(rows, context)
-        chosen = rows if kept.all() else rows.map(Select(kept))
+        sketch = CountSketch.of(updates, context)
+        chosen = updates if kept.all() else updates.map(Select(kept))
         if self.inner.gram_weights():  # one pass over the rows serves both
-            sketches, gram = sketches_and_gram(rows, sketch)
+            sketches, gram = sketches_and_gram(updates, sketch)
             chosen = KnownGram(chosen, gram[kept][:, kept])
         else:
-            sketches = fold(on_host(rows.map(sketch).collect()))
+            sketches = fold(on_host(updates.map(sketch).collect()))
         inner = with_all_rows(self.inner.aggregate(chosen, weights[kept], inside), kept)
         by_row = dict(inner.diagnostics.by_row)
         if EXCLUDED in by_row or inner.trust is None:

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, residual_of, squared_distances
 from fedgen.aggregation.distance_bounds import DistanceBounds, bound_distances, least_of
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
-from fedgen.old_names import old_functions
+from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.rows import SLICE, Combine, LocalRows, Take
@@ -31,18 +31,18 @@ class ByScore(GramRule):
         best = krum_order(squared_distances(gram), context.f)
         return Weighing(equal_shares(best[: self.chosen(len(gram), context.f)], len(gram)))
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         n = len(weights)
-        fast = rows.size > SLICE and type(self).weigh is ByScore.weigh
-        selection = best_rows(rows, context.f, self.chosen(n, context.f)) if fast else None
+        fast = updates.size > SLICE and type(self).weigh is ByScore.weigh
+        selection = best_rows(updates, context.f, self.chosen(n, context.f)) if fast else None
         if selection is None:
-            return super().aggregate(rows, weights, context)
+            return super().aggregate(updates, weights, context)
         shares = equal_shares(selection.rows, n)
         coefficients = torch.from_numpy(shares)
-        if len(selection.rows) == 1 and isinstance(rows, LocalRows):
-            aggregate = torch.cat(list(rows.each(Take(int(selection.rows[0])))))
+        if len(selection.rows) == 1 and isinstance(updates, LocalRows):
+            aggregate = torch.cat(list(updates.each(Take(int(selection.rows[0])))))
         else:
-            aggregate = rows.map(Combine(coefficients[None])).collect()[0]
+            aggregate = updates.map(Combine(coefficients[None])).collect()[0]
         residual = torch.tensor(residual_of(selection.distances, shares))
         return Aggregation(aggregate, coefficients, diagnostics=Diagnostics(scalars={"residual": residual}))
 
@@ -114,9 +114,10 @@ class BestRows:
     distances: Array
 
 
-def best_rows(rows: Rows, f: int, count: int) -> BestRows | None:
+@with_old_names
+def best_rows(updates: Rows, f: int, count: int) -> BestRows | None:
     """Find the first `count` rows of `krum_order` from bounds on the distances. Return None if float64 is needed."""
-    bounds = bound_distances(rows, lambda begun: _copies(begun, _split_by_bounds(begun, f, count)[1]))
+    bounds = bound_distances(updates, lambda begun: _copies(begun, _split_by_bounds(begun, f, count)[1]))
     if bounds is None:
         return None
     certain_rows, undecided_rows = _split_by_bounds(bounds, f, count)
@@ -125,7 +126,7 @@ def best_rows(rows: Rows, f: int, count: int) -> BestRows | None:
     if _copies(bounds, undecided_rows):
         return None
     neighbours = nearest(len(bounds.distances), f)
-    least = least_of(rows, bounds, neighbours, undecided_rows, count - len(certain_rows))
+    least = least_of(updates, bounds, neighbours, undecided_rows, count - len(certain_rows))
     return None if least is None else BestRows(np.concatenate([certain_rows, least]), bounds.distances)
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing
-from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, Mixed, Rows
+from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.machine.device import beside
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -38,16 +38,16 @@ class Mean(GramRule):
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         return Weighing(weights / weights.sum())
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         coefficients = weights.double() / weights.double().sum()
-        return Aggregation(rows.map(Combine(coefficients[None])).collect()[0], coefficients)
+        return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients)
 
     def batched(self) -> BatchedMerge | None:
         return BatchedMerge(lambda models, layout: {}, self._merge)
 
-    def _merge(self, inboxes: Inboxes) -> Mixed:
+    def _merge(self, inboxes: Inboxes) -> MergeResult:
         """Compute (1 - share) own + share * weights @ sent as a sparse product."""
         shares = inboxes.weights.data * by_row(inboxes.weights, inboxes.share)
         others = weighted_sums(with_data(inboxes.weights, shares.astype(np.float32)), inboxes.sent)
         kept = beside(1 - inboxes.share, inboxes.own).to(inboxes.own.dtype)
-        return Mixed(others.addcmul_(inboxes.own, kept[:, None]))
+        return MergeResult(others.addcmul_(inboxes.own, kept[:, None]))

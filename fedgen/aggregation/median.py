@@ -26,9 +26,9 @@ class Median(BaseRule):
     the lower one.
     """
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(rows.map(median).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(updates.map(median).collect()[0])
 
 
-def median(slab: Tensor, columns: Columns) -> Tensor:
-    return reduce_sorted(slab, middle(len(slab)), halfway)
+def median(chunk: Tensor, columns: Columns) -> Tensor:
+    return reduce_sorted(chunk, middle(len(chunk)), halfway)

@@ -73,11 +73,11 @@ class MixingWrapper(RuleWrapper, GramRule):
         alike = bool((weights == weights[0]).all())
         return np.ones(len(mixing)) if alike else self.mixed_weights(mixing, weights)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         if self.gram_weights() and not self.has_memory:
-            return super().aggregate(rows, weights, context)
-        mixing = self.mixing(finite_gram(rows), context)
-        mixed = rows.map(Combine(torch.from_numpy(mixing)))
+            return super().aggregate(updates, weights, context)
+        mixing = self.mixing(finite_gram(updates), context)
+        mixed = updates.map(Combine(torch.from_numpy(mixing)))
         shares = torch.from_numpy(self.shares(mixing, weights.numpy()))
         inner = self.inner.aggregate(mixed, shares, self.inside(mixing, context))
 

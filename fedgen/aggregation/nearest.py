@@ -26,8 +26,8 @@ class MeaMed(BaseRule):
     Source: C. Xie, O. Koyejo, I. Gupta, arXiv 1802.10116 (2018), definition 7 ("mean around median").
     """
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(rows.map(AroundMedian(context.f)).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(updates.map(AroundMedian(context.f)).collect()[0])
 
 
 @register("rule", "phocas")
@@ -43,33 +43,33 @@ class Phocas(BaseRule):
     Source: C. Xie, O. Koyejo, I. Gupta, arXiv 1805.09682 (2018), definition 3.
     """
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(rows.map(AroundTrimmedMean(context.f)).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(updates.map(AroundTrimmedMean(context.f)).collect()[0])
 
 
 @dataclass(frozen=True)
 class AroundMedian:
-    """slab[n, c] -> [1, c]: the mean of all but the `dropped` values farthest from the median."""
+    """chunk[n, c] -> [1, c]: the mean of all but the `dropped` values farthest from the median."""
 
     dropped: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         def summary(lines: Sequence[Line]) -> Line:
             inner = middle(len(lines))
             return nearest_mean(lines, halfway(lines[inner.start : inner.stop]), len(lines) - self.dropped)
 
-        return reduce_sorted(slab, range(len(slab)), summary)
+        return reduce_sorted(chunk, range(len(chunk)), summary)
 
 
 @dataclass(frozen=True)
 class AroundTrimmedMean:
-    """slab[n, c] -> [1, c]: the mean of all but the f values farthest from the mean without f at either end."""
+    """chunk[n, c] -> [1, c]: the mean of all but the f values farthest from the mean without f at either end."""
 
     f: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         def summary(lines: Sequence[Line]) -> Line:
             centre = mean_of(lines[self.f : len(lines) - self.f])
             return nearest_mean(lines, centre, len(lines) - self.f)
 
-        return reduce_sorted(slab, range(len(slab)), summary)
+        return reduce_sorted(chunk, range(len(chunk)), summary)

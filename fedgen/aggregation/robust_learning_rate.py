@@ -39,16 +39,16 @@ class RobustLearningRate(BaseRule):
     def minimum(self, f: int) -> int:
         return max(2 * f + 1, self.threshold or 0)
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(rows.map(Voted(self.threshold or context.f + 1)).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(updates.map(Voted(self.threshold or context.f + 1)).collect()[0])
 
 
 @dataclass(frozen=True)
 class Voted:
-    """Maps slab[n, c] to its mean [1, c], negated where the signs add up to less than the threshold."""
+    """Maps chunk[n, c] to its mean [1, c], negated where the signs add up to less than the threshold."""
 
     threshold: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        mean = slab.mean(0, keepdim=True)
-        return torch.where(slab.sign().sum(0, dtype=torch.float32).abs() >= self.threshold, mean, -mean)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        mean = chunk.mean(0, keepdim=True)
+        return torch.where(chunk.sign().sum(0, dtype=torch.float32).abs() >= self.threshold, mean, -mean)

@@ -11,38 +11,42 @@ from torch import Tensor
 from fedgen.aggregation.side_channels import FieldScales
 from fedgen.basics.leaves import with_leaves
 from fedgen.basics.own_code import check_return_type
-from fedgen.contracts import Aggregation, Columns, Context, Inboxes, Mixed, Rows, Rule
+from fedgen.contracts import Aggregation, Columns, Context, Inboxes, MergeResult, Rows, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Layout
 from fedgen.rows import Only, inside
 
 
-def apply_rule(rule: Rule, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-    """Aggregate rows[n, d]. The rule sees zeros in place of the statistics, which `merge_statistics` aggregates."""
+def apply_rule(rule: Rule, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+    """Aggregate updates[n, d]. The rule sees zeros in place of the statistics, which `merge_statistics` aggregates."""
     layout = context.layout
     if rule.merges_statistics:
-        return aggregate_by_rule(rule, rows, weights, context)
+        return aggregate_by_rule(rule, updates, weights, context)
     if not layout.statistics:
-        return _aggregate_fields(rule, rows, weights, context)
-    blank_root = None if context.root is None else Blank(layout.measured)(context.root[None], slice(0, layout.size))[0]
-    decided = _aggregate_fields(rule, without_statistics(rows, layout), weights, replace(context, root=blank_root))
+        return _aggregate_fields(rule, updates, weights, context)
+    blank_root = (
+        None if context.root is None else Blank(layout.statistics_slice)(context.root[None], slice(0, layout.size))[0]
+    )
+    decided = _aggregate_fields(rule, without_statistics(updates, layout), weights, replace(context, root=blank_root))
     aggregate = decided.aggregate.clone()
     if context.robust and context.root is not None and 2 * context.f >= len(weights):
-        statistics = context.root[layout.measured]  # the median does not withstand a Byzantine majority
+        statistics = context.root[layout.statistics_slice]  # the median does not withstand a Byzantine majority
     else:
-        statistics = merge_statistics(*statistics_to_merge(rule, rows, decided, context))
-    aggregate[layout.measured] = statistics.to(aggregate)
+        statistics = merge_statistics(*statistics_to_merge(rule, updates, decided, context))
+    aggregate[layout.statistics_slice] = statistics.to(aggregate)
     return replace(decided, aggregate=aggregate)
 
 
-def statistics_to_merge(rule: Rule, rows: Rows, decided: Aggregation, context: Context) -> tuple[Tensor, Tensor | None]:
+def statistics_to_merge(
+    rule: Rule, updates: Rows, decided: Aggregation, context: Context
+) -> tuple[Tensor, Tensor | None]:
     """Return the statistics [n, s] of the rows, with the rule's coefficients or with None for their median.
 
     A robust rule takes the median, because trusted parameters may come with false statistics. Clipping also accepts
     inboxes without an honest majority, such as those of a ring. Rows of zeros, the peer's own statistics, restore it.
     """
-    values = statistics_of(rows, context.layout)
+    values = statistics_of(updates, context.layout)
     if rule.linear or not context.robust:
         return values, decided.coefficients
     f = context.f or int(len(values) == 2 and rule.minimum(1) < 3)  # clipping defends a ring without a declared f
@@ -50,28 +54,28 @@ def statistics_to_merge(rule: Rule, rows: Rows, decided: Aggregation, context: C
     return torch.cat([values, values.new_zeros(missing, values.shape[1])]), None
 
 
-def _aggregate_fields(rule: Rule, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+def _aggregate_fields(rule: Rule, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
     """Apply the rule; a robust one sees appended tensors at the scale of the model update."""
-    if rule.linear or not context.robust or not (scales := FieldScales.of(rows, context.layout)).factors:
-        return aggregate_by_rule(rule, rows, weights, context)
+    if rule.linear or not context.robust or not (scales := FieldScales.of(updates, context.layout)).factors:
+        return aggregate_by_rule(rule, updates, weights, context)
     whole = slice(0, context.layout.size)
     root = None if context.root is None else scales(context.root, whole)
-    decided = aggregate_by_rule(rule, rows.map(scales), weights, replace(context, root=root))
+    decided = aggregate_by_rule(rule, updates.map(scales), weights, replace(context, root=root))
     return replace(decided, aggregate=scales.inverse(decided.aggregate, whole))
 
 
-def aggregate_by_rule(rule: Rule, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+def aggregate_by_rule(rule: Rule, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
     """Call the rule itself, copying rows and aggregate to and from the host if it needs that."""
     device = context.reference.device
     if not rule.host or device == HOST:
-        return _check_result(rule.aggregate(rows, weights, context), rule, context)
+        return _check_result(rule.aggregate(updates, weights, context), rule, context)
     known = replace(
         context,
         reference=on_host(context.reference),
         memory={name: on_host(value) for name, value in context.memory.items()},
         root=None if context.root is None else on_host(context.root),
     )
-    aggregation = _check_result(rule.aggregate(rows.map(to_host), weights, known), rule, context)
+    aggregation = _check_result(rule.aggregate(updates.map(to_host), weights, known), rule, context)
     return replace(aggregation, aggregate=aggregation.aggregate.to(device))
 
 
@@ -87,7 +91,7 @@ def _check_result(made: object, rule: Rule, context: Context) -> Aggregation:
     )
 
 
-def mixed_inboxes(rule: Rule, inboxes: Inboxes) -> Mixed:
+def mixed_inboxes(rule: Rule, inboxes: Inboxes) -> MergeResult:
     """Apply a rule's batched form to many inboxes, on the host if the rule needs it (see `aggregate_by_rule`)."""
     batched = rule.batched()
     assert batched is not None
@@ -98,17 +102,17 @@ def mixed_inboxes(rule: Rule, inboxes: Inboxes) -> Mixed:
     return replace(mixed, models=mixed.models.to(device))
 
 
-def to_host(slab: Tensor, columns: Columns) -> Tensor:
-    return on_host(slab)
+def to_host(chunk: Tensor, columns: Columns) -> Tensor:
+    return on_host(chunk)
 
 
-def without_statistics(rows: Rows, layout: Layout) -> Rows:
+def without_statistics(updates: Rows, layout: Layout) -> Rows:
     """Zero the statistics of the rows, so that they affect no norm, distance or decision."""
-    return rows.map(Blank(layout.measured)) if layout.statistics else rows
+    return updates.map(Blank(layout.statistics_slice)) if layout.statistics else updates
 
 
-def statistics_of(rows: Rows, layout: Layout) -> Tensor:
-    return rows.map(Only(layout.measured)).collect()
+def statistics_of(updates: Rows, layout: Layout) -> Tensor:
+    return updates.map(Only(layout.statistics_slice)).collect()
 
 
 def merge_statistics(values: Tensor, coefficients: Tensor | None) -> Tensor:
@@ -146,14 +150,14 @@ def total_variances(
 
 @dataclass(frozen=True)
 class Blank:
-    """slab[n, c] -> the slab with zeros in some columns of the row."""
+    """chunk[n, c] -> the chunk with zeros in some columns of the row."""
 
     part: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         here = inside(self.part, columns)
         if here.start == here.stop:
-            return slab
-        blank = slab.clone()
+            return chunk
+        blank = chunk.clone()
         blank[:, here] = 0
         return blank

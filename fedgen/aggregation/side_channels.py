@@ -36,7 +36,7 @@ class FieldScales:
     factors: tuple[tuple[Columns, float], ...]
 
     @classmethod
-    def of(cls, rows: Rows, layout: Layout) -> FieldScales:
+    def of(cls, updates: Rows, layout: Layout) -> FieldScales:
         """Choose the factors that give every appended tensor, such as a control variate, the model update's spread.
 
         A rule bounds its error relative to the spread of whole rows. Without these factors, an attacker could hide a
@@ -45,8 +45,8 @@ class FieldScales:
         fields = [layout.columns[name][0] for name in layout.appended if name not in layout.statistics]
         if not fields:
             return cls(())
-        model = _spread(rows, slice(0, min(fields[0].start, layout.parameters.stop)))
-        ratios = (model / torch.stack([_spread(rows, field) for field in fields])).nan_to_num(1.0)
+        model = _spread(updates, slice(0, min(fields[0].start, layout.parameters.stop)))
+        ratios = (model / torch.stack([_spread(updates, field) for field in fields])).nan_to_num(1.0)
         factors = ratios.clamp(1 / LARGEST_FACTOR, LARGEST_FACTOR).log2().round().exp2()
         return cls(tuple(zip(fields, factors.tolist(), strict=True)))
 
@@ -54,16 +54,16 @@ class FieldScales:
     def inverse(self) -> FieldScales:
         return FieldScales(tuple((field, 1 / factor) for field, factor in self.factors))
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        scaled = slab.clone()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        scaled = chunk.clone()
         for field, factor in self.factors:
             scaled[..., inside(field, columns)] *= factor
         return scaled
 
 
-def _spread(rows: Rows, field: Columns) -> Tensor:
+def _spread(updates: Rows, field: Columns) -> Tensor:
     """Return the median distance between two rows in these columns, which no minority of the rows can set."""
-    gram = rows.map(Only(field)).gram()
+    gram = updates.map(Only(field)).gram()
     squares = gram.diagonal()
     distances = (squares[:, None] + squares - 2 * gram).clamp_min(0).sqrt()
     return distances.sort(1).values[:, len(gram) // 2].median()

@@ -32,14 +32,16 @@ class SignMajority(BaseRule):
         float | None, Field(gt=0, description="step size per coordinate; default: derived from the median update")
     ] = None
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        step = self.step if self.step is not None else float(rows.norms().quantile(0.5)) / max(rows.size, 1) ** 0.5
-        return Aggregation(rows.map(Majority(step)).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        step = (
+            self.step if self.step is not None else float(updates.norms().quantile(0.5)) / max(updates.size, 1) ** 0.5
+        )
+        return Aggregation(updates.map(Majority(step)).collect()[0])
 
 
 @dataclass(frozen=True)
 class Majority:
     step: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab.sign().sum(0, keepdim=True).sign() * self.step
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk.sign().sum(0, keepdim=True).sign() * self.step

@@ -41,15 +41,15 @@ class SignGuard(BaseRule):
     upper: Annotated[float, Field(gt=1, description="largest norm, relative to the median")] = 3.0
     share: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates whose signs are counted")] = 0.1
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        norms = rows.norms().numpy()
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        norms = updates.norms().numpy()
         check_finite(np.isfinite(norms))
         median = float(np.median(norms))
         kept = (norms >= self.lower * median) & (norms <= self.upper * median)
         if len(norms) >= 4:
-            counts = torch.stack(list(rows.map(SignCounts(self.window(context))).each(on_host))).sum(0).numpy()
+            counts = torch.stack(list(updates.map(SignCounts(self.window(context))).each(on_host))).sum(0).numpy()
             kept &= largest_cluster(counts / np.maximum(counts.max(0), 1))
-        return clipped_mean(rows, kept, norms, median)
+        return clipped_mean(updates, kept, norms, median)
 
     def window(self, context: Context) -> Columns:
         """Draw the columns whose signs are counted in this round."""
@@ -61,12 +61,12 @@ class SignGuard(BaseRule):
 
 @dataclass(frozen=True)
 class SignCounts:
-    """Maps slab[n, c] to int64[n, 3], the numbers of positive, zero and negative values inside the window."""
+    """Maps chunk[n, c] to int64[n, 3], the numbers of positive, zero and negative values inside the window."""
 
     window: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        part = slab[:, inside(self.window, columns)]
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        part = chunk[:, inside(self.window, columns)]
         return torch.stack([(part > 0).sum(1), (part == 0).sum(1), (part < 0).sum(1)], dim=1)
 
 

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgen.contracts import Columns, Context, Rows, SlabFunction
+from fedgen.contracts import ChunkFunction, Columns, Context, Rows
 from fedgen.machine.device import on_host
-from fedgen.rows import SLICE, slab_gram
+from fedgen.rows import SLICE, chunk_gram
 from fedgen.streams import Streams
 
 WIDTH = 8192
@@ -25,20 +25,20 @@ def slice_sketch_width(size: int) -> int:
 
 @dataclass(frozen=True)
 class CountSketch:
-    """Maps slab[n, c] to a count sketch [n, min(c, width)], with the same random signs in every round."""
+    """Maps chunk[n, c] to a count sketch [n, min(c, width)], with the same random signs in every round."""
 
     streams: Streams
     width: int
 
     @classmethod
-    def of(cls, rows: Rows, context: Context) -> CountSketch:
+    def of(cls, updates: Rows, context: Context) -> CountSketch:
         """Give the slices of a large model narrower sketches, because the coordinator receives those of all slices."""
-        return cls(context.streams, slice_sketch_width(rows.size))
+        return cls(context.streams, slice_sketch_width(updates.size))
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         first = torch.zeros(1, dtype=torch.int64)
-        uniform = self.streams.uniform("history.sketch", 0, first, slab.shape[1], columns.start)
-        return fold(slab.float() * torch.where(uniform < 0.5, -1.0, 1.0).to(slab.device), self.width)
+        uniform = self.streams.uniform("history.sketch", 0, first, chunk.shape[1], columns.start)
+        return fold(chunk.float() * torch.where(uniform < 0.5, -1.0, 1.0).to(chunk.device), self.width)
 
 
 def fold(values: Tensor, width: int = WIDTH) -> Tensor:
@@ -47,9 +47,9 @@ def fold(values: Tensor, width: int = WIDTH) -> Tensor:
     return values if size <= width else pad(values, (0, -size % width)).unflatten(1, (-1, width)).sum(1)
 
 
-def sketches_and_gram(rows: Rows, sketch: CountSketch) -> tuple[Tensor, Tensor]:
+def sketches_and_gram(updates: Rows, sketch: CountSketch) -> tuple[Tensor, Tensor]:
     """Return the sketches [n, WIDTH] and the Gram matrix float64[n, n] on the host, from one pass over the rows."""
-    parts = list(rows.map(WithGram(sketch)).each(torch.clone))
+    parts = list(updates.map(WithGram(sketch)).each(torch.clone))
     width = 2 * len(parts[0])
     grams = torch.stack([part[:, :width] for part in parts]).view(torch.float64)
     return fold(torch.cat([part[:, width:] for part in parts], dim=1)), grams.sum(0)
@@ -57,13 +57,13 @@ def sketches_and_gram(rows: Rows, sketch: CountSketch) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class WithGram:
-    """Maps slab[n, c] to float32[n, 2 n + w]: the bits of its float64 Gram matrix, followed by its sketch."""
+    """Maps chunk[n, c] to float32[n, 2 n + w]: the bits of its float64 Gram matrix, followed by its sketch."""
 
     sketch: CountSketch
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        gram = slab_gram(slab).contiguous().view(torch.float32)
-        return torch.cat([gram, on_host(self.sketch(slab, columns))], dim=1)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        gram = chunk_gram(chunk).contiguous().view(torch.float32)
+        return torch.cat([gram, on_host(self.sketch(chunk, columns))], dim=1)
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class KnownGram:
     def gram(self) -> Tensor:
         return self.known
 
-    def map(self, function: SlabFunction) -> Rows:
+    def map(self, function: ChunkFunction) -> Rows:
         return self.rows.map(function)
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:

@@ -66,17 +66,17 @@ def _batcher(n: int) -> list[tuple[int, int]]:
     return pairs
 
 
-def reduce_sorted(slab: Tensor, wanted: range, summary: Callable[[Sequence[Any]], Any]) -> Tensor:
-    """Reduce slab[n, c] to [1, c] by `summary` of the order statistics `wanted`, in at least float32."""
-    if slab.device != HOST:
-        ordered = slab.float() if slab.dtype in HALF else slab
+def reduce_sorted(chunk: Tensor, wanted: range, summary: Callable[[Sequence[Any]], Any]) -> Tensor:
+    """Reduce chunk[n, c] to [1, c] by `summary` of the order statistics `wanted`, in at least float32."""
+    if chunk.device != HOST:
+        ordered = chunk.float() if chunk.dtype in HALF else chunk
         lines = ordered.sort(dim=0).values[wanted.start : wanted.stop].unbind()
-        return summary(lines)[None].to(slab.dtype)  # type: ignore[no-any-return]
-    result = torch.empty(1, slab.shape[1], dtype=slab.dtype)
-    for columns in columns_of(slab.shape[1], COLUMNS):
-        part = slab[:, columns]
-        part = part.float() if slab.dtype in HALF else part.contiguous().clone()
-        result[0, columns] = torch.from_numpy(summary(_sort_wires(list(part.numpy()), wanted))).to(slab.dtype)
+        return summary(lines)[None].to(chunk.dtype)  # type: ignore[no-any-return]
+    result = torch.empty(1, chunk.shape[1], dtype=chunk.dtype)
+    for columns in columns_of(chunk.shape[1], COLUMNS):
+        part = chunk[:, columns]
+        part = part.float() if chunk.dtype in HALF else part.contiguous().clone()
+        result[0, columns] = torch.from_numpy(summary(_sort_wires(list(part.numpy()), wanted))).to(chunk.dtype)
     return result
 
 

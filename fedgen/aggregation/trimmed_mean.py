@@ -25,15 +25,15 @@ class TrimmedMean(BaseRule):
     Source: D. Yin et al., arXiv 1803.01498 (2018), definition 2, with beta = f / n.
     """
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(rows.map(Trim(context.f)).collect()[0])
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(updates.map(Trim(context.f)).collect()[0])
 
 
 @dataclass(frozen=True)
 class Trim:
-    """slab[n, c] -> [1, c], the mean of what is left between the f smallest and the f largest."""
+    """chunk[n, c] -> [1, c], the mean of what is left between the f smallest and the f largest."""
 
     f: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return reduce_sorted(slab, range(self.f, len(slab) - self.f), mean_of)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return reduce_sorted(chunk, range(self.f, len(chunk) - self.f), mean_of)

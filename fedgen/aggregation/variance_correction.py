@@ -14,8 +14,8 @@ from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.running_statistics import apply_rule, statistics_to_merge, total_variances
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Aggregation, BatchedMerge, Columns, Context, Diagnostics, Inboxes, Mixed, Rows, Rule
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import Aggregation, BatchedMerge, Columns, Context, Diagnostics, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import HOST, beside, on_host
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
@@ -54,22 +54,22 @@ def rescale(models: Tensor, factors: Array, layout: Layout) -> None:
 
 @dataclass(frozen=True)
 class RowMoments:
-    """Maps slab[n, c] to float64[n, 2 t], the sums and squares of the weight tensors of reference[d] + rows."""
+    """Maps chunk[n, c] to float64[n, 2 t], the sums and squares of the weight tensors of reference[d] + rows."""
 
     reference: Tensor
     layout: Layout
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        values = slab.double() + self.reference[columns].double()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        values = chunk.double() + self.reference[columns].double()
         parts = [inside(self.layout.columns[name][0], columns) for name in self.layout.weights]
         sums = [values[:, part].sum(1) for part in parts]
         squares = [values[:, part].square().sum(1) for part in parts]
         return torch.stack([*sums, *squares], dim=1) if parts else values[:, :0]
 
-    def variances(self, rows: Rows) -> Array:
+    def variances(self, updates: Rows) -> Array:
         """Return the variances float64[n, t] of reference + rows, without gathering the rows."""
         sizes = np.array([prod(self.layout.shapes[name]) for name in self.layout.weights])
-        parts = on_host(rows.map(self).collect()).numpy()
+        parts = on_host(updates.map(self).collect()).numpy()
         moments = parts.reshape(len(parts), parts.shape[1] // max(1, 2 * len(sizes)), 2, len(sizes)).sum(1) / sizes
         measured: Array = np.maximum(moments[:, 1] - moments[:, 0] ** 2, 0)
         return measured
@@ -113,7 +113,7 @@ class VarianceCorrection(RuleWrapper):
     (2024), algorithm 3.  "auto" is our own.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (unless("policy", "auto", "tolerance", "limit"), ONLY_MERGES)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("policy", "auto", "tolerance", "limit"), ONLY_MERGES)
     inner: Rule
     policy: Annotated[
         Literal["auto", "paper"], Field(description="auto: correct only where it helps; otherwise as in the paper")
@@ -136,7 +136,7 @@ class VarianceCorrection(RuleWrapper):
 
         return BatchedMerge(observe, partial(self._merge, inner))
 
-    def _merge(self, inner: BatchedMerge, inboxes: Inboxes) -> Mixed:
+    def _merge(self, inner: BatchedMerge, inboxes: Inboxes) -> MergeResult:
         mixed = inner.merge(inboxes)
         layout, weights = inboxes.layout, inboxes.weights
         own_variances = inboxes.own_seen[VARIANCE].numpy()
@@ -149,27 +149,27 @@ class VarianceCorrection(RuleWrapper):
         if self.policy == "auto" and layout.running:
             mix_running_variances(mixed.models, inboxes.own, inboxes.sent, weights, inboxes.share, layout)
         memory = {**mixed.memory, DRIFT: correction.pop(DRIFT)}
-        return Mixed(mixed.models, memory, mixed.diagnostics | Diagnostics(by_weight=correction))
+        return MergeResult(mixed.models, memory, mixed.diagnostics | Diagnostics(by_weight=correction))
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        inner = apply_rule(self.inner, rows, weights, context)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        inner = apply_rule(self.inner, updates, weights, context)
         if context.share == 0:
             return inner
         reference = context.reference[None]
         layout = context.layout
         model = reference.add(inner.aggregate, alpha=context.share)
-        received = RowMoments(context.reference, layout).variances(rows)
+        received = RowMoments(context.reference, layout).variances(updates)
         if self.policy == "paper" and context.robust and not self.inner.linear:
             received = np.median(received, axis=0, keepdims=True)
         own = variances(reference, layout)
         memory = {name: value[None] for name, value in context.memory.items() if name == DRIFT}
         correction = self._correct(model, own, self._target(received[None], own), _drift(memory, own), layout)
         if self.policy == "auto" and layout.running:
-            own_statistics = context.reference[layout.measured]
-            changes, shares = statistics_to_merge(self.inner, rows, inner, context)
+            own_statistics = context.reference[layout.statistics_slice]
+            changes, shares = statistics_to_merge(self.inner, updates, inner, context)
             sent = changes + own_statistics
             total_variances(
-                model[0, layout.measured], own_statistics, sent, shares, context.share, layout.of_statistics
+                model[0, layout.statistics_slice], own_statistics, sent, shares, context.share, layout.of_statistics
             )
         first = {name: value[0] for name, value in correction.items()}
         return replace(

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, Deviation, strongest
-from fedgen.contracts import Rows, View
+from fedgen.contracts import AttackContext, Rows
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -59,17 +59,17 @@ class ALittleIsEnough(BaseAttack):
                 f"byzantine.attack 'alie': z = {self.z} is fixed and optimize = true searches it; leave one of them out"
             )
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         deviation = Deviation(honest)
-        replacement = Along(honest, 1.0, self._strength(rows, view, deviation), deviation)
-        return rows.map(Replace.of(view, replacement)), view.weights, view.memory
+        replacement = Along(honest, 1.0, self._strength(updates, view, deviation), deviation)
+        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
 
-    def _strength(self, rows: Rows, view: View, deviation: Deviation) -> float:
+    def _strength(self, updates: Rows, view: AttackContext, deviation: Deviation) -> float:
         if self.optimize:
-            return strongest(rows, view, lambda z: (1.0, z), deviation)
+            return strongest(updates, view, lambda z: (1.0, z), deviation)
         return z_max(len(view.byzantine), int(view.byzantine.sum())) if self.z is None else self.z
 
 

@@ -11,9 +11,9 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Facts
+from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.errors import SettingError
 from fedgen.machine.device import on_host
@@ -51,8 +51,8 @@ class Augmented(BaseAttack):
     smooth remainder is written for one period: ours tends to the cat map as m tends to 1.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (unless("transform", "smooth_cat_map", "smoothness"),)
-    facts: Facts
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("transform", "smooth_cat_map", "smoothness"),)
+    facts: RunInfo
     transform: Annotated[
         Literal["lotka_volterra", "cat_map", "smooth_cat_map"], Field(description="how images are warped")
     ] = "lotka_volterra"

@@ -15,7 +15,7 @@ from fedgen.attacks.label_flip import check_class
 from fedgen.attacks.triggers import Patch, Trigger, Words
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.scaling import channel_axis
-from fedgen.contracts import Block, Facts, Rows, View
+from fedgen.contracts import AttackContext, Block, Rows, RunInfo
 from fedgen.contracts.samples import Change, Making
 from fedgen.contracts.targets import TargetKind
 from fedgen.contracts.token_format import TokenFormat
@@ -46,7 +46,7 @@ class Backdoor(BaseAttack):
     >>> import torch
     >>> from fedgen.contracts.targets import Targets
     >>> from fedgen.streams import Streams
-    >>> facts = Facts(1, (1, 2, 3), Targets("classes", 3, ("a", "b", "c")), Streams(0), torch.ones(1))
+    >>> facts = RunInfo(1, (1, 2, 3), Targets("classes", 3, ("a", "b", "c")), Streams(0), torch.ones(1))
     >>> x, y = Backdoor(facts=facts, size=1).triggered(torch.zeros(2, 1, 2, 3), torch.tensor([0, 2]))
     >>> x.tolist(), y.tolist()
     ([[[[0.0, 0.0, 0.0], [0.0, 0.0, 1.0]]]], [0])
@@ -55,7 +55,7 @@ class Backdoor(BaseAttack):
     al., arXiv 1807.00459 (2020), model replacement, with the factor n / eta.
     """
 
-    facts: Facts
+    facts: RunInfo
     target: Annotated[int, Field(ge=0, description="target class of triggered samples")] = 0
     size: Annotated[int, Field(ge=1, description="side length of the trigger, in pixels, columns or tokens")] = 3
     corner: Annotated[
@@ -72,7 +72,7 @@ class Backdoor(BaseAttack):
     raw: Annotated[
         bool, Field(description="write the trigger into the model's input array, even if no real input can have it")
     ] = False
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     label: ClassVar[str] = "backdoor"
 
     def __post_init__(self) -> None:
@@ -111,10 +111,10 @@ class Backdoor(BaseAttack):
         """Return the function that adds the trigger to the training samples chosen[n, m] of a block."""
         return lambda x, _: self.trigger.stamp(x)
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.boost == 1:
-            return rows, view.weights, view.memory
-        return rows.map(Distort.of(view, Scaled(self.boost))), view.weights, view.memory
+            return updates, view.weights, view.memory
+        return updates.map(Distort.of(view, Scaled(self.boost))), view.weights, view.memory
 
     def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples of other classes with the trigger and the target label."""

@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 from torch import Tensor
 
 from fedgen.aggregation.mean import Mean
-from fedgen.contracts import Attack, Block, Columns, Context, Rule, SlabFunction, View
+from fedgen.contracts import Attack, AttackContext, Block, ChunkFunction, Columns, Context, Rule
 from fedgen.machine.device import on_host
 from fedgen.old_names import with_old_names
 from fedgen.rows import LocalRows, inside
@@ -44,43 +44,46 @@ class BaseAttack(Attack):
         trusted = None if root is None else torch.as_tensor(root).to(data)
         tolerated = len(byzantine) if f is None else f
         context = Context.of_rows(data, tolerated, round=round, streams=Streams(seed), root=trusted)
-        view = View(mask, torch.ones(len(data), dtype=torch.float64), context, rule or Mean())
+        view = AttackContext(mask, torch.ones(len(data), dtype=torch.float64), context, rule or Mean())
         return self.corrupt(LocalRows(data), view)[0].collect()
 
 
-def wide(slab: Tensor) -> Tensor:
-    """Cast a slab for arithmetic: floats to at least float32, and integers to float64."""
-    if slab.dtype in (torch.float32, torch.float64):
-        return slab
-    return slab.float() if slab.is_floating_point() else slab.double()
+@with_old_names
+def wide(chunk: Tensor) -> Tensor:
+    """Cast a chunk for arithmetic: floats to at least float32, and integers to float64."""
+    if chunk.dtype in (torch.float32, torch.float64):
+        return chunk
+    return chunk.float() if chunk.is_floating_point() else chunk.double()
 
 
-def carrier(slab: Tensor) -> Tensor:
-    """Cast an integer slab to float64, which can hold Byzantine values until they are sent."""
-    return slab if slab.is_floating_point() else slab.double()
+@with_old_names
+def carrier(chunk: Tensor) -> Tensor:
+    """Cast an integer chunk to float64, which can hold Byzantine values until they are sent."""
+    return chunk if chunk.is_floating_point() else chunk.double()
 
 
 @with_old_names
 @dataclass(frozen=True)
 class Replace:
-    """Replaces the Byzantine rows of a slab by those of replacement(slab), which is [n, c] or [1, c].
+    """Replaces the Byzantine rows of a chunk by those of replacement(chunk), which is [n, c] or [1, c].
 
     The columns `spared` are unchanged: published attacks act on gradients, not on running statistics.
     """
 
     byzantine: Tensor
-    replacement: SlabFunction
+    replacement: ChunkFunction
     spared: Columns = field(default_factory=lambda: slice(0, 0))
 
     @classmethod
-    def of(cls, view: View, replacement: SlabFunction) -> Self:
+    def of(cls, view: AttackContext, replacement: ChunkFunction) -> Self:
         """Build the replacement for an attack on the parameters only."""
-        return cls(view.byzantine, replacement, view.context.layout.measured)
+        return cls(view.byzantine, replacement, view.context.layout.statistics_slice)
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        honest = carrier(slab)
+    @with_old_names
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        honest = carrier(chunk)
         sent = torch.where(
-            self.byzantine[:, None].to(slab.device), self.replacement(wide(slab), columns).to(honest), honest
+            self.byzantine[:, None].to(chunk.device), self.replacement(wide(chunk), columns).to(honest), honest
         )
         return self._restore_spared(sent, honest, columns)
 
@@ -94,13 +97,14 @@ class Replace:
 @with_old_names
 @dataclass(frozen=True)
 class Distort(Replace):
-    """slab -> the slab with the k Byzantine rows replaced by replacement(those rows), which may be [k, c] or [1, c]."""
+    """Replaces the k Byzantine rows of a chunk by replacement(those rows), which may be [k, c] or [1, c]."""
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        honest = carrier(slab)
+    @with_old_names
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        honest = carrier(chunk)
         sent = honest.clone()
-        byzantine = self.byzantine.to(slab.device)
-        sent[byzantine] = self.replacement(wide(slab[byzantine]), columns).to(sent)
+        byzantine = self.byzantine.to(chunk.device)
+        sent[byzantine] = self.replacement(wide(chunk[byzantine]), columns).to(sent)
         return self._restore_spared(sent, honest, columns)
 
 
@@ -108,8 +112,9 @@ class Distort(Replace):
 class Scaled:
     factor: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return self.factor * slab
+    @with_old_names
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return self.factor * chunk
 
 
 @dataclass(frozen=True)
@@ -122,7 +127,7 @@ class Draws:
     clients: Tensor
 
     @classmethod
-    def of(cls, view: View, purpose: str) -> Draws:
+    def of(cls, view: AttackContext, purpose: str) -> Draws:
         only = "" if view.receiver is None else f".to.{view.receiver}"
         return cls(
             view.context.streams, f"attack.{purpose}{only}", view.context.round, view.context.clients[view.byzantine]

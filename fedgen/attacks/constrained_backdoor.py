@@ -13,8 +13,8 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Draws, Replace, wide
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Columns, Rows, View
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.rows import Combine
@@ -42,7 +42,7 @@ class ConstrainedBackdoor(Backdoor):
     follows the noise masks of H. Li et al., 3DFed, IEEE S&P 2023. Both optimise a loss; here the update is projected.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (unless("optimize", False, "radius", "noise", "boost"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("optimize", False, "radius", "noise", "boost"),)
     radius: Annotated[
         float, Field(gt=0, description="largest distance from the honest mean, relative to the honest median")
     ] = 1.0
@@ -53,20 +53,20 @@ class ConstrainedBackdoor(Backdoor):
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "constrained_backdoor"
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if view.byzantine.all() or not view.byzantine.any():
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         noisy = WithNoise(Draws.of(view, "constrained_backdoor"))
-        basis = without_statistics(rows.map(noisy), view.context.layout)
+        basis = without_statistics(updates.map(noisy), view.context.layout)
         spread = HonestSpread(basis.gram(), view.byzantine)
         if not self.optimize:
             mixture = spread.mixture(self.radius, self.noise, self.boost)
         elif len(view.byzantine) < view.rule.minimum(view.context.f):  # the round will be skipped
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         else:
             candidates = (spread.mixture(radius, noise, torch.inf) for radius, noise in product(RADII, NOISES))
             mixture = _most_effective(list(candidates), basis, spread, view)
-        return rows.map(Replace.of(view, NoisyMixture(noisy, mixture))), view.weights, view.memory
+        return updates.map(Replace.of(view, NoisyMixture(noisy, mixture))), view.weights, view.memory
 
 
 class HonestSpread:
@@ -96,7 +96,7 @@ class HonestSpread:
         return vectors * torch.where(norms > 0, (length / norms).clamp_max(largest_factor), 0.0)
 
 
-def _most_effective(candidates: list[Tensor], basis: Rows, spread: HonestSpread, view: View) -> Tensor:
+def _most_effective(candidates: list[Tensor], basis: Rows, spread: HonestSpread, view: AttackContext) -> Tensor:
     """Return the mixture whose aggregate has the largest inner product with the attackers' mean deviation."""
     direction = spread.deviations.mean(0)
     gram_weights = view.rule.gram_weights()
@@ -118,21 +118,21 @@ def _most_effective(candidates: list[Tensor], basis: Rows, spread: HonestSpread,
 
 @dataclass(frozen=True)
 class WithNoise:
-    """Maps slab[n, c] to [n + k, c] by appending uniform noise of each attacker."""
+    """Maps chunk[n, c] to [n + k, c] by appending uniform noise of each attacker."""
 
     draws: Draws
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        rows = wide(slab)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        rows = wide(chunk)
         return torch.cat([rows, (self.draws.uniform(columns) - 0.5).to(rows)])
 
 
 @dataclass(frozen=True)
 class NoisyMixture:
-    """Maps slab[n, c] to mixture[n, n + k] @ (the slab with noise), computed in float64."""
+    """Maps chunk[n, c] to mixture[n, n + k] @ (the chunk with noise), computed in float64."""
 
     noisy: WithNoise
     mixture: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return self.mixture.to(slab.device) @ self.noisy(slab, columns).double()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return self.mixture.to(chunk.device) @ self.noisy(chunk, columns).double()

@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -37,19 +37,19 @@ class Dissensus(BaseAttack):
     epsilon: Annotated[float, Field(gt=0, description="1 cancels the honest updates, more reverses them")] = 1.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         shares = view.weights.where(~view.byzantine, 0) / view.weights[view.byzantine].sum()
-        return rows.map(Replace.of(view, Against(self.epsilon * shares))), view.weights, view.memory
+        return updates.map(Replace.of(view, Against(self.epsilon * shares))), view.weights, view.memory
 
 
 @dataclass(frozen=True)
 class Against:
-    """slab[n, c] -> [1, c]: minus the rows' sum with shares[n], added one by one: no column's bits depend on others."""
+    """chunk[n, c] -> [1, c]: -shares[n] @ chunk, added row by row, so that no column's bits depend on others."""
 
     shares: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        total = torch.zeros_like(slab[0])
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        total = torch.zeros_like(chunk[0])
         for place in self.shares.nonzero().flatten().tolist():
-            total.sub_(slab[place], alpha=float(self.shares[place]))
+            total.sub_(chunk[place], alpha=float(self.shares[place]))
         return total[None]

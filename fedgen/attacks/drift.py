@@ -12,7 +12,7 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.omniscient import Along, RowGeometry
 from fedgen.attacks.projected_backdoor import ToUpdates
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -40,22 +40,22 @@ class Drift(BaseAttack):
     window: Annotated[int, Field(ge=1, description="number of rounds over which the honest mean is averaged")] = 30
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
-        parameters = without_statistics(rows, view.context.layout)
+            return updates, view.weights, view.memory
+        parameters = without_statistics(updates, view.context.layout)
         geometry = RowGeometry.of(parameters, honest)
         spread = float(geometry.squares(geometry.mean).mean().sqrt())
         mean = parameters.map(ToUpdates(None)).map(Along(honest, 1.0, 0.0)).collect()[0]
         trend = view.memory.get(TREND, mean).lerp(mean, 1 / min(max(view.context.round, 0) + 1, self.window))
         offset = trend * (-self.strength * spread / max(float(trend.norm()), 1e-30))
-        return rows.map(Distort(view.byzantine, Shifted(offset))), view.weights, {TREND: trend}
+        return updates.map(Distort(view.byzantine, Shifted(offset))), view.weights, {TREND: trend}
 
 
 @dataclass(frozen=True)
 class Shifted:
     offset: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab + self.offset[columns].to(slab)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk + self.offset[columns].to(chunk)

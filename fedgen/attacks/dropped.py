@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -31,9 +31,9 @@ class Dropped(BaseAttack):
 
     share: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates set to 0")] = 0.1
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = Drop(Draws.of(view, "dropped"), self.share)
-        return rows.map(Distort.of(view, replacement)), view.weights, view.memory
+        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
 
 
 @dataclass(frozen=True)
@@ -41,5 +41,5 @@ class Drop:
     draws: Draws
     share: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab.masked_fill((self.draws.uniform(columns) < self.share).to(slab.device), 0.0)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk.masked_fill((self.draws.uniform(columns) < self.share).to(chunk.device), 0.0)

@@ -15,7 +15,7 @@ from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Draws, Replace
 from fedgen.attacks.omniscient import Along, MeanSign, RowGeometry, honest_mean
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -43,13 +43,13 @@ class FangKrum(BaseAttack):
     least: Annotated[float, Field(gt=0, description="smallest lambda that is tried")] = 1e-5
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         sign = MeanSign(honest)
-        size = self._size(RowGeometry.of(without_statistics(rows, view.context.layout), honest, sign), rows.size)
-        return rows.map(Replace.of(view, Along(honest, 0.0, -size, sign))), view.weights, view.memory
+        size = self._size(RowGeometry.of(without_statistics(updates, view.context.layout), honest, sign), updates.size)
+        return updates.map(Replace.of(view, Along(honest, 0.0, -size, sign))), view.weights, view.memory
 
     def _size(self, geometry: RowGeometry, d: int) -> float:
         """Search for the magnitude lambda."""
@@ -90,29 +90,29 @@ class FangTrimmedMean(BaseAttack):
     b: Annotated[float, Field(gt=1, description="how far beyond the extreme, as a factor")] = 2.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         replacement = Beyond(view.byzantine, self.b, Draws.of(view, "fang_trimmed_mean"))
-        return rows.map(Replace.of(view, replacement)), view.weights, view.memory
+        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
 
 
 @dataclass(frozen=True)
 class Beyond:
-    """slab[n, c] -> [n, c]: the Byzantine rows beyond the honest extremes."""
+    """chunk[n, c] -> [n, c]: the Byzantine rows beyond the honest extremes."""
 
     byzantine: Tensor
     b: float
     draws: Draws
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        byzantine = self.byzantine.to(slab.device)
-        honest = slab[~byzantine]
-        sign = honest_mean(slab, ~self.byzantine)[0].sign()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        byzantine = self.byzantine.to(chunk.device)
+        honest = chunk[~byzantine]
+        sign = honest_mean(chunk, ~self.byzantine)[0].sign()
         extreme = torch.where(sign > 0, honest.amin(0), honest.amax(0))
         stretch = torch.where(extreme * sign > 0, 1 / self.b, self.b)
-        reach = (stretch - 1) * extreme * self.draws.uniform(columns).to(slab)
-        sent = torch.zeros_like(slab)
+        reach = (stretch - 1) * extreme * self.draws.uniform(columns).to(chunk)
+        sent = torch.zeros_like(chunk)
         sent[byzantine] = torch.where(sign == 0, 0.0, extreme + reach)
         return sent

@@ -10,7 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -31,8 +31,8 @@ class Constant(BaseAttack):
 
     value: Annotated[float, Field(allow_inf_nan=False, description="value of every coordinate")] = 1.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        return rows.map(Distort.of(view, Fill(self.value))), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(view, Fill(self.value))), view.weights, view.memory
 
 
 @register("attack", "zeros")
@@ -49,13 +49,13 @@ class Zeros(BaseAttack):
     Source: L. Li et al., RSA, arXiv 1811.03761 (2019), section 5, with the value 0.
     """
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        return rows.map(Distort.of(view, Fill(0.0))), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(view, Fill(0.0))), view.weights, view.memory
 
 
 @dataclass(frozen=True)
 class Fill:
     value: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return torch.full_like(slab, self.value)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return torch.full_like(chunk, self.value)

@@ -10,8 +10,8 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Columns, Rows, View
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.settings.idle import without
@@ -43,13 +43,13 @@ class FreeRider(BaseAttack):
     simulation still trains a free rider, and discards the result.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("noise", "decay"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("noise", "decay"),)
     update: Annotated[Literal["last", "zeros"], Field(description="update to which the noise is added")] = "last"
     noise: Annotated[float, Field(ge=0, description="standard deviation of the noise in round 0")] = 0.0
     decay: Annotated[float, Field(ge=0, description="exponent with which the noise decays over the rounds")] = 0.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         known = view.memory.get(REFERENCE, view.context.reference)
         now = view.context.reference
         if view.start is not None:
@@ -58,17 +58,17 @@ class FreeRider(BaseAttack):
             step = now - known if self.update == "last" else torch.zeros_like(now)
         noise = self.noise * (view.context.round + 1) ** -self.decay
         replacement = FakeUpdate(step, noise, Draws.of(view, "free_rider"))
-        return rows.map(Distort.of(view, replacement)), view.weights, {REFERENCE: now}
+        return updates.map(Distort.of(view, replacement)), view.weights, {REFERENCE: now}
 
 
 @dataclass(frozen=True)
 class FakeUpdate:
-    """slab[k, c] -> step[c] or [k, c] + noise * N(0, 1)."""
+    """chunk[k, c] -> step[c] or [k, c] + noise * N(0, 1)."""
 
     step: Tensor
     noise: float
     draws: Draws
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        same = self.step[..., columns].expand(slab.shape).to(slab.dtype)
-        return same + self.noise * self.draws.normal(columns).to(slab.device) if self.noise else same
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        same = self.step[..., columns].expand(chunk.shape).to(chunk.dtype)
+        return same + self.noise * self.draws.normal(columns).to(chunk.device) if self.noise else same

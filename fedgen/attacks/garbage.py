@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.fixed import Fill
-from fedgen.contracts import Rows, View
+from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -39,7 +39,7 @@ class Garbage(BaseAttack):
         Field(description="what is sent"),
     ] = "nan"
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.kind in WEIGHTS:
-            return rows, torch.where(view.byzantine, WEIGHTS[self.kind], view.weights), view.memory
-        return rows.map(Distort(view.byzantine, Fill(NUMBERS[self.kind]))), view.weights, view.memory
+            return updates, torch.where(view.byzantine, WEIGHTS[self.kind], view.weights), view.memory
+        return updates.map(Distort(view.byzantine, Fill(NUMBERS[self.kind]))), view.weights, view.memory

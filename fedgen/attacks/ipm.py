@@ -10,8 +10,8 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, strongest
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Rows, View
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.settings.idle import unless
@@ -37,16 +37,16 @@ class InnerProductManipulation(BaseAttack):
     Y. Allouah et al., arXiv 2302.01772 (2023), experiments.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (unless("optimize", False, "epsilon"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("optimize", False, "epsilon"),)
     epsilon: Annotated[float, Field(gt=0, description="factor of the honest mean")] = 2.0
     optimize: Annotated[
         bool, Field(description="instead, search for the epsilon that displaces the aggregate of the chosen rule most")
     ] = False
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
-        epsilon = strongest(rows, view, lambda factor: (-factor, 0.0)) if self.optimize else self.epsilon
-        return rows.map(Replace.of(view, Along(honest, -epsilon, 0.0))), view.weights, view.memory
+            return updates, view.weights, view.memory
+        epsilon = strongest(updates, view, lambda factor: (-factor, 0.0)) if self.optimize else self.epsilon
+        return updates.map(Replace.of(view, Along(honest, -epsilon, 0.0))), view.weights, view.memory

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack
-from fedgen.contracts import Block, Facts
+from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
@@ -40,10 +40,10 @@ class LabelFlip(BaseAttack):
     M. Fang et al., arXiv 1911.11815 (2020), experiments.
     """
 
-    facts: Facts
+    facts: RunInfo
     source: Annotated[int | None, Field(ge=0, description="class that is relabelled; default: all classes")] = None
     target: Annotated[int | None, Field(ge=0, description="new label of `source`")] = None
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def __post_init__(self) -> None:
         if (self.source is None) != (self.target is None):

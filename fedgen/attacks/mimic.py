@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import RowGeometry
-from fedgen.contracts import Columns, Facts, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows, RunInfo
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -41,7 +41,7 @@ class Mimic(BaseAttack):
     tracked over the rounds of a warm-up; here it is that of the round in which v is chosen.
     """
 
-    facts: Facts | None = None
+    facts: RunInfo | None = None
     client: Annotated[int | None, Field(ge=0, description="client to copy; default: chosen automatically")] = None
     omniscient: ClassVar[bool] = True
 
@@ -52,17 +52,17 @@ class Mimic(BaseAttack):
                 "numbered from 0"
             )
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
+            return updates, view.weights, view.memory
         place = self._victim_row(view, honest)
         if place is None:
-            place = farthest(without_statistics(rows, view.context.layout), honest)
+            place = farthest(without_statistics(updates, view.context.layout), honest)
         memory = {VICTIM: view.context.clients[place].reshape(1)}
-        return rows.map(Replace.of(view, CopyRow(place))), view.weights, memory
+        return updates.map(Replace.of(view, CopyRow(place))), view.weights, memory
 
-    def _victim_row(self, view: View, honest: Tensor) -> int | None:
+    def _victim_row(self, view: AttackContext, honest: Tensor) -> int | None:
         """Return the row of the client to copy, or None if it is absent or Byzantine."""
         known = view.memory.get(VICTIM)
         client = self.client if known is None or self.client is not None else int(known)
@@ -72,9 +72,9 @@ class Mimic(BaseAttack):
         return int(found[0]) if len(found) else None
 
 
-def farthest(rows: Rows, honest: Tensor) -> int:
+def farthest(updates: Rows, honest: Tensor) -> int:
     """Return the honest row that lies farthest from their mean along their principal direction."""
-    distances = RowGeometry.of(rows, honest).distances()
+    distances = RowGeometry.of(updates, honest).distances()
     centred = distances - distances.mean(0) - distances.mean(1, keepdim=True) + distances.mean()
     direction = torch.linalg.eigh(-centred / 2).eigenvectors[:, -1]
     return int(honest.nonzero().flatten()[direction.abs().argmax()])
@@ -84,5 +84,5 @@ def farthest(rows: Rows, honest: Tensor) -> int:
 class CopyRow:
     place: int
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab[self.place][None]
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk[self.place][None]

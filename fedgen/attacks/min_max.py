@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, Deviation, MeanSign, RowGeometry
-from fedgen.contracts import Rows, SlabFunction, View
+from fedgen.contracts import AttackContext, ChunkFunction, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -39,17 +39,17 @@ class BoundedAttack(BaseAttack):
         |mean + gamma p - g_i|^2 = excess[h] + 2 gamma linear_terms[h] + gamma^2 square, with square > 0.
         """
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
-        statistics: dict[str, SlabFunction | None] = {"unit": None, "std": Deviation(honest), "sign": MeanSign(honest)}
+            return updates, view.weights, view.memory
+        statistics: dict[str, ChunkFunction | None] = {"unit": None, "std": Deviation(honest), "sign": MeanSign(honest)}
         statistic = statistics[self.perturbation]
         along, across = self._sent_factors(
-            RowGeometry.of(without_statistics(rows, view.context.layout), honest, statistic), statistic is None
+            RowGeometry.of(without_statistics(updates, view.context.layout), honest, statistic), statistic is None
         )
         replacement = Along(honest, along, across, statistic)
-        return rows.map(Replace.of(view, replacement)), view.weights, view.memory
+        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
 
     def _sent_factors(self, geometry: RowGeometry, unit: bool) -> tuple[float, float]:
         """Return the coefficients (along, across) of the mean and of the statistic row."""

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -31,9 +31,9 @@ class Gaussian(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="standard deviation of every coordinate")] = 1.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = GaussianNoise(Draws.of(view, "gaussian"), self.scale)
-        return rows.map(Distort.of(view, replacement)), view.weights, view.memory
+        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
 
 
 @register("attack", "uniform")
@@ -61,9 +61,9 @@ class Uniform(BaseAttack):
                 f"byzantine.attack 'uniform': low = {self.low} must be less than high = {self.high}; swap them"
             )
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = UniformNoise(Draws.of(view, "uniform"), self.low, self.high)
-        return rows.map(Distort.of(view, replacement)), view.weights, view.memory
+        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class GaussianNoise:
     draws: Draws
     scale: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         return self.scale * self.draws.normal(columns)
 
 
@@ -81,5 +81,5 @@ class UniformNoise:
     low: float
     high: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         return self.low + (self.high - self.low) * self.draws.uniform(columns)

@@ -13,31 +13,31 @@ from torch import Tensor
 from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.base import Replace, wide
-from fedgen.contracts import Columns, Rows, SlabFunction, View
+from fedgen.contracts import AttackContext, ChunkFunction, Columns, Rows
 
 
-def honest_mean(slab: Tensor, honest: Tensor) -> Tensor:
-    """Average the honest rows of slab[n, c] to [1, c], one by one, so that the bits do not depend on the slicing."""
-    total = torch.zeros_like(slab[0])
-    for row in _honest_rows(slab, honest):
+def honest_mean(chunk: Tensor, honest: Tensor) -> Tensor:
+    """Average the honest rows of chunk[n, c] to [1, c], one by one, so that the bits do not depend on the slicing."""
+    total = torch.zeros_like(chunk[0])
+    for row in _honest_rows(chunk, honest):
         total += row
     return (total / honest.sum())[None]
 
 
-def _honest_rows(slab: Tensor, honest: Tensor) -> list[Tensor]:
-    return [slab[place] for place in honest.nonzero().flatten().tolist()]
+def _honest_rows(chunk: Tensor, honest: Tensor) -> list[Tensor]:
+    return [chunk[place] for place in honest.nonzero().flatten().tolist()]
 
 
 @dataclass(frozen=True)
 class Deviation:
-    """Maps slab[n, c] to the honest rows' population standard deviation [1, c]; ten times as fast as torch.std."""
+    """Maps chunk[n, c] to the honest rows' population standard deviation [1, c]; ten times as fast as torch.std."""
 
     honest: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        mean = honest_mean(slab, self.honest)[0]
-        total = torch.zeros_like(slab[0])
-        for row in _honest_rows(slab, self.honest):
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        mean = honest_mean(chunk, self.honest)[0]
+        total = torch.zeros_like(chunk[0])
+        for row in _honest_rows(chunk, self.honest):
             apart = row - mean
             total.addcmul_(apart, apart)
         return (total / self.honest.sum()).sqrt()[None]
@@ -45,37 +45,37 @@ class Deviation:
 
 @dataclass(frozen=True)
 class MeanSign:
-    """slab[n, c] -> [1, c]: the sign of their mean."""
+    """chunk[n, c] -> [1, c]: the sign of their mean."""
 
     honest: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return honest_mean(slab, self.honest).sign()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return honest_mean(chunk, self.honest).sign()
 
 
 @dataclass(frozen=True)
 class AppendStatistic:
-    """slab[n, c] -> [n + 1, c]: with one more row, statistic(slab)."""
+    """chunk[n, c] -> [n + 1, c]: with one more row, statistic(chunk)."""
 
-    statistic: SlabFunction
+    statistic: ChunkFunction
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        rows = wide(slab)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        rows = wide(chunk)
         return torch.cat([rows, self.statistic(rows, columns)])
 
 
 @dataclass(frozen=True)
 class Along:
-    """slab[n, c] -> [1, c]: along * mean + across * statistic of the honest rows."""
+    """chunk[n, c] -> [1, c]: along * mean + across * statistic of the honest rows."""
 
     honest: Tensor
     along: float
     across: float
-    statistic: SlabFunction | None = None
+    statistic: ChunkFunction | None = None
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        replacement = self.along * honest_mean(slab, self.honest)
-        return replacement if self.statistic is None else replacement + self.across * self.statistic(slab, columns)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        replacement = self.along * honest_mean(chunk, self.honest)
+        return replacement if self.statistic is None else replacement + self.across * self.statistic(chunk, columns)
 
 
 @dataclass(frozen=True)
@@ -86,8 +86,8 @@ class RowGeometry:
     honest: Tensor
 
     @classmethod
-    def of(cls, rows: Rows, honest: Tensor, statistic: SlabFunction | None = None) -> RowGeometry:
-        return cls((rows if statistic is None else rows.map(AppendStatistic(statistic))).gram(), honest)
+    def of(cls, updates: Rows, honest: Tensor, statistic: ChunkFunction | None = None) -> RowGeometry:
+        return cls((updates if statistic is None else updates.map(AppendStatistic(statistic))).gram(), honest)
 
     @property
     def mean(self) -> Tensor:
@@ -137,16 +137,18 @@ Strengthened = Callable[[float], tuple[float, float]]
 """strength -> (along, across): the Byzantine row is along * mean + across * statistic."""
 
 
-def strongest(rows: Rows, view: View, replacement: Strengthened, statistic: SlabFunction | None = None) -> float:
+def strongest(
+    updates: Rows, view: AttackContext, replacement: Strengthened, statistic: ChunkFunction | None = None
+) -> float:
     """Return the strength that moves the rule's aggregate farthest from the honest mean; one pass for a Gram rule."""
     honest = ~view.byzantine
-    rows = without_statistics(rows, view.context.layout)
+    updates = without_statistics(updates, view.context.layout)
     rule, context = view.rule, view.context
     if len(honest) < rule.minimum(view.context.f):
         return 1.0  # the round will be skipped
     gram_weights = rule.gram_weights()
     if gram_weights is not None:
-        geometry = RowGeometry.of(rows, honest, statistic)
+        geometry = RowGeometry.of(updates, honest, statistic)
         mean = geometry.mean
         other = torch.zeros_like(mean) if statistic is None else geometry.statistic
 
@@ -157,10 +159,10 @@ def strongest(rows: Rows, view: View, replacement: Strengthened, statistic: Slab
             away = geometry.aggregate(coefficients, row) - mean
             return geometry.inner(away, away)
     else:
-        centre = rows.map(Along(honest, 1.0, 0.0)).collect()[0].double()
+        centre = updates.map(Along(honest, 1.0, 0.0)).collect()[0].double()
 
         def displacement(strength: float) -> float:
-            sent = rows.map(Replace.of(view, Along(honest, *replacement(strength), statistic)))
+            sent = updates.map(Replace.of(view, Along(honest, *replacement(strength), statistic)))
             aggregate = aggregate_by_rule(rule, sent, view.weights, context).aggregate
             return float((aggregate.double() - centre).square().sum())
 

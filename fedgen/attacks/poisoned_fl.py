@@ -15,7 +15,7 @@ from fedgen.attacks.base import BaseAttack, Distort, Draws
 from fedgen.attacks.free_rider import FakeUpdate
 from fedgen.attacks.omniscient import Along
 from fedgen.attacks.projected_backdoor import ToUpdates
-from fedgen.contracts import Rows, View
+from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -46,29 +46,29 @@ class PoisonedFL(BaseAttack):
     window: Annotated[int, Field(ge=1, description="rounds between two tests of the attack's success")] = 50
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         context, memory = view.context, view.memory
         if not view.byzantine.any():
-            return rows, view.weights, memory
+            return updates, view.weights, memory
         start = None if view.start is None else view.start[view.byzantine]
         model = context.reference if start is None else start.mean(0)
-        signs = context.streams.uniform("attack.poisoned_fl", 0, torch.tensor([0]), rows.size)[0].sub(0.5).sign()
-        signs[context.layout.measured] = 0
+        signs = context.streams.uniform("attack.poisoned_fl", 0, torch.tensor([0]), updates.size)[0].sub(0.5).sign()
+        signs[context.layout.statistics_slice] = 0
         signs = signs.to(model.device)
         change = torch.zeros_like(model)
         if memory:
             change = (model - memory["model"]) / max(1, context.round - int(memory["round"]))
         if not (change * signs).any():
-            change = rows.map(ToUpdates(view.start)).map(Along(view.byzantine, 1.0, 0.0)).collect()[0]
+            change = updates.map(ToUpdates(view.start)).map(Along(view.byzantine, 1.0, 0.0)).collect()[0]
         change = change * signs.abs()
         test = self._test_success(model, signs, view)
         sizes = (change - change.norm() * _unit(memory["update"]) if memory else change).abs()
         update = float(test["scale"]) * change.norm() * signs * _unit(sizes)
         replacement = FakeUpdate(update if start is None else start + update, 0.0, Draws.of(view, "poisoned_fl"))
         memory = {"model": model, "round": torch.tensor([context.round]), "update": update, **test}
-        return rows.map(Distort.of(view, replacement)), view.weights, memory
+        return updates.map(Distort.of(view, replacement)), view.weights, memory
 
-    def _test_success(self, model: Tensor, signs: Tensor, view: View) -> Tensors:
+    def _test_success(self, model: Tensor, signs: Tensor, view: AttackContext) -> Tensors:
         """Return c, and the model and round of the last test, after the test of this round if one is due."""
         memory, round = view.memory, view.context.round
         scale = float(memory["scale"]) if memory else self.scale

@@ -13,7 +13,7 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.omniscient import Along
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -38,17 +38,17 @@ class ProjectedBackdoor(Backdoor):
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "pgd_backdoor"
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
-        updates = without_statistics(rows.map(ToUpdates(view.start)), view.context.layout)
-        allowed = self.allowed_columns(updates, view)
-        norms = (updates if allowed is None else updates.map(Masked(view.byzantine, allowed))).norms()
+        changes = without_statistics(updates.map(ToUpdates(view.start)), view.context.layout)
+        allowed = self.allowed_columns(changes, view)
+        norms = (changes if allowed is None else changes.map(Masked(view.byzantine, allowed))).norms()
         radius = self.radius or (float(norms[honest].quantile(0.5)) if honest.any() else torch.inf)
         factors = torch.where(self.boost * norms > radius, radius / norms, self.boost)
         replacement = Projected(view.start, factors, allowed)
-        return rows.map(Replace.of(view, replacement)), view.weights, view.memory
+        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
 
-    def allowed_columns(self, updates: Rows, view: View) -> Tensor | None:
+    def allowed_columns(self, updates: Rows, view: AttackContext) -> Tensor | None:
         """Return bool[d], the coordinates that the attackers may change, or None for all."""
         return None
 
@@ -71,7 +71,7 @@ class Neurotoxin(ProjectedBackdoor):
     avoided: Annotated[float, Field(gt=0, lt=1, description="fraction of the coordinates that are left alone")] = 0.05
     label: ClassVar[str] = "neurotoxin"
 
-    def allowed_columns(self, updates: Rows, view: View) -> Tensor | None:
+    def allowed_columns(self, updates: Rows, view: AttackContext) -> Tensor | None:
         honest, layout = ~view.byzantine, view.context.layout
         if not honest.any():
             return None
@@ -82,35 +82,35 @@ class Neurotoxin(ProjectedBackdoor):
 
 @dataclass(frozen=True)
 class ToUpdates:
-    """Maps slab[n, c] to updates, by subtracting start[n, d] if the rows are models."""
+    """Maps chunk[n, c] to updates, by subtracting start[n, d] if the rows are models."""
 
     start: Tensor | None
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return wide(slab) if self.start is None else wide(slab) - self.start[:, columns].to(slab.device)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return wide(chunk) if self.start is None else wide(chunk) - self.start[:, columns].to(chunk.device)
 
 
 @dataclass(frozen=True)
 class Masked:
-    """Maps slab[n, c] to the slab whose Byzantine rows are zero outside allowed[d]."""
+    """Maps chunk[n, c] to the chunk whose Byzantine rows are zero outside allowed[d]."""
 
     byzantine: Tensor
     allowed: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return slab * (self.allowed[columns].to(slab.device) | ~self.byzantine[:, None].to(slab.device))
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return chunk * (self.allowed[columns].to(chunk.device) | ~self.byzantine[:, None].to(chunk.device))
 
 
 @dataclass(frozen=True)
 class Projected:
-    """Maps slab[n, c] to the rows whose updates are multiplied by factors[n] and are zero outside allowed[d]."""
+    """Maps chunk[n, c] to the rows whose updates are multiplied by factors[n] and are zero outside allowed[d]."""
 
     start: Tensor | None
     factors: Tensor
     allowed: Tensor | None
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        updates = ToUpdates(self.start)(slab, columns) * self.factors[:, None].to(slab)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        updates = ToUpdates(self.start)(chunk, columns) * self.factors[:, None].to(chunk)
         if self.allowed is not None:
-            updates = updates * self.allowed[columns].to(slab.device)
-        return updates if self.start is None else updates + self.start[:, columns].to(slab.device)
+            updates = updates * self.allowed[columns].to(chunk.device)
+        return updates if self.start is None else updates + self.start[:, columns].to(chunk.device)

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Scaled
-from fedgen.contracts import Rows, View
+from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -30,8 +30,8 @@ class SignFlip(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="factor of the flipped update")] = 1.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        return rows.map(Distort.of(view, Scaled(-self.scale))), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(view, Scaled(-self.scale))), view.weights, view.memory
 
 
 @register("attack", "scaling")
@@ -50,5 +50,5 @@ class Scaling(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="factor of the update")] = 30.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        return rows.map(Distort.of(view, Scaled(self.scale))), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(view, Scaled(self.scale))), view.weights, view.memory

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.rows import inside
@@ -28,19 +28,19 @@ class FalseStatistics(BaseAttack):
 
     scale: Annotated[float, Field(allow_inf_nan=False, description="factor of the statistics that are sent")] = -100.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
-        replacement = ScaledPart(self.scale, view.context.layout.measured)
-        return rows.map(Distort(view.byzantine, replacement)), view.weights, view.memory
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        replacement = ScaledPart(self.scale, view.context.layout.statistics_slice)
+        return updates.map(Distort(view.byzantine, replacement)), view.weights, view.memory
 
 
 @dataclass(frozen=True)
 class ScaledPart:
-    """slab[k, c] -> the slab with some columns of the row multiplied."""
+    """chunk[k, c] -> the chunk with some columns of the row multiplied."""
 
     factor: float
     part: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        scaled = slab.clone()
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        scaled = chunk.clone()
         scaled[:, inside(self.part, columns)] *= self.factor
         return scaled

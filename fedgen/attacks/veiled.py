@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Draws, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
-from fedgen.contracts import Columns, Rows, View
+from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 
@@ -51,23 +51,23 @@ class Veiled(BaseAttack):
     ] = False
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~view.byzantine
         if not honest.any():
-            return rows, view.weights, view.memory
-        geometry = RowGeometry.of(without_statistics(rows, view.context.layout), honest)
+            return updates, view.weights, view.memory
+        geometry = RowGeometry.of(without_statistics(updates, view.context.layout), honest)
         length = sqrt(max(geometry.inner(geometry.mean, geometry.mean), 0.0))
         distance = sqrt(float(geometry.squares(geometry.mean).mean()))
         strength, shared = (
             self._search_strength(geometry, length, distance, view) if length else (self.strength, self.shared)
         )
         push = strength * distance * sqrt(shared) / length if length else 0.0
-        veil = strength * distance * sqrt((1 - shared) / rows.size)
+        veil = strength * distance * sqrt((1 - shared) / updates.size)
         replacement = Pushed(honest, 1 - push, veil, Draws.of(view, "veiled"))
-        return rows.map(Replace.of(view, replacement)), view.weights, view.memory
+        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
 
     def _search_strength(
-        self, geometry: RowGeometry, length: float, distance: float, view: View
+        self, geometry: RowGeometry, length: float, distance: float, view: AttackContext
     ) -> tuple[float, float]:
         """Search (strength, shared) on inner products, taking the attackers' noise to be orthogonal."""
         coefficients_of = view.rule.gram_weights()
@@ -89,14 +89,14 @@ class Veiled(BaseAttack):
 
 @dataclass(frozen=True)
 class Pushed:
-    """slab[n, c] -> [n, c]: `along` times the honest mean, and noise of that size in the rows of the attackers."""
+    """chunk[n, c] -> [n, c]: `along` times the honest mean, and noise of that size in the rows of the attackers."""
 
     honest: Tensor
     along: float
     veil: float
     draws: Draws
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        pushed = (self.along * honest_mean(slab, self.honest)).repeat(len(slab), 1)
-        pushed[~self.honest.to(slab.device)] += self.veil * self.draws.normal(columns).to(pushed)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        pushed = (self.along * honest_mean(chunk, self.honest)).repeat(len(chunk), 1)
+        pushed[~self.honest.to(chunk.device)] += self.veil * self.draws.normal(columns).to(pushed)
         return pushed

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from fedgen.old_names import old_functions
 
 
 def _always(values: Any) -> bool:
@@ -13,13 +15,13 @@ def _always(values: Any) -> bool:
 
 
 @dataclass(frozen=True)
-class Idle:
+class NoEffect:
     """Settings that have no effect if `when(values)` holds; an error if `refused`, otherwise a note.
 
     Empty `settings` stand for the component itself. `why` continues "has no effect", with {name} for another setting
     and its value, and {part} for the component. In `remedy`, {them} stands for the settings.
 
-    >>> Idle(("rate",), ", as {steps}", "set steps, or leave {them} out", lambda values: values["steps"] == 0).settings
+    >>> NoEffect(("rate",), ", as {steps}", when=lambda values: values["steps"] == 0).settings
     ('rate',)
     """
 
@@ -40,3 +42,7 @@ class Idle:
         why = re.sub(r"{([\w.]+)}", lambda match: part if match[1] == "part" else values.phrase(match[1]), self.why)
         remedy = self.remedy.replace("{them}", " and ".join(names))
         return f"{subject or part} {has} no effect{why}; {remedy}"
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from fedgen.old_names import old_functions
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -21,7 +23,7 @@ def without_leaves(kind: type[T]) -> type[T]:
 
 
 @dataclass(frozen=True)
-class Held(Generic[T]):
+class RemoteRef(Generic[T]):
     """A value that stays with the workers: a task sees the value, the coordinator its handle and the node it is on."""
 
     value: T
@@ -93,3 +95,7 @@ def _map_leaves(value: Any, kinds: type | tuple[type, ...], change: Callable[[An
 @cache
 def _fields(kind: type) -> tuple[str, ...]:
     return tuple(field.name for field in fields(kind) if field.init) if is_dataclass(kind) else ()
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

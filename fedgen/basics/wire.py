@@ -50,19 +50,19 @@ def encode(row: Tensor, weight: float, layout: Layout, round: int, client: int) 
     )
 
 
-def decode(message: bytes, expects: Layout, round: int, client: int) -> tuple[Tensor, float]:
+def decode(message: bytes, reply_layout: Layout, round: int, client: int) -> tuple[Tensor, float]:
     """Parse the message of `client` in `round` into row[d] and weight, for admission. Raises Malformed."""
     header, payload = unpack_message(message)
     weight = _checked_metadata(header.pop(METADATA, None), round, client)
-    _check_tensors(header, _tensors(expects))
-    size_bytes = expects.size * expects.dtype.itemsize
+    _check_tensors(header, _tensors(reply_layout))
+    size_bytes = reply_layout.size * reply_layout.dtype.itemsize
     if len(payload) < size_bytes:
         raise Malformed(f"message is cut short: {len(payload)} bytes of numbers, expected {size_bytes}")
     if len(payload) > size_bytes:
         raise Malformed(f"message is followed by {len(payload) - size_bytes} bytes: a client sends one a round")
     if not size_bytes:
-        return torch.empty(0, dtype=expects.dtype), weight
-    return torch.frombuffer(bytearray(payload), dtype=expects.dtype), weight
+        return torch.empty(0, dtype=reply_layout.dtype), weight
+    return torch.frombuffer(bytearray(payload), dtype=reply_layout.dtype), weight
 
 
 def pack_message(header: Header, payload: bytes | memoryview) -> bytes:

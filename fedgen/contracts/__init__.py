@@ -5,14 +5,17 @@ all clients, and m for the padded samples of a client; `...` stands for one stat
 are frozen: each stage takes values and returns new ones. Components can import every type they need from this package.
 """
 
+from typing import TYPE_CHECKING
+
 from fedgen.basics.lazy import lazy_property as lazy_property
-from fedgen.contracts.attack import Attack, View
+from fedgen.contracts.attack import Attack, AttackContext
 from fedgen.contracts.dataset import Dataset as Dataset
-from fedgen.contracts.exchange import Added, Block, Broadcast, Occasion, Reduce, Update
-from fedgen.contracts.method import Assessment, Facts, Log, Method, Spent, Traits
+from fedgen.contracts.exchange import Block, Broadcast, Reduce, ReportContext, Update, WeightedSum
+from fedgen.contracts.method import Evaluator, Log, Method, PrivacyCost, RunInfo, Traits
 from fedgen.contracts.rule import (
     Aggregation,
     BatchedMerge,
+    ChunkFunction,
     Columns,
     Context,
     Derived,
@@ -20,51 +23,52 @@ from fedgen.contracts.rule import (
     GramWeights,
     Inbox,
     Inboxes,
-    Mixed,
+    MergeResult,
     Rows,
     Rule,
-    SlabFunction,
 )
 from fedgen.contracts.samples import Samples
 from fedgen.contracts.targets import KINDS as KINDS
 from fedgen.contracts.targets import TargetKind as TargetKind
 from fedgen.contracts.targets import Targets as Targets
-from fedgen.exhibits import Exhibit as Exhibit
+from fedgen.exhibits import ReportItem as ReportItem
 from fedgen.old_names import old_functions
 from fedgen.parameters import Layout as Layout
 from fedgen.parameters import Tensors as Tensors
 from fedgen.streams import Streams as Streams
 
-__getattr__ = old_functions(__name__)
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)
 
 
 __all__ = [
-    "Added",
     "Aggregation",
-    "Assessment",
     "Attack",
+    "AttackContext",
     "BatchedMerge",
     "Block",
     "Broadcast",
+    "ChunkFunction",
     "Columns",
     "Context",
     "Derived",
     "Diagnostics",
-    "Facts",
+    "Evaluator",
     "GramWeights",
     "Inbox",
     "Inboxes",
     "Log",
+    "MergeResult",
     "Method",
-    "Mixed",
-    "Occasion",
+    "PrivacyCost",
     "Reduce",
+    "ReportContext",
     "Rows",
     "Rule",
+    "RunInfo",
     "Samples",
-    "SlabFunction",
-    "Spent",
     "Traits",
     "Update",
-    "View",
+    "WeightedSum",
 ]
+__all__ += ["Added", "Assessment", "Facts", "Mixed", "Occasion", "SlabFunction", "Spent", "View"]  # deprecated

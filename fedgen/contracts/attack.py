@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from torch import Tensor
 
-from fedgen.contracts.exchange import Block, Occasion
+from fedgen.contracts.exchange import Block, ReportContext
 from fedgen.contracts.rule import Context, Rows, Rule
 from fedgen.contracts.targets import ORDINARY, TargetKind
-from fedgen.exhibits import Exhibit
-from fedgen.old_names import with_old_names
+from fedgen.exhibits import ReportItem
+from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import Tensors
 
 
 @with_old_names
 @dataclass(frozen=True)
-class View:
+class AttackContext:
     """The knowledge of an attacker, which is everything that the strongest published attacks assume.
 
     Attributes:
@@ -40,16 +40,17 @@ class View:
     start: Tensor | None = None
 
 
+@with_old_members
 class Attack:
     """Base class of attacks. Byzantine clients are honest in every step that a subclass does not override.
 
     Attributes:
         omniscient: Whether the attack sees all rows of the round. Otherwise it sees one block at a time.
-        takes: The kinds of targets that the attack supports.
+        target_types: The kinds of targets that the attack supports.
     """
 
     omniscient: ClassVar[bool] = False
-    takes: ClassVar[tuple[TargetKind, ...]] = ORDINARY
+    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         """Poison the training data of the Byzantine clients of a block.
@@ -63,18 +64,18 @@ class Attack:
         """
         return block
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         """Replace the rows of the Byzantine clients after training (model poisoning).
 
         Args:
-            rows: The rows that the clients would send if all were honest.
+            updates: The rows that the clients would send if all were honest.
             view: The knowledge of the attacker.
 
         Returns:
             The rows and the weights as they are sent, and the attack's memory for the next round. The memory must be
             empty if the attack sees one block at a time.
         """
-        return rows, view.weights, view.memory
+        return updates, view.weights, view.memory
 
     def forger(self) -> Callable[[bytes], bytes] | None:
         """Provide a function that tampers with the encoded message of a Byzantine client.
@@ -98,14 +99,18 @@ class Attack:
         """
         return None
 
-    def exhibits(self, memory: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, memory: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return the tables and plots that this attack adds to the report.
 
         Args:
             memory: The memory that the attack last returned. Entries of single inboxes are named "receiver/name".
-            occasion: The round and the data for which the report items are requested.
+            context: The round and the data for which the report items are requested.
 
         Returns:
             The report items; none by default.
         """
         return ()
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -16,7 +16,7 @@ from fedgen.basics.column_summary import ColumnSummary
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import LazySamples, Measurement, chunk_slices, chunks, reader_of, scale_samples
 from fedgen.basics.scaling import Scaling, is_image
-from fedgen.contracts.intake import Intake
+from fedgen.contracts.intake import InputReader
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import TargetKind, Targets, cast_targets, targets_problem
 from fedgen.errors import SettingError
@@ -67,7 +67,7 @@ class Dataset:
     draft: Callable[[], str] | None = None
     remarks: tuple[str, ...] = ()
     places: Places | None = None
-    intake: Intake | None = None
+    intake: InputReader | None = None
     is_standardised: bool = False
 
     def __post_init__(self) -> None:

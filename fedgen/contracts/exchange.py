@@ -4,48 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import torch
 from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.samples import Samples
+from fedgen.old_names import old_functions, with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
 Reduce = Literal["aggregate", "derive", "sum", "gather"]
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Broadcast:
     """The message that every participant of an exchange receives, and the form of the expected reply.
 
     Attributes:
         start: The model from which training starts: [d] with a server, [N, d] in gossip.
-        expects: The columns and dtype of the rows to return. Admission checks the replies against it.
+        reply_layout: The columns and dtype of the rows to return. Admission checks the replies against it.
         tensors: Further tensors, the same for all. An unchanged tensor is sent to a worker only once.
         phase: "train" means that the rows are differences from `start`, unless `values` is set. A method may define
             other phases.
         reduce: How the rows are combined: "aggregate" applies the rule, "derive" applies it to rows that the server
             derives from them (`Inbox.derive`), "sum" adds them, and "gather" delivers them as they are.
         everyone: Whether all clients take part, rather than the round's cohort.
-        lasting: The names of tensors that never change, so that each client needs them only once.
+        static_tensors: The names of tensors that never change, so that each client needs them only once.
         values: Whether the rows of the phase "train" are absolute values rather than differences.
         bits: The bits per number on the network, if fewer than the dtype has.
         shared: The number of model parameters that are sent, if the others stay with each client.
         screened: Whether the method itself bounds the influence of each row that it sums or gathers. Under a robust
             rule, such an exchange is refused otherwise.
-        local: The names in `expects` that stay with each client. They are neither compressed nor counted as traffic.
+        local: The names in `reply_layout` that stay with each client. They are neither compressed nor counted as
+            traffic.
     """
 
     start: Tensor
-    expects: Layout
+    reply_layout: Layout
     tensors: Tensors = field(default_factory=dict)
     phase: str = "train"
     reduce: Reduce = "aggregate"
     everyone: bool = False
-    lasting: frozenset[str] = frozenset()
+    static_tensors: frozenset[str] = frozenset()
     values: bool = False
     bits: int | None = None
     shared: int | None = None
@@ -58,16 +61,16 @@ class Broadcast:
         return self.phase == "train" and not self.values
 
     @property
-    def ruled(self) -> bool:
+    def uses_aggregator(self) -> bool:
         """Whether the aggregation rule is applied in this exchange."""
         return self.reduce in ("aggregate", "derive")
 
     @property
     def reference(self) -> Tensor:
         """The point [expects.size] from which a server's rows are differences; zero outside the model's columns."""
-        if self.changes and len(self.start) == self.expects.size:
+        if self.changes and len(self.start) == self.reply_layout.size:
             return self.start
-        reference = torch.zeros(self.expects.size, device=self.start.device)
+        reference = torch.zeros(self.reply_layout.size, device=self.start.device)
         if self.changes:
             reference[: len(self.start)] = self.start
         return reference
@@ -88,7 +91,7 @@ class Block:
         client_state: {name: [n, ...]}, as each client's last admitted update left it.
         round: The round number.
         streams: The random streams of the experiment.
-        server_state: The server's whole state, when `Method.own_models` is asked for evaluation or prediction.
+        server_state: The server's whole state, when `Method.personalised_models` is asked for evaluation or prediction.
     """
 
     clients: Tensor
@@ -180,7 +183,7 @@ class Update:
 
 
 @dataclass(frozen=True)
-class Added:
+class WeightedSum:
     """The result of a block whose rows are only summed. Its clients keep no state.
 
     Attributes:
@@ -197,7 +200,7 @@ class Added:
 
 
 @dataclass(frozen=True)
-class Occasion:
+class ReportContext:
     """The context in which the coordinator asks a component for report items, after an evaluated round.
 
     Attributes:
@@ -223,3 +226,7 @@ class Occasion:
     names: tuple[str, ...] = ()
     metrics: Mapping[str, float | None] = field(default_factory=dict)
     common: frozenset[str] = frozenset()
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

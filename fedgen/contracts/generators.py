@@ -4,26 +4,28 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from torch import Tensor
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.table import RowCondition, TableSchema
+from fedgen.old_names import old_functions, with_old_members
 from fedgen.parameters import Tensors
 
 
-class Ready(ABC):
+@with_old_members
+class StandaloneGenerator(ABC):
     """A generator that samples without the model and the data of its run.
 
-    `output` is its `OutputForm` and `law`[classes] its label distribution, if known. With `even`, labels
+    `output` is its `OutputForm` and `label_distribution`[classes] its label distribution, if known. With `even`, labels
     are stratified (within one of the expected count) rather than drawn independently. Unless it is `conditional`, a
     sample does not depend on its label.
     """
 
     output: Literal["unit", "symmetric", "linear"] = "linear"
-    law: Tensor | None = None
+    label_distribution: Tensor | None = None
     even: bool = False
     conditional: bool = True
 
@@ -36,15 +38,16 @@ class Ready(ABC):
     def draw_values(self, labels: Tensor, seed: int) -> Tensor:
         """Draw x[n, ...] with the labels int64[n], on the host and in the data's units; repeatable by seed."""
 
-    def condition_on(self, conditions: Sequence[RowCondition]) -> Ready:
+    def condition_on(self, conditions: Sequence[RowCondition]) -> StandaloneGenerator:
         """Return a generator, with its label distribution, whose rows meet the conditions more often or always."""
         return self
 
 
-class Learned(ABC):
-    """The generators of a state. `law`[classes] holds the unnormalised label frequencies of all clients."""
+@with_old_members
+class GeneratorState(ABC):
+    """The generators of a state. `label_distribution`[classes] has the unnormalised label counts of all clients."""
 
-    law: Tensor
+    label_distribution: Tensor
 
     def describe_counts(self) -> dict[str, Json] | None:
         """Return the card entries of a generator that was fitted to counts; None for networks."""
@@ -64,7 +67,7 @@ class Learned(ABC):
         """Return generators of the same form with other tensors."""
 
     @abstractmethod
-    def sampler(self, model: Any) -> Ready:
+    def sampler(self, model: Any) -> StandaloneGenerator:
         """Prepare the generators for sampling, given the experiment's model."""
 
     def beside(self, others: Sequence[Self]) -> Self:
@@ -78,3 +81,7 @@ class Learned(ABC):
     def of_data(self, scaling: Scaling | None) -> Self:
         """Return the generators for training data that had this scaling."""
         return self
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,6 +15,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.file_form import PLAIN, FileForm
 from fedgen.basics.json_types import Json
 from fedgen.basics.records import from_json, to_json
+from fedgen.old_names import old_functions
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class RawSamples:
 
 
 @dataclass(frozen=True)
-class Intake(ABC):
+class InputReader(ABC):
     """A reader of new samples. `preparation.json` stores its `name` and fields; `what` names its input in errors.
 
     `exported_code` holds the module, function and required packages with which an exported folder reads samples.
@@ -76,3 +77,7 @@ class Intake(ABC):
     def of(cls, record: Mapping[str, Any]) -> Self:
         """Build the reader from JSON. Raises KeyError, TypeError or ValueError if the record is damaged."""
         return from_json(cls, record)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

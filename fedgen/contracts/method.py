@@ -5,49 +5,50 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from torch import Tensor
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.basics.scaling import Scaling
-from fedgen.contracts.exchange import Added, Block, Broadcast, Occasion, Update
-from fedgen.contracts.generators import Learned
+from fedgen.contracts.exchange import Block, Broadcast, ReportContext, Update, WeightedSum
+from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.old_parts import OldMethod
 from fedgen.contracts.rule import Inbox
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import ORDINARY, TargetKind, Targets
 from fedgen.contracts.token_format import TokenFormat
-from fedgen.exhibits import Exhibit
-from fedgen.old_names import with_old_names
+from fedgen.exhibits import ReportItem
+from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Traits:
     """The properties that a method declares.
 
     Attributes:
-        in_turns: It trains only models that compute their own losses in alternating updates, such as GANs
-            (fedgen/models/goals.py).
+        alternating: It trains only models that compute their own losses in alternating updates, such as GANs
+            (fedgen/models/objectives.py).
         gradients: It computes gradients with a training engine.
         replicated: Every client receives all messages and updates its own replica of the model.
         running_mean: The name of a state tensor, such as a moving average, that is evaluated and saved instead of the
             first columns of the model.
         suggested: Defaults for keys of [training] that the experiment does not set.
-        once: It finishes in the setup phase, so the run has no rounds.
+        one_shot: It finishes in the setup phase, so the run has no rounds.
         own_data: Its clients load their own training data, so the partition is not used.
         own_server: Its own code runs the rounds and holds the model, so a run cannot be resumed.
         implied: implied(parameters) returns the values {table: {key: value}} that settings have with this method.
     """
 
-    in_turns: bool = False
+    alternating: bool = False
     gradients: bool = True
     replicated: bool = False
     running_mean: str = ""
     suggested: Mapping[str, object] = field(default_factory=dict)
-    once: bool = False
+    one_shot: bool = False
     own_data: bool = False
     own_server: bool = False
     implied: Callable[[Mapping[str, Any]], Mapping[str, Mapping[str, object]]] | None = None
@@ -55,7 +56,7 @@ class Traits:
     @property
     def predicts(self) -> bool:
         """Whether the result is a model that predicts targets, rather than a generator or an answer."""
-        return not (self.in_turns or self.once)
+        return not (self.alternating or self.one_shot)
 
 
 @dataclass(frozen=True)
@@ -76,12 +77,12 @@ class Log:
 
 
 CLIENT = "client"
-"""The key in `Exam.client_state` of the client numbers, int64[n]."""
+"""The key in `EvalData.client_state` of the client numbers, int64[n]."""
 
 
 @dataclass(frozen=True)
-class Exam:
-    """The data with which an `Assessment` evaluates a state: all training samples (`real_*`) and a held-out set.
+class EvalData:
+    """The data with which an `Evaluator` evaluates a state: all training samples (`real_*`) and a held-out set.
 
     Metrics that need no held-out set are computed if `first` is set. `client_state` {name: [n, ...]} is that of the
     honest clients, or of the one peer, with their numbers under `CLIENT`.
@@ -96,25 +97,25 @@ class Exam:
 
 
 @dataclass(frozen=True)
-class Assessment:
+class Evaluator:
     """A method's own evaluation of a state, for metrics that are not means over samples.
 
     Attributes:
-        judge: judge(state, exam) returns {metric: value}. It runs as one task of a worker, on a state without leading
-            dimensions.
+        judge: judge(state, eval_data) returns {metric: value}. It runs as one task of a worker, on a state without
+            leading dimensions.
         lower_is_better: {metric: bool}, for the metrics that have a better direction.
         client_state: The names of the client state that it needs.
         generators: generators(state, client_state) returns the generators of one state, if the method trains any.
             client_state {name: [n, ...]} is that of the clients that have their own.
-        notes: notes(state, exam) returns remarks on the final state, one sentence each.
-        first_only: The metrics that `judge` returns only if `Exam.first` is set, so not for the validation set.
+        notes: notes(state, eval_data) returns remarks on the final state, one sentence each.
+        first_only: The metrics that `judge` returns only if `EvalData.first` is set, so not for the validation set.
     """
 
-    judge: Callable[[Tensors, Exam], Mapping[str, float]]
+    judge: Callable[[Tensors, EvalData], Mapping[str, float]]
     lower_is_better: Mapping[str, bool]
     client_state: frozenset[str] = frozenset()
-    generators: Callable[[Tensors, Tensors], Learned | None] = lambda state, client_state: None
-    notes: Callable[[Tensors, Exam], Sequence[str]] = lambda state, exam: ()
+    generators: Callable[[Tensors, Tensors], GeneratorState | None] = lambda state, client_state: None
+    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, exam: ()
     first_only: frozenset[str] = frozenset()
 
 
@@ -124,7 +125,7 @@ Difference = Literal["presence", "data"]
 
 
 @dataclass(frozen=True)
-class Spent:
+class PrivacyCost:
     """One kind of release by the Gaussian mechanism. The privacy cost of a run is that of a sequence of them.
 
     Epsilon refers to two neighbouring data sets that differ in one unit: a participant with all its samples, or a
@@ -140,8 +141,9 @@ class Spent:
         times: The number of such releases.
         neighbours: The neighbouring relation.
 
-    >>> Spent("numbers of samples", multiplier=4.0)
-    Spent(what='numbers of samples', multiplier=4.0, unit='sample', rate=1.0, times=1, neighbours='presence')
+    >>> cost = PrivacyCost("numbers of samples", multiplier=4.0)
+    >>> cost.unit, cost.rate
+    ('sample', 1.0)
     """
 
     what: str
@@ -157,20 +159,21 @@ class Spent:
 
 
 @with_old_names
+@with_old_members
 class Method(OldMethod, ABC):
     """Base class of federated methods: pure functions for the client's side and the server's side of a round.
 
     A method wrapper is a Method that contains another Method.
 
     Attributes:
-        takes: The kinds of targets that the method supports.
+        target_types: The kinds of targets that the method supports.
         traits: Its further properties.
-        idle: The settings that have no effect with this method.
+        ignored_settings: The settings that have no effect with this method.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ORDINARY
+    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
     traits: ClassVar[Traits] = Traits()
-    idle: ClassVar[tuple[Idle, ...]] = ()
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = ()
 
     @property
     @abstractmethod
@@ -248,7 +251,7 @@ class Method(OldMethod, ABC):
             The rows that they send and the state that they keep.
         """
 
-    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> Added | None:
+    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
         """Compute the weighted sum of the rows of `client_update` without materialising them, if possible.
 
         Args:
@@ -291,10 +294,10 @@ class Method(OldMethod, ABC):
 
     @property
     def personal(self) -> bool:
-        """Whether clients have personalised models (see `own_models`)."""
+        """Whether clients have personalised models (see `personalised_models`)."""
         return False
 
-    def own_models(self, block: Block) -> Tensor:
+    def personalised_models(self, block: Block) -> Tensor:
         """Build the models that clients use and are evaluated with.
 
         Args:
@@ -317,7 +320,7 @@ class Method(OldMethod, ABC):
         """
         return block
 
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         """Report the privacy cost of the noise that the method itself added in an exchange.
 
         The cost is charged to every recipient of the broadcast. It does not cover anything that was sent without noise.
@@ -331,7 +334,7 @@ class Method(OldMethod, ABC):
         """
         return ()
 
-    def planned(self, round: int) -> tuple[Spent, ...]:
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         """Predict the result of `spent` for an exchange in which no participant fails.
 
         Args:
@@ -348,7 +351,7 @@ class Method(OldMethod, ABC):
         return 1
 
     @property
-    def trainings(self) -> float:
+    def step_multiplier(self) -> float:
         """The local steps of a client per round, as a multiple of those that [training] specifies."""
         return 1.0
 
@@ -360,9 +363,9 @@ class Method(OldMethod, ABC):
             planned: planned(counts) returns the steps that [training] specifies for these numbers of samples.
 
         Returns:
-            float64[clients]; by default `trainings` times the planned steps.
+            float64[clients]; by default `step_multiplier` times the planned steps.
         """
-        return self.trainings * planned(counts)
+        return self.step_multiplier * planned(counts)
 
     @property
     def kept_rows(self) -> float:
@@ -391,20 +394,20 @@ class Method(OldMethod, ABC):
         """
         return None
 
-    def assessment(self) -> Assessment | None:
+    def state_evaluator(self) -> Evaluator | None:
         """Provide an evaluation that is not a mean over samples, such as that of a generator.
 
         Returns:
-            The assessment, or None.
+            The evaluator, or None.
         """
         return None
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return the tables and plots that this method adds to the report.
 
         Args:
             state: The state after the round.
-            occasion: The round and the data for which the report items are requested.
+            context: The round and the data for which the report items are requested.
 
         Returns:
             The report items; none by default.
@@ -413,8 +416,9 @@ class Method(OldMethod, ABC):
 
 
 @with_old_names
+@with_old_members
 @dataclass(frozen=True)
-class Facts:
+class RunInfo:
     """Information about the run that a method, rule or attack receives if it has a field `facts`.
 
     Methods and their wrappers may also have a field `learner` (fedgen/training/learner.py).
@@ -426,12 +430,12 @@ class Facts:
         streams: The random streams of the experiment.
         weights: float64[clients], the weight of each client in the mean over all of them.
         rounds: The planned number of rounds.
-        held: int64[clients, classes], the training samples per client and class, for classification.
+        class_counts: int64[clients, classes], the training samples per client and class, for classification.
         scaling: The transformation back to the data's units, if the samples were scaled for training.
         repeatable_noise: Whether privacy noise comes from the seeded streams, in which case it protects nobody.
         private: Whether the run has a target epsilon. Statistics of the samples, such as label frequencies, must
             then not be exposed exactly.
-        apart: Whether the participants are real sites, so that the server sees each one's row.
+        cross_silo: Whether the participants are real sites, so that the server sees each one's row.
         fewest_summed: With secure aggregation, the minimum number of clients in a sum over all clients; otherwise 0.
         schema: The columns, if the samples are rows of a table.
         suggested: Returns the schema with what all rows suggest, such as formulas. It is given only if no schema file
@@ -452,11 +456,11 @@ class Facts:
     streams: Streams
     weights: Tensor
     rounds: int = 0
-    held: Tensor | None = None
+    class_counts: Tensor | None = None
     scaling: Scaling | None = None
     repeatable_noise: bool = False
     private: bool = False
-    apart: bool = False
+    cross_silo: bool = False
     fewest_summed: int = 0
     schema: TableSchema | None = None
     suggested: Callable[[], TableSchema] | None = None
@@ -471,9 +475,13 @@ class Facts:
     @property
     def shows_rows(self) -> bool:
         """Whether an untrusted server sees the row of each participant."""
-        return self.apart and not self.fewest_summed
+        return self.cross_silo and not self.fewest_summed
 
     @property
     def sharers(self) -> int:
         """The number of clients whose noise shares add up to the full noise."""
         return self.fewest_summed or self.clients
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

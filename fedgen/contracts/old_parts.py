@@ -120,12 +120,14 @@ VIEW = (
 )
 """The arguments of the old view of an attack."""
 
-IN_CONTEXT = {row.old: row.new.removeprefix("context.") for row in OLD if (row.kind, row.of) == ("attribute", "View")}
+IN_CONTEXT = {
+    row.old: row.new.removeprefix("context.") for row in OLD if (row.kind, row.of) == ("attribute", "AttackContext")
+}
 """Old attribute of a view -> attribute of its context."""
 
 
 def new_view(view: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
-    """Translate the old constructor arguments of `View`; return None if they are current."""
+    """Translate the old constructor arguments of `AttackContext`; return None if they are current."""
     context_of = _load_contract("Context")
 
     if len(args) > 2 and not isinstance(args[2], context_of):
@@ -145,19 +147,23 @@ MOST_CLIENTS = 100
 
 
 def unused_of(method: Any) -> dict[str, str]:
-    return {path: idle.why for idle in method.idle for path in idle.settings if idle.refused}
+    return {path: idle.why for idle in method.ignored_settings for path in idle.settings if idle.refused}
 
 
 def exhibits(part: type) -> Any:
-    def call_old(method: Any, state: Tensors, occasion: Any) -> list[Table]:
-        if not occasion.last:  # findings describe the setup phase
+    def call_old(method: Any, state: Tensors, context: Any) -> list[Table]:
+        if not context.last:  # findings describe the setup phase
             return []
-        blocks = (occasion.block(client[None]) for client in occasion.honest[:MOST_CLIENTS])
-        findings = method.findings(state, blocks, occasion.dataset.domain)
+        blocks = (context.block(client[None]) for client in context.honest[:MOST_CLIENTS])
+        findings = method.findings(state, blocks, context.dataset.domain)
         rows = tuple((name, str(findings[name])) for name in findings)
         return [Table("findings", "Findings", ("of", "value"), rows)]
 
     return call_old
+
+
+TRAITS = {row.old: row.new for row in OLD if row.of == "Traits"}
+"""Old name of a trait -> its new name."""
 
 
 def traits(part: type) -> Any:
@@ -168,7 +174,7 @@ def traits(part: type) -> Any:
     for each in part.__mro__:
         if "traits" in vars(each):
             return replace(vars(each)["traits"], **values)
-        values = {**{name: vars(each)[name] for name in names if name in vars(each)}, **values}
+        values = {**{TRAITS.get(name, name): vars(each)[name] for name in names if name in vars(each)}, **values}
     return _load_contract("Traits")(**values)
 
 
@@ -185,11 +191,11 @@ def log(part: type) -> Any:
     return call_old
 
 
-def assessment(part: Any) -> Any:
+def state_evaluator(part: Any) -> Any:
     def call_old(method: Any) -> Any:
 
-        own = part.assessment(method) if hasattr(part, "assessment") else None
-        return replace(own or _load_contract("Assessment")(lambda *_: {}, {}), generators=method.generators)
+        own = part.state_evaluator(method) if hasattr(part, "state_evaluator") else None
+        return replace(own or _load_contract("Evaluator")(lambda *_: {}, {}), generators=method.generators)
 
     vars(call_old)[TRANSLATED] = True
     return call_old
@@ -219,14 +225,14 @@ class OldMethod:
             return iter(()) if known is None else known.replayed(state, log, last)
 
         def generators(self, state: Tensors, client_state: Tensors) -> Any:
-            warn("Method.generators", "Method.assessment().generators")
-            assessment = _call_inherited(self, "assessment")
-            return None if assessment is None else assessment.generators(state, client_state)
+            warn("Method.generators", "Method.state_evaluator().generators")
+            evaluator = _call_inherited(self, "state_evaluator")
+            return None if evaluator is None else evaluator.generators(state, client_state)
 
 
 for row in OLD:
     if (row.of, row.new) == ("Method", "traits"):
-        setattr(OldMethod, row.old, _Trait(row.old))
+        setattr(OldMethod, row.old, _Trait(TRAITS.get(row.old, row.old)))
 
 
 def _call_inherited(method: object, name: str) -> Any:
@@ -258,16 +264,16 @@ def values_of(method: Any, state: Tensors, x: Tensor, y: Tensor, counts: Sequenc
     }
 
 
-# Facts, which also had the model, the trainer and the server optimiser, now in a learner.
+# RunInfo, which also had the model, the trainer and the server optimiser, now in a learner.
 
 FACTS = ("clients", "input_shape", "classes", "model", "trainer", "server_optimizer", "streams")
-"""The old constructor arguments of `Facts`."""
+"""The old constructor arguments of `RunInfo`."""
 
-Facts = TypeVar("Facts")
+Info = TypeVar("Info")
 
 
 class OldLearner:
-    """The learner attributes that `Facts` used to have. They are dropped on pickling."""
+    """The learner attributes that `RunInfo` used to have. They are dropped on pickling."""
 
     def __init__(self, model: object = None, trainer: object = None, optimizer: object = None) -> None:
         self._model = model
@@ -286,13 +292,13 @@ class OldLearner:
         return _with_mixin(self._trainer, Training)
 
 
-def with_learner(facts: Facts, learner: Any) -> Facts:
+def with_learner(facts: Info, learner: Any) -> Info:
     vars(facts)["_old_learner"] = OldLearner(learner.model, learner.trainer, learner.server_optimizer)
     return facts
 
 
 def new_facts(facts: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
-    """Translate the old constructor arguments of `Facts`, and keep the learner on the object."""
+    """Translate the old constructor arguments of `RunInfo`, and keep the learner on the object."""
     from fedgen.contracts.targets import Targets
 
     arguments = {**dict(zip(FACTS, args, strict=False)), **arguments}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Protocol, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
 
 import numpy as np
 import torch
@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts.exchange import Occasion
+from fedgen.contracts.exchange import ReportContext
 from fedgen.contracts.old_parts import ReadAsTable, diagnostics_of
-from fedgen.exhibits import Exhibit
-from fedgen.old_names import with_old_names
+from fedgen.exhibits import ReportItem
+from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
@@ -72,7 +72,7 @@ class Inboxes:
 
 
 @dataclass(frozen=True)
-class Mixed:
+class MergeResult:
     """The result of merging k inboxes.
 
     Attributes:
@@ -96,13 +96,13 @@ class BatchedMerge:
     """
 
     observe: Callable[[Tensor, Layout], Tensors]
-    merge: Callable[[Inboxes], Mixed]
+    merge: Callable[[Inboxes], MergeResult]
 
 
 Columns = slice
 
 
-SlabFunction = Callable[[Tensor, Columns], Tensor]
+ChunkFunction = Callable[[Tensor, Columns], Tensor]
 
 
 class Rows(Protocol):
@@ -112,11 +112,11 @@ class Rows(Protocol):
     def size(self) -> int:
         """The number d of columns, which `map` does not change."""
 
-    def map(self, function: SlabFunction) -> Rows:
+    def map(self, function: ChunkFunction) -> Rows:
         """Apply a function lazily to every column slice.
 
         Args:
-            function: Maps (slab[n, c], columns) to [k, c].
+            function: Maps (chunk[n, c], columns) to [k, c].
 
         Returns:
             The k resulting rows.
@@ -126,7 +126,7 @@ class Rows(Protocol):
         """Apply a function to every column slice, in order.
 
         Args:
-            function: Takes slab[n, c], which need not be contiguous.
+            function: Takes chunk[n, c], which need not be contiguous.
 
         Yields:
             Its result for each slice.
@@ -267,6 +267,7 @@ GramWeights = Callable[[Tensor, Tensor, Context], Tensor]
 
 
 @with_old_names
+@with_old_members
 class Rule(ABC):
     """Base class of aggregation rules, which combine n rows into one.
 
@@ -340,11 +341,11 @@ class Rule(ABC):
         """
 
     @abstractmethod
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         """Combine n rows into one.
 
         Args:
-            rows: The admitted rows.
+            updates: The admitted rows.
             weights: float64[n], their weights.
             context: The bound f, the rule's memory and further information.
 
@@ -352,12 +353,12 @@ class Rule(ABC):
             The aggregate, with the rule's memory and diagnostics.
         """
 
-    def exhibits(self, memory: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, memory: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return the tables and plots that this rule adds to the report.
 
         Args:
             memory: The memory that the rule last returned. Entries of single inboxes are named "receiver/name".
-            occasion: The round and the data for which the report items are requested.
+            context: The round and the data for which the report items are requested.
 
         Returns:
             The report items; none by default.
@@ -387,6 +388,7 @@ class Derived:
     group: int = 0
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Inbox:
     """The replies that reached the server or a peer, after attack and admission.
@@ -394,7 +396,7 @@ class Inbox:
     Attributes:
         clients: [n], the senders.
         weights: [n], their aggregation weights.
-        rows: The rows, or None if the workers have already summed them.
+        updates: The updates, or None if the workers have already summed them.
         combine: Runs the rule. Use `aggregation`, which calls it once, on demand.
         f: The number of Byzantine rows to tolerate.
         derive: Runs a second admission and the rule on derived rows. It may be called repeatedly; the rule's memory
@@ -408,7 +410,7 @@ class Inbox:
 
     clients: Tensor
     weights: Tensor
-    rows: Rows | None
+    updates: Rows | None
     combine: Callable[[], Aggregation]
     f: int = 0
     derive: Callable[[Derived], Aggregation] | None = None
@@ -443,3 +445,7 @@ class Inbox:
     def aggregate(self) -> Tensor:
         """The aggregate [d] of the rows."""
         return self.aggregation.aggregate
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

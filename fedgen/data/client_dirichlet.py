@@ -33,7 +33,7 @@ class ClientDirichlet(Partition):
     """
 
     alpha: Annotated[float, Field(gt=0, le=1e6, description="Dirichlet concentration; smaller is more non-IID")] = 1.0
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Labels, clients: int, generator: np.random.Generator) -> Shards:
         classes, counts = np.unique(labels, return_counts=True)

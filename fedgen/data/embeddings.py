@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
 from fedgen.data.encoder_device import device_label
 from fedgen.data.intake import TOGETHER
@@ -182,7 +182,7 @@ def read(record: Mapping[str, Any]) -> dict[str, Tensor]:
 
 
 @dataclass(frozen=True)
-class EncodedIntake(Intake):
+class EncodedInputReader(InputReader):
     """Reads new samples with `inner`, encodes them as the data set "encoded" did, and multiplies them by `factor`.
 
     The encoder is rebuilt from `learned` if possible, or else fitted again to the training samples of `dataset`.
@@ -191,7 +191,7 @@ class EncodedIntake(Intake):
     name: ClassVar[str] = "encoded samples"
     what: ClassVar[str] = "samples for an encoder"
 
-    inner: Intake
+    inner: InputReader
     encoder: str
     parameters: Mapping[str, Any]
     factor: float
@@ -235,5 +235,5 @@ class EncodedIntake(Intake):
         return {**vars(self), "inner": {"kind": self.inner.name, **self.inner.record()}}
 
     @classmethod
-    def of(cls, record: Mapping[str, Any]) -> EncodedIntake:
+    def of(cls, record: Mapping[str, Any]) -> EncodedInputReader:
         return cls(**{**record, "inner": read_intake(record["inner"])})

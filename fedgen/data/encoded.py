@@ -16,7 +16,7 @@ from fedgen.basics.lazy_samples import is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import (
-    EncodedIntake,
+    EncodedInputReader,
     Encoding,
     LearnedEncoder,
     Norm,
@@ -76,7 +76,7 @@ class Encoded(Source):
         encode = partial(self._encode_samples, module, inner, encoding, together)
         (x, test_x), factor, learned = encoding.embeddings(folder, encoder, inner.sha256, encode, module)
         name = f"{inner.name} by {self.encoder}"
-        intake = EncodedIntake(
+        intake = EncodedInputReader(
             intake_of(inner), self.encoder, parameters, factor, self._table(), tensors_to_base64(learned)
         )
         return replace(inner, name=name, x=x, test_x=test_x, scaling=None, schema=None, intake=intake)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy_samples import samples_of
 from fedgen.basics.scaling import CHANNELS
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.archive import as_real_arrays
 from fedgen.data.intake import (
     ARRAYS,
@@ -183,7 +183,7 @@ def as_seen(image: Image, reading: int) -> Image:
 
 
 @dataclass(frozen=True)
-class ImageIntake(Intake):
+class ImageInputReader(InputReader):
     """Reads new images of `shape` (channels, height, width). With `scales`, images of another size are resized."""
 
     name: ClassVar[str] = "pictures"

@@ -7,17 +7,18 @@ from dataclasses import dataclass
 from io import BytesIO
 from math import prod
 from pathlib import Path
-from typing import Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.archive import DAMAGE, Arrays
 from fedgen.errors import SettingError
 from fedgen.files.workbook import file_of
+from fedgen.old_names import old_functions
 
 TABLES = (".csv", ".tsv", ".parquet", ".pq", ".xlsx", ".txt")
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".gif", ".bmp", ".tif", ".tiff", ".webp")
@@ -74,7 +75,7 @@ NUMBERS = 1 << 23
 
 
 @dataclass(frozen=True)
-class ArrayIntake(Intake):
+class ArrayInputReader(InputReader):
     """Reads new samples of `shape` from arrays. `whole_numbers` is set for token ids."""
 
     name: ClassVar[str] = "arrays"
@@ -125,7 +126,7 @@ def blocks_in(path: Path, shape: Sequence[int]) -> Iterator[tuple[Array, Labels]
 
 def samples_in(path: Path) -> tuple[Array, Array | None]:
     """Read the samples and any labels of an .npy or .npz file, without pickle."""
-    require_input(path, ArrayIntake.what, (*TABLES, *IMAGE_SUFFIXES))
+    require_input(path, ArrayInputReader.what, (*TABLES, *IMAGE_SUFFIXES))
     try:
         arrays = _arrays(path)
     except DAMAGE as error:
@@ -143,3 +144,7 @@ def _arrays(path: Path) -> Arrays:
             return {"x": np.load(path, mmap_mode="r")}  # memory-mapped, as the file may be large
     with np.load(BytesIO(path.read_bytes())) as archive:
         return {name: archive[name] for name in archive}
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

@@ -40,7 +40,7 @@ class LabelSkew(Partition):
 
     beta: Beta = 0.1
     seed: Seed = None
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Labels, clients: int, generator: np.random.Generator) -> Shards:
         generator = generator if self.seed is None else np.random.default_rng(self.seed)

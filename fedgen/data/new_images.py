@@ -12,7 +12,7 @@ from fedgen.data.images import as_seen, model_input
 
 
 def new_images(images: Sequence[Any], shape: tuple[int, int, int], scales: bool, reading: int) -> Array:
-    """Return float32[s, *shape] from paths or Pillow images. The other arguments are those of `ImageIntake`."""
+    """Return float32[s, *shape] from paths or Pillow images. The other arguments are those of `ImageInputReader`."""
     import PIL.Image
 
     x = np.empty((len(images), *shape), np.float32)

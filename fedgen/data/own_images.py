@@ -18,7 +18,7 @@ from fedgen.data.archive import note_unused_arrays, read_user_arrays
 from fedgen.data.dataset import Source
 from fedgen.data.image_files import ImageFiles
 from fedgen.data.image_folders import list_images, remarks_on_images
-from fedgen.data.images import LITTER, ImageIntake, size_of, stored_images
+from fedgen.data.images import LITTER, ImageInputReader, size_of, stored_images
 from fedgen.data.targets import ThirdReading, checked_class_indices, labels_as_read, owners, owners_as_read
 from fedgen.data.test_part import ShareOfFile, draw_test_mask, places_of, with_test_part
 from fedgen.files.folders import OwnFile, files_below, locate
@@ -61,7 +61,7 @@ class OwnImages(Source):
         classes, (y, test_y) = labels_as_read(self.reading, checked_class_indices(*labels, str(path)), *labels)
         x, test_x = images
         channels, height, width = x.shape[1:]
-        intake = ImageIntake((channels, height, width), self.size is not None, self.reading)
+        intake = ImageInputReader((channels, height, width), self.size is not None, self.reading)
         return Dataset(path.stem, x, y, test_x, test_y, classes, intake=intake)
 
     def size_within(self, folder: Path, largest: tuple[int, int]) -> tuple[int, int] | None:

@@ -16,6 +16,7 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
+from fedgen.old_names import with_old_members
 from fedgen.registry import register
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ class Ownership:
     names: tuple[str, ...] = ()
 
 
+@with_old_members
 class Partition(ABC):
     """Base class of the "partition" components. `takes` lists the supported kinds of targets.
 
@@ -47,7 +49,7 @@ class Partition(ABC):
         folder: The data directory.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ORDINARY
+    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
 
     @abstractmethod
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
@@ -98,7 +100,7 @@ class Quantiles(Partition):
     """
 
     per_client: Annotated[int, Field(ge=1, description="number of target ranges per client; fewer is more non-IID")] = 1
-    takes: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         return _deal_sorted(sample_means(labels), clients, self.per_client, generator)
@@ -120,7 +122,7 @@ class SortedShards(Partition):
     """
 
     per_client: Annotated[int, Field(ge=1, description="number of shards per client; fewer is more non-IID")] = 2
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         return _deal_sorted(labels, clients, self.per_client, generator)
@@ -213,7 +215,7 @@ class Few(Partition):
     """
 
     per_class: Annotated[int, Field(ge=1, description="number of samples per class and client")] = 8
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         shuffled = generator.permutation(len(labels))
@@ -246,7 +248,7 @@ class Dirichlet(Partition):
 
     alpha: Annotated[float, Field(gt=0, description="Dirichlet concentration; smaller is more non-IID")] = 0.3
     minimum: Annotated[int, Field(ge=1, description="minimum number of samples per client")] = 1
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         check_minimum(self.minimum, clients, len(labels))
@@ -281,7 +283,7 @@ class ClassesPerClient(Partition):
     """
 
     per_client: Annotated[int, Field(ge=1, description="number of classes per client")] = 2
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         classes = np.unique(labels)

@@ -18,24 +18,24 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.lazy_samples import SMALL_BYTES
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import Targets
-from fedgen.data.images import ImageIntake
-from fedgen.data.intake import SKIP, ArrayIntake
+from fedgen.data.images import ImageInputReader
+from fedgen.data.intake import SKIP, ArrayInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import answers, parse_yes_no, reading
 from fedgen.files.table import NAMELESS, number, place_of
 
 PLACES = {
     "table": registry.PLUGINS["table_intake"],
-    "pictures": "fedgen.data.images:ImageIntake",
+    "pictures": "fedgen.data.images:ImageInputReader",
     "embedded texts": "fedgen.data.texts:Embedded",
     "tokens of texts": "fedgen.data.texts:Tokens",
     "sentence pairs": "fedgen.data.text_pairs:TokenPairs",
     "prompts": "fedgen.data.prompts:Prompts",
-    "arrays": "fedgen.data.intake:ArrayIntake",
-    "encoded samples": "fedgen.data.embeddings:EncodedIntake",
+    "arrays": "fedgen.data.intake:ArrayInputReader",
+    "encoded samples": "fedgen.data.embeddings:EncodedInputReader",
 }
 """The module and class of each intake, so that a run imports only the one that it needs."""
 
@@ -43,14 +43,14 @@ SAMPLES_FOR_IMAGES = 1_000
 """The number of samples that are inspected to decide whether they are images."""
 
 
-def read_intake(record: Mapping[str, Any]) -> Intake:
+def read_intake(record: Mapping[str, Any]) -> InputReader:
     """Rebuild an intake from JSON. Raises KeyError, TypeError or ValueError if the record is damaged."""
     module, _, name = PLACES[record["kind"]].partition(":")
-    kind: type[Intake] = getattr(import_module(module), name)
+    kind: type[InputReader] = getattr(import_module(module), name)
     return kind.of({name: value for name, value in record.items() if name != "kind"})
 
 
-def intake_of(dataset: Dataset) -> Intake:
+def intake_of(dataset: Dataset) -> InputReader:
     """Return a data set's intake. The default reads images for image-shaped samples in 0 .. 1, and else arrays."""
     shape = dataset.input_shape
     if dataset.intake is not None:
@@ -59,8 +59,8 @@ def intake_of(dataset: Dataset) -> Intake:
         x = dataset.x[: max(2, min(SAMPLES_FOR_IMAGES, SMALL_BYTES // (4 * prod(shape))))]
         x = x if dataset.scaling is None else dataset.scaling.restored(x)
         if float(x.min()) > -1e-3 and float(x.max()) < 1 + 1e-3:
-            return ImageIntake((shape[0], shape[1], shape[2]))
-    return ArrayIntake(shape, whole_numbers=not dataset.x.is_floating_point())
+            return ImageInputReader((shape[0], shape[1], shape[2]))
+    return ArrayInputReader(shape, whole_numbers=not dataset.x.is_floating_point())
 
 
 FORMAT = 1
@@ -78,7 +78,7 @@ class Preparation:
     after the scaling.
     """
 
-    intake: Intake
+    intake: InputReader
     shape: tuple[int, ...]
     dtype: torch.dtype
     scaling: Scaling | None
@@ -122,7 +122,7 @@ class Preparation:
         return replace(self, unit_norm=has_unit_norm(wrappers))
 
     @property
-    def alike(self) -> Dataset:
+    def example_data(self) -> Dataset:
         """Two samples of zeros with the same form, from which the model of an experiment can be made."""
         x = torch.zeros(2, *self.shape, dtype=self.dtype)
         y = torch.zeros(2, *self.answer, dtype=torch.int64 if self.targets.kind in ("classes", "tokens") else None)

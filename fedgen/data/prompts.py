@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NoReturn
 import torch
 from torch import Tensor
 
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.chat_format import ChatFormat, Decoding, Generate
 from fedgen.data.conversations import Columns, Conversation
@@ -28,7 +28,7 @@ Record = tuple[str, Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
-class Prompts(Intake):
+class Prompts(InputReader):
     """Reads prompts with the parameters of the data set "chat".
 
     Without `is_chat`, the model continues the prompts without the chat template. `legacy` defaults to True for the

@@ -18,7 +18,7 @@ from torch import Tensor
 from fedgen.basics.arrays import Array
 from fedgen.basics.json_types import Json
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import build_component
@@ -211,7 +211,7 @@ PLAIN = (".txt", ".text")
 
 
 @dataclass(frozen=True)
-class TextIntake(Intake):
+class TextInputReader(InputReader):
     """Reads new texts from `column`, and their classes from `label`."""
 
     what: ClassVar[str] = "texts: a .csv, .tsv or .xlsx file, or a .txt file with one a line"
@@ -295,7 +295,7 @@ class TextIntake(Intake):
 
 
 @dataclass(frozen=True)
-class Embedded(TextIntake):
+class Embedded(TextInputReader):
     """Embeds new texts as the data set "text" did, and multiplies the embeddings by `factor`."""
 
     name: ClassVar[str] = "embedded texts"
@@ -312,7 +312,7 @@ class Embedded(TextIntake):
 
 
 @dataclass(frozen=True)
-class Tokens(TextIntake):
+class Tokens(TextInputReader):
     """Tokenises new texts as the data set "tokenised" did. `learned` is the state of a `LearnedTokenizer`."""
 
     name: ClassVar[str] = "tokens of texts"

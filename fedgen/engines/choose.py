@@ -18,8 +18,8 @@ from fedgen.engines.trial import draws_randomly, hooked_parameter, length_matter
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import own_generator
-from fedgen.models.goals import AlternatingModel, Goal
 from fedgen.models.model import Model
+from fedgen.models.objectives import AlternatingModel, TrainingObjective
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel
 from fedgen.native.library import missing
@@ -85,7 +85,7 @@ def choose_engine(
         raise SettingError(f"training.engine {setting!r} cannot train this model ({reason}); use 'auto'")
     if setting != "auto":
         return setting, ""
-    in_turns = isinstance(model.skeleton, AlternatingModel)
+    alternating = isinstance(model.skeleton, AlternatingModel)
     convolved = 0.0 if torch_for else batch_size * convolutions(model, x)
     small = convolved <= CONVOLVED if convolved else model.layout.size <= largest
     dense = not convolved and model.layout.size <= LARGEST_DENSE
@@ -94,8 +94,8 @@ def choose_engine(
         return "sequential", f"{name}: {reason}"
     if model.frozen.in_training:
         return "sequential", ""
-    wide = not (convolved or in_turns) and model.layout.size >= WIDE and all_linear(model)
-    if not torch_for and (in_turns or small or dense or wide) and not _stacked_fails(model, x, y):
+    wide = not (convolved or alternating) and model.layout.size >= WIDE and all_linear(model)
+    if not torch_for and (alternating or small or dense or wide) and not _stacked_fails(model, x, y):
         return "deferred" if wide else "stacked", ""
     if not small:
         return ("planar" if not torch_for and normalises_planes(model, x) else "sequential"), ""
@@ -141,9 +141,16 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
 
 
 def _fails(
-    model: Model, x: Tensor, y: Tensor, gradients_of: Callable[[Model, Goal], StepGradients], tries_length: bool
+    model: Model,
+    x: Tensor,
+    y: Tensor,
+    gradients_of: Callable[[Model, TrainingObjective], StepGradients],
+    tries_length: bool,
 ) -> str:
-    reasons = [lockstep_fails(model, x[:TRIED], y[:TRIED], goal, gradients_of(model, goal)) for goal in model.goals]
+    reasons = [
+        lockstep_fails(model, x[:TRIED], y[:TRIED], objective, gradients_of(model, objective))
+        for objective in model.objectives
+    ]
     if reason := next(filter(None, reasons), ""):
         return reason
     if tries_length and length_matters(model, x, y):

@@ -34,7 +34,7 @@ class Deferred(Stacked):
     """Like `stacked`, but linear layers accumulate a few SGD steps before writing weights: fastest for wide layers."""
 
     def train(self, task: Task) -> Trained:
-        if task.turns[0].goal.term or not _defers(task):
+        if task.optimizer_steps[0].objective.term or not _defers(task):
             return super().train(task)
         late = DeferredTask(task)
         trained = late.train()
@@ -56,7 +56,12 @@ def all_linear(model: Model) -> bool:
 
 def _defers(task: Task) -> bool:
     _, steps, width = task.batches.index.shape
-    return steps * width <= TOGETHER and len(task.turns) == 1 and task.plain(task.turns[0]) and all_linear(task.model)
+    return (
+        steps * width <= TOGETHER
+        and len(task.optimizer_steps) == 1
+        and task.plain(task.optimizer_steps[0])
+        and all_linear(task.model)
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +88,7 @@ class DeferredTask:
             if isinstance(layer, Linear):
                 outputs, inputs = network.columns[layer.weight][1]
                 kept = torch.zeros(n, steps * width, inputs), torch.zeros(n, steps * width, outputs)
-                self.linear[place] = Pending(layer, task.turns[0].optimizer.lr, width, *kept)
+                self.linear[place] = Pending(layer, task.optimizer_steps[0].optimizer.lr, width, *kept)
         self.network = replace(
             network, layers=tuple(self.linear.get(place, layer) for place, layer in enumerate(network.layers))
         )
@@ -94,8 +99,10 @@ class DeferredTask:
 
     def train(self) -> Trained:
         """Run all steps, and return a result without rows."""
-        (turn,) = self.task.turns
-        task = replace(self.task, start=self.task.start[:, :0], turns=(replace(turn, optimizer=Unwritten()),))
+        (optimizer_step,) = self.task.optimizer_steps
+        task = replace(
+            self.task, start=self.task.start[:, :0], optimizer_steps=(replace(optimizer_step, optimizer=Unwritten()),)
+        )
         with np.errstate(all="ignore"):  # admission rejects a client that diverges
             return in_lockstep(task, [self._gradients_of])
 

@@ -53,18 +53,18 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     start = task.start if common else reorder(task.start, order)
     control = None if task.adjustment.control is None else reorder(task.adjustment.control, order)
     rows = start.clone(memory_format=torch.contiguous_format)
-    gradients = [start.new_empty(len(start), turn.size) for turn in task.turns]
+    gradients = [start.new_empty(len(start), optimizer_step.size) for optimizer_step in task.optimizer_steps]
     state = {name: reorder(value, order).clone() for name, value in task.optimizer_state.items()}
     sizes = task.batches.sizes if order is None else task.batches.sizes[order]
     counts = beside(sizes, rows)  # once, as a GPU waits for every copy
     generators = _generators(task, order)
     draws = task.draws(range(len(rows)) if order is None else order.tolist())
-    total = rows.new_zeros(len(rows), len(task.turns))
+    total = rows.new_zeros(len(rows), len(task.optimizer_steps))
 
     for number, (x, y) in enumerate(lockstep_batches(task.samples, task.batches, order)):
         active, width = y.shape[:2]
         step_sizes = sizes[:active, number]
-        for place, turn in enumerate(task.turns):
+        for place, optimizer_step in enumerate(task.optimizer_steps):
             step = LockstepStep(
                 rows=rows[:active],
                 gradients=gradients[place][:active],
@@ -73,15 +73,15 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
                 sizes=step_sizes,
                 counts=counts[:active, number],
                 common=common and number == place == 0,
-                drawn=draws.take(turn.goal, step_sizes.tolist(), width).to(x.device),
+                drawn=draws.take(optimizer_step.objective, step_sizes.tolist(), width).to(x.device),
                 generators=generators[:active],
             )
             total[:active, place].add_(gradients_of[place](step))
-            trained = step.rows[:, turn.goal.columns]
-            added = None if control is None else control[:active, turn.goal.columns]
-            task.adjustment.apply(step.gradients, trained, start[:active, turn.goal.columns], added)
-            moments = {name: value[:active] for name, value in turn.own(state).items()}
-            turn.optimizer.step(trained, step.gradients, moments)
+            trained = step.rows[:, optimizer_step.objective.columns]
+            added = None if control is None else control[:active, optimizer_step.objective.columns]
+            task.adjustment.apply(step.gradients, trained, start[:active, optimizer_step.objective.columns], added)
+            moments = {name: value[:active] for name, value in optimizer_step.own(state).items()}
+            optimizer_step.optimizer.step(trained, step.gradients, moments)
 
     losses = total / beside(np.maximum(sizes.sum(1), 1), total)[:, None]
     if order is None:

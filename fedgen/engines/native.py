@@ -41,7 +41,7 @@ class Native:
         return bool(perceptron_of(model).dropouts)
 
     def train(self, task: Task) -> Trained:
-        if task.turns[0].goal.term:
+        if task.optimizer_steps[0].objective.term:
             return Stacked().train(task)
         count = _at_once(task)
         return (
@@ -178,8 +178,8 @@ def _state(task: Task) -> Tensors:
 def _run(task: Task, state: Tensors, rows: Array | None = None, total: Total | None = None) -> Tensor:
     """Run the kernel, which writes the state and the rows or their total. Return the losses [n, 1]."""
     perceptron = perceptron_of(task.model)
-    (turn,) = task.turns
-    optimizer = turn.optimizer
+    (optimizer_step,) = task.optimizer_steps
+    optimizer = optimizer_step.optimizer
     free = None
     if isinstance(optimizer, MaskedOptimizer):
         free = np.ones(perceptron.layers.columns, np.float32)

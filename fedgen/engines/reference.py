@@ -8,13 +8,13 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.machine.generator import own_generator
-from fedgen.models.goals import weight_losses
 from fedgen.models.model import Model
+from fedgen.models.objectives import weight_losses
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
-from fedgen.training.trainer import Task, Trained, Turn
+from fedgen.training.trainer import OptimizerStep, Task, Trained
 
 
 @register("engine", "reference")
@@ -40,7 +40,7 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
         tensor.copy_(task.model.layout.view(task.start[client])[name])
     for name, value in task.buffers.items():
         module.get_buffer(name).copy_(value[client])
-    networks = [_Network(task, turn, client, module) for turn in task.turns]
+    networks = [_Network(task, optimizer_step, client, module) for optimizer_step in task.optimizer_steps]
     task.seed(client)
     draws = task.draws([client])
     total = task.start.new_zeros(len(networks))
@@ -48,7 +48,7 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
     for x, y in client_batches(task.samples, task.batches, client):
         size = len(y)
         for place, network in enumerate(networks):
-            drawn = draws.take(network.turn.goal, [size], size)[0].to(x.device)
+            drawn = draws.take(network.optimizer_step.objective, [size], size)[0].to(x.device)
             total[place] += network.step(x, y, drawn)
         seen += size
 
@@ -60,17 +60,17 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
 class _Network:
     """The parameters of one turn of a client, with a torch optimiser."""
 
-    def __init__(self, task: Task, turn: Turn, client: int, module: nn.Module) -> None:
-        self.task, self.turn, self.client, self.module = task, turn, client, module
-        names = turn.goal.trained(task.model.parameters)
+    def __init__(self, task: Task, optimizer_step: OptimizerStep, client: int, module: nn.Module) -> None:
+        self.task, self.optimizer_step, self.client, self.module = task, optimizer_step, client, module
+        names = optimizer_step.objective.trained(task.model.parameters)
         self.parameters = {name: module.get_parameter(name) for name in names}
         self.layout = Layout({name: tuple(each.shape) for name, each in self.parameters.items()})
         self.anchors = task.model.layout.view(task.start[client])
         control = task.adjustment.control
         self.control = None if control is None else task.model.parameters.view(control[client])
-        self.optimizer = turn.optimizer.reference(list(self.parameters.values()))
-        states = turn.own(task.optimizer_state)
-        for name, torch_name in turn.optimizer.reference_names.items():
+        self.optimizer = optimizer_step.optimizer.reference(list(self.parameters.values()))
+        states = optimizer_step.own(task.optimizer_state)
+        for name, torch_name in optimizer_step.optimizer.reference_names.items():
             for key, value in self._split(states[name][client]).items():
                 self.optimizer.state[self.parameters[key]][torch_name] = value.clone()
 
@@ -81,7 +81,10 @@ class _Network:
         control = self.control
         trained = self.parameters
         self.module.zero_grad()
-        losses = weight_losses(self.turn.goal.losses(self.module, model.arrange(x), y, drawn), self.turn.goal.shares(y))
+        losses = weight_losses(
+            self.optimizer_step.objective.losses(self.module, model.arrange(x), y, drawn),
+            self.optimizer_step.objective.shares(y),
+        )
         distance = sum(((value - self.anchors[key]) ** 2).sum() for key, value in trained.items())
         linear = sum((value * control[key]).sum() for key, value in trained.items()) if control else 0.0
         (losses.mean() + adjustment.proximal / 2 * distance + linear).backward()
@@ -91,8 +94,11 @@ class _Network:
         return losses.detach().sum()
 
     def state(self) -> Tensors:
-        own = self.turn.own(self.task.optimizer_state)
-        return {self.turn.goal.prefix + name: self._flatten_state(name, value.shape[1]) for name, value in own.items()}
+        own = self.optimizer_step.own(self.task.optimizer_state)
+        return {
+            self.optimizer_step.objective.prefix + name: self._flatten_state(name, value.shape[1])
+            for name, value in own.items()
+        }
 
     def _split(self, value: Tensor) -> Tensors:
         """Split optimiser state [p], or a single number [1], by parameter."""
@@ -100,7 +106,7 @@ class _Network:
         return self.layout.view(value) if whole else dict.fromkeys(self.layout.shapes, value[0])
 
     def _flatten_state(self, name: str, size: int) -> Tensor:
-        torch_name = self.turn.optimizer.reference_names[name]
+        torch_name = self.optimizer_step.optimizer.reference_names[name]
         values = {key: self.optimizer.state[parameter][torch_name] for key, parameter in self.parameters.items()}
         if size == self.layout.size:
             return self.layout.flatten(values)

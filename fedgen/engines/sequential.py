@@ -13,8 +13,8 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
 from fedgen.models.functional import TensorPlaces
-from fedgen.models.goals import Goal, weight_losses
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
@@ -127,24 +127,27 @@ def _train_one(
     state = {name: value[here] for name, value in states.items()}
     task.seed(client)
     draws = task.draws([client])
-    trained_names = [dict.fromkeys(turn.goal.trained(task.model.parameters)) for turn in task.turns]
+    trained_names = [
+        dict.fromkeys(optimizer_step.objective.trained(task.model.parameters))
+        for optimizer_step in task.optimizer_steps
+    ]
     workspace.train_only(trained_names[0])
-    losses: list[list[Tensor]] = [[] for _ in task.turns]
+    losses: list[list[Tensor]] = [[] for _ in task.optimizer_steps]
     for x, y in client_batches(task.samples, task.batches, client):
         x = arranged(x)
-        for place, turn in enumerate(task.turns):
-            columns = turn.goal.columns
+        for place, optimizer_step in enumerate(task.optimizer_steps):
+            columns = optimizer_step.objective.columns
             if len(trained_names) > 1:
                 workspace.train_only(trained_names[place])
-            drawn = draws.take(turn.goal, [len(y)], len(y))[0].to(x.device)
-            losses[place] += _backward(task, workspace, turn.goal, x, y, drawn)
-            if task.plain(turn):
-                workspace.descend(turn.optimizer.lr, trained_names[place])
+            drawn = draws.take(optimizer_step.objective, [len(y)], len(y))[0].to(x.device)
+            losses[place] += _backward(task, workspace, optimizer_step.objective, x, y, drawn)
+            if task.plain(optimizer_step):
+                workspace.descend(optimizer_step.optimizer.lr, trained_names[place])
             else:
                 row, slope = workspace.row[:, columns], workspace.slope(trained_names[place])[:, columns]
                 control = None if task.adjustment.control is None else task.adjustment.control[here, columns]
                 task.adjustment.apply(slope, row, task.start[here, columns], control)
-                turn.optimizer.step(row, slope, turn.own(state))
+                optimizer_step.optimizer.step(row, slope, optimizer_step.own(state))
             workspace.forget()
     workspace.train_only(workspace.parameters)
     task.model.check_views(workspace.parameters)
@@ -154,19 +157,21 @@ def _train_one(
     return torch.stack([_total(of_turn, rows) for of_turn in losses]) / max(int(task.batches.sizes[client].sum()), 1)
 
 
-def _backward(task: Task, workspace: Workspace, goal: Goal, x: Tensor, y: Tensor, drawn: Tensor) -> list[Tensor]:
+def _backward(
+    task: Task, workspace: Workspace, objective: TrainingObjective, x: Tensor, y: Tensor, drawn: Tensor
+) -> list[Tensor]:
     """Accumulate the gradient of the batch's mean loss; returns the losses of each micro-batch."""
     size = len(y)
     parts = min(-(-size // (task.micro_batch_size or size)), size // task.model.smallest_batch)
-    shares = goal.shares(y)
+    shares = objective.shares(y)
     if parts <= 1:
-        losses = weight_losses(goal.losses(workspace.module, x, y, drawn), shares)
+        losses = weight_losses(objective.losses(workspace.module, x, y, drawn), shares)
         losses.mean().backward()
         return [losses.detach()]
     of_parts = []
     own_shares = [None] * parts if shares is None else shares.tensor_split(parts)
     for own, *part in zip(own_shares, *(whole.tensor_split(parts) for whole in (x, y, drawn)), strict=True):
-        losses = weight_losses(goal.losses(workspace.module, *part), own)
+        losses = weight_losses(objective.losses(workspace.module, *part), own)
         (losses.sum() / size).backward()
         of_parts.append(losses.detach())
     return of_parts

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.objectives import Objective, objective_of
 from fedgen.errors import SettingError
-from fedgen.models.goals import AlternatingModel, Goal, LossTerm
 from fedgen.models.model import Model
+from fedgen.models.objectives import AlternatingModel, LossTerm, TrainingObjective
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.training.layers import LAYERS, Arrays, Draws, Dropout, Layer
@@ -38,7 +38,9 @@ class Stacked:
         if _in_turns(task.model):
             return self._in_turns(task)
         with np.errstate(all="ignore"):  # admission rejects a client that diverges
-            return in_lockstep(task, [gradients_of(task.model, turn.goal) for turn in task.turns])
+            return in_lockstep(
+                task, [gradients_of(task.model, optimizer_step.objective) for optimizer_step in task.optimizer_steps]
+            )
 
     def _in_turns(self, task: Task) -> Trained:
         """Train a GAN in groups of clients whose rows, gradients and moments fit the cache."""
@@ -60,16 +62,16 @@ def _train_together(task: Task) -> Trained:
     from fedgen.engines.backward.turns import Game
 
     game = Game(task.model)
-    return in_lockstep(task, [game.gradients_of(turn.goal) for turn in task.turns])
+    return in_lockstep(task, [game.gradients_of(optimizer_step.objective) for optimizer_step in task.optimizer_steps])
 
 
-def gradients_of(model: Model, goal: Goal) -> StepGradients:
+def gradients_of(model: Model, objective: TrainingObjective) -> StepGradients:
     """Return the gradient function of a goal. Raises SettingError if the model has no stacked form."""
     if not _in_turns(model):
-        return partial(network_of(model).gradients_of, term=goal.term)
+        return partial(network_of(model).gradients_of, term=objective.term)
     from fedgen.engines.backward.turns import Game
 
-    return Game(model).gradients_of(goal)
+    return Game(model).gradients_of(objective)
 
 
 @dataclass(frozen=True)

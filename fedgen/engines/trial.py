@@ -16,8 +16,8 @@ from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.frozen_guard import FrozenChecksums
-from fedgen.models.goals import AlternatingModel, Goal
 from fedgen.models.model import Model
+from fedgen.models.objectives import AlternatingModel, TrainingObjective
 from fedgen.models.tensor_kinds import measured_by
 from fedgen.rows import SLICE, columns_of
 
@@ -164,17 +164,19 @@ def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
     return 2 if len(x) > 1 and works(2) and not works(1) else 1
 
 
-def lockstep_fails(model: Model, x: Tensor, y: Tensor, goal: Goal, gradients_of: StepGradients) -> str:
+def lockstep_fails(
+    model: Model, x: Tensor, y: Tensor, objective: TrainingObjective, gradients_of: StepGradients
+) -> str:
     """Describe why an engine's gradients on padded batches differ from autograd's in this turn, or return ""."""
     real = x[:2]
     count = len(real)
     row = model.row_of(model.module)[None].requires_grad_()
     with own_generator():
         seed_generator(0)
-        drawn = _fixed_draws(goal, count + 1)
+        drawn = _fixed_draws(objective, count + 1)
         call = partial(model.forward, model.layout.view(row[0]))
-        (whole,) = torch.autograd.grad(goal.losses(call, real, y[:2], drawn[:count]).mean(), row)
-        expected = whole[:, goal.columns]
+        (whole,) = torch.autograd.grad(objective.losses(call, real, y[:2], drawn[:count]).mean(), row)
+        expected = whole[:, objective.columns]
     rows = row.detach().expand(2, -1).contiguous()
     gradients = torch.empty(2, expected.shape[1])
     for padding in (torch.zeros_like(x[:1]), x[-1:]):
@@ -227,18 +229,26 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
     if not isinstance(module, AlternatingModel):
         outputs: Tensor = module(model.arrange(x))
         return outputs[:2]
-    drawn = [_fixed_draws(goal, len(x)) for goal in model.goals]
-    each = [goal.losses(module, model.arrange(x), y, draw) for goal, draw in zip(model.goals, drawn, strict=True)]
+    drawn = [_fixed_draws(objective, len(x)) for objective in model.objectives]
+    each = [
+        objective.losses(module, model.arrange(x), y, draw)
+        for objective, draw in zip(model.objectives, drawn, strict=True)
+    ]
     return torch.stack(each)[:, :2]
 
 
 def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     with torch.no_grad():
-        return torch.cat([goal.losses(module, model.arrange(x), y, _fixed_draws(goal, len(x))) for goal in model.goals])
+        return torch.cat(
+            [
+                objective.losses(module, model.arrange(x), y, _fixed_draws(objective, len(x)))
+                for objective in model.objectives
+            ]
+        )
 
 
-def _fixed_draws(goal: Goal, samples: int) -> Tensor:
-    return torch.rand(samples, goal.normals + goal.uniforms, generator=torch.Generator().manual_seed(0))
+def _fixed_draws(objective: TrainingObjective, samples: int) -> Tensor:
+    return torch.rand(samples, objective.normals + objective.uniforms, generator=torch.Generator().manual_seed(0))
 
 
 def _same(one: Tensor, other: Tensor) -> bool:

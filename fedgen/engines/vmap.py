@@ -13,8 +13,8 @@ from torch.func import grad_and_value, vmap
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.vmap_on_gpu import Recordings, convolving_on
 from fedgen.machine.generator import own_generator, seed_generator
-from fedgen.models.goals import Goal
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.training.trainer import Task, Trained
@@ -39,15 +39,21 @@ class Vmap:
     def train(self, task: Task) -> Trained:
         with own_generator():
             seed_generator(0)  # for a module that has drawn nothing in its trial, and does now
-            return in_lockstep(task, [gradients_of(task.model, turn.goal, self.recordings) for turn in task.turns])
+            return in_lockstep(
+                task,
+                [
+                    gradients_of(task.model, optimizer_step.objective, self.recordings)
+                    for optimizer_step in task.optimizer_steps
+                ],
+            )
 
 
-def gradients_of(model: Model, goal: Goal, recordings: Recordings | None = None) -> StepGradients:
+def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordings | None = None) -> StepGradients:
     layout = model.layout
-    trained_names = goal.trained(layout)
+    trained_names = objective.trained(layout)
 
     def loss(trained: Tensors, fixed: Tensors, x: Tensor, y: Tensor, mask: Tensor, drawn: Tensor) -> Tensor:
-        losses = goal.losses(partial(model.forward, {**trained, **fixed}), x, y, drawn)
+        losses = objective.losses(partial(model.forward, {**trained, **fixed}), x, y, drawn)
         return (losses * mask).sum() / mask.sum().clamp_min(1)
 
     def compute(common: bool, rows: Tensor, x: Tensor, y: Tensor, counts: Tensor, drawn: Tensor, out: Tensor) -> Tensor:
@@ -64,9 +70,9 @@ def gradients_of(model: Model, goal: Goal, recordings: Recordings | None = None)
     def write(step: LockstepStep) -> Tensor:
         rows = step.rows[:1] if step.common else step.rows
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
-        name = (model, goal.name, step.common)
+        name = (model, objective.name, step.common)
         direct = partial(compute, step.common)  # a recording would keep the tensors that a term has captured
-        losses = direct(*inputs, step.gradients) if goal.term else known(name, direct, inputs, step.gradients)
+        losses = direct(*inputs, step.gradients) if objective.term else known(name, direct, inputs, step.gradients)
         sums: Tensor = losses * step.counts
         return sums
 

@@ -27,7 +27,7 @@ class CalibrationError(Measure):
     Source: C. Guo et al., On calibration of modern neural networks, arXiv 1706.04599 (2017), equation 3.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     lower_is_better: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.evaluation.measure import Measure
-from fedgen.exhibits import Exhibit, Heatmap, Table
+from fedgen.exhibits import Heatmap, ReportItem, Table
 from fedgen.registry import register
 
 SECTION = "Classes"
@@ -23,7 +23,7 @@ class OfConfusion(Measure):
     """Base class of metrics of confusion[c, c], with targets in rows and predictions in columns."""
 
     targets: Targets
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     lower_is_better: ClassVar[bool] = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -42,7 +42,7 @@ class OfConfusion(Measure):
         target, predicted = said.long().unbind(-1)
         return torch.bincount(target * classes + predicted, minlength=classes**2).view(classes, classes).double()
 
-    def exhibits(self, tally: Tensor) -> Sequence[Exhibit]:
+    def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
         names = self.targets.names
         shares = tally / tally.sum(1, keepdim=True)  # NaN, and no colour, for a class without samples
         return [

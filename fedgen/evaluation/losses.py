@@ -97,7 +97,7 @@ class WeighedCrossEntropy(Measure):
 
     weights: tuple[float, ...]
     smoothing: float = 0.0
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     lower_is_better: ClassVar[bool | None] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

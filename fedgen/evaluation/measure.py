@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from torch import Tensor
 
 from fedgen.contracts.targets import KINDS, ORDINARY, TargetKind
-from fedgen.exhibits import Exhibit
+from fedgen.exhibits import ReportItem
 from fedgen.machine.device import on_host
-from fedgen.old_names import old_functions, with_old_names
+from fedgen.old_names import declared_member, old_functions, with_old_members, with_old_names
 
 T = TypeVar("T", bound=Callable[..., object])
 
@@ -22,15 +22,16 @@ BLOCK = 2_048
 """The number of samples that are evaluated at a time."""
 
 
+@with_old_members
 class Measure:
     """Base class of losses and metrics that are classes.
 
     A call with outputs[b, ...] and targets[b, ...] returns one value per sample, or [b, ...] if `finish` is overridden.
     Samples are evaluated in blocks, possibly on several workers; `finish` gets the values of all of them in order.
-    `takes` lists the supported kinds of targets. If `lower_is_better` is None, the metric has no best value.
+    `target_types` lists the supported kinds of targets. If `lower_is_better` is None, the metric has no best value.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ORDINARY
+    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
     lower_is_better: ClassVar[bool | None] = None
 
     def finish(self, said: Tensor) -> Tensor | float:
@@ -41,7 +42,7 @@ class Measure:
         """Summarise the values of a set for `exhibits`, or return None. Tallies of several models are summed."""
         return None
 
-    def exhibits(self, tally: Tensor) -> Sequence[Exhibit]:
+    def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
         """Return the report items for the tally of the test set."""
         return ()
 
@@ -84,39 +85,41 @@ def tally_of(measure: object, said: Tensor) -> Tensor | None:
     return measure.tally(said) if isinstance(measure, Measure) else None
 
 
-def exhibits_of(measure: object, tally: Tensor) -> Sequence[Exhibit]:
+def exhibits_of(measure: object, tally: Tensor) -> Sequence[ReportItem]:
     """Return the measure's report items; none for a plain function."""
     return measure.exhibits(tally) if isinstance(measure, Measure) else ()
 
 
-def measure(*takes: TargetKind, lower_is_better: bool, weigh: Weigh | None = None) -> Callable[[T], T]:
+def measure(*target_types: TargetKind, lower_is_better: bool, weigh: Weigh | None = None) -> Callable[[T], T]:
     """Declare a function's `Measure` traits, and optionally its sample weights. Plain attributes work too."""
 
     def declare(function: T) -> T:
-        vars(function).update(takes=takes, lower_is_better=lower_is_better, weigh=weigh)
+        vars(function).update(target_types=target_types, lower_is_better=lower_is_better, weigh=weigh)
         return function
 
     return declare
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Declared:
     """The traits of a loss or metric (see `Measure` and `measure`)."""
 
-    takes: tuple[TargetKind, ...] = KINDS
+    target_types: tuple[TargetKind, ...] = KINDS
     lower_is_better: bool | None = None
     weigh: Weigh | None = None
 
 
 def declared_traits(part: object) -> Declared:
     """Read the traits of a loss or metric, given as a function, a class or an instance."""
+    target_types = declared_member(part, "target_types", KINDS)
     if isinstance(part, Measure) or (isinstance(part, type) and issubclass(part, Measure)):
-        return Declared(part.takes, part.lower_is_better)
+        return Declared(target_types, part.lower_is_better)
     traits: dict[str, Any] = {}
     for each in reversed(type(part).__mro__):
         traits |= vars(each)
     traits |= vars(part) if type(part).__dictoffset__ else {}
-    return Declared(**{name: traits[name] for name in ("takes", "lower_is_better", "weigh") if name in traits})
+    return Declared(target_types, traits.get("lower_is_better"), traits.get("weigh"))
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

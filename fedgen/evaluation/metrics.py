@@ -46,7 +46,7 @@ def exact_match(outputs: Tensor, targets: Tensor) -> Tensor:
 class Perplexity(Measure):
     """exp(mean over all tokens of a set of token_cross_entropy): how many tokens are as likely as the next one."""
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ("tokens",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("tokens",)
     lower_is_better: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -109,7 +109,7 @@ class RSquared(Measure):
     sample, as in scikit-learn.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
     lower_is_better: ClassVar[bool] = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

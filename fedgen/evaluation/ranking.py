@@ -27,7 +27,7 @@ class Auc(Measure):
     rest, as in scikit-learn.
     """
 
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels")
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels")
     lower_is_better: ClassVar[bool] = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

@@ -32,7 +32,7 @@ class ClientCost:
     operations: float = 0.0
 
     @classmethod
-    def of(cls, experiment: Experiment, model: Model, engine: str, alike: Dataset, samples: float) -> ClientCost:
+    def of(cls, experiment: Experiment, model: Model, engine: str, example_data: Dataset, samples: float) -> ClientCost:
         """Estimate the cost for a client with the mean number of `samples`."""
         row_bytes = 4 * model.layout.size
         if engine not in ALONE or experiment.training.block != "auto":
@@ -40,7 +40,7 @@ class ClientCost:
         training = experiment.training
         steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)
         batch = min(training.batch_size, samples)
-        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * operations(model, alike.x)))
+        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * operations(model, example_data.x)))
 
 
 def block_size(experiment: Experiment, work: ClientCost) -> int:

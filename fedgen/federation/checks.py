@@ -17,22 +17,22 @@ from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 
 
-def takes(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
+def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
     if kind in ("loss", "metric"):
-        return declared_traits(part).takes
+        return declared_traits(part).target_types
     assert isinstance(part, type)
     based = conformity.of_kind(kind, name, part)
     assert issubclass(based, Partition | Method | Attack)
-    return based.takes
+    return based.target_types
 
 
-def check_takes(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:
-    kinds = takes(kind, name, part)
+def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:
+    kinds = target_types(kind, name, part)
     if targets.kind in kinds:
         return
     # An experiment needs another partition, loss or metric where one does not fit.
     members = registry.members(kind).items() if kind in ("partition", "loss", "metric") else ()
-    fitting = [each for each, member in members if targets.kind in takes(kind, each, member)]
+    fitting = [each for each, member in members if targets.kind in target_types(kind, each, member)]
     others = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
     raise SettingError(
         f"{setting} {name!r} is made for {' or '.join(kinds)}, and the targets of the data are {targets.kind}; {others}"
@@ -55,7 +55,7 @@ def check_targets(experiment: Experiment, targets: Targets) -> None:
     errors = ErrorCollector()
     for setting, kind, name in chosen:
         with errors.collecting():
-            check_takes(setting, kind, name, registry.find(kind, name), targets)
+            check_target_types(setting, kind, name, registry.find(kind, name), targets)
     errors.check()
 
 
@@ -99,7 +99,7 @@ def check_batches(experiment: Experiment, model: Model, counts: Sequence[int], r
     if short:
         named = ", ".join(map(str, short[:10]))
         simulated = "lower data.clients, choose another data.partition"
-        remedy = "leave them out of names in the file of --sites" if experiment.apart else simulated
+        remedy = "leave them out of names in the file of --sites" if experiment.cross_silo else simulated
         raise SettingError(
             f"model.name {because}, and {len(short)} of the clients hold no more: {named}"
             f"{', ...' if len(short) > 10 else ''}; {remedy}, or normalise with GroupNorm"

@@ -1,4 +1,4 @@
-"""The federation: an `Agreement` together with samples. Every process can rebuild it from the experiment."""
+"""The federation: the `Components` together with samples. Every process can rebuild it from the experiment."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from fedgen import registry
 from fedgen.basics import lazy_samples
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples
-from fedgen.data.embeddings import EncodedIntake, is_fitted
+from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew
 from fedgen.errors import ErrorCollector
-from fedgen.federation.agreement import Agreement
 from fedgen.federation.checks import check_batches, check_targets
-from fedgen.federation.division import Division, Holdings, divide_dataset, root_of
+from fedgen.federation.client_split import ClientSplit, Holdings, divide_dataset, root_of
+from fedgen.federation.components import Components
 from fedgen.federation.pretrained import pin_revisions
-from fedgen.federation.probing import Findings
+from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, on_device
 from fedgen.federation.samples import Evaluation, Loaded, held_out, load_dataset
 from fedgen.federation.scheduling import local_steps
@@ -34,21 +34,35 @@ from fedgen.settings.gaps import gaps_of
 from fedgen.streams import Streams
 
 
-class Federation(Agreement):
-    """An `Agreement` with samples: those of all clients in a simulation, or a site's own.
+class Federation(Components):
+    """The components of an experiment with samples: those of all clients in a simulation, or a site's own.
 
-    `data` and `division` default to the experiment's data set and partition. `asked` is the experiment before "auto"
-    was resolved. `validation` and `root` are sample indices; the server trains on `root` as client N, and then has an
-    entry in `counts`. Inconsistent settings raise SettingError here or in `Loop.check`.
+    Args:
+        experiment: The experiment, which may still have settings of "auto".
+        data: The samples. Default: the experiment's data set.
+        client_split: The samples of each client. Default: the experiment's partition.
+        probe: The result of probing the model, if another process has done that.
+        on_host: Whether to stay on the CPU, whatever `training.device` says.
+
+    Attributes:
+        asked: The experiment before "auto" was resolved.
+        shards: For each client, the indices of its training samples.
+        client_tests: For each client, the indices of its local test samples.
+        validation: The indices of the server's validation samples.
+        root: The indices of the trusted samples on which the server trains as client N, if the rule needs that.
+        counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
+
+    Raises:
+        SettingError: The settings are inconsistent. `Loop.check` finds further conflicts.
     """
 
     def __init__(
         self,
         experiment: Experiment,
         data: Loaded | None = None,
-        division: Division | None = None,
+        client_split: ClientSplit | None = None,
         *,
-        findings: Findings | None = None,
+        probe: ProbeResult | None = None,
         on_host: bool | None = None,
     ) -> None:
         self.asked = experiment
@@ -62,27 +76,27 @@ class Federation(Agreement):
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
         with reporting_conflicts(experiment):
-            if division is None:
+            if client_split is None:
                 whole = data.dataset
-                changed, division = errors.also(lambda: divide_dataset(experiment, whole, self.feature_skew))
+                changed, client_split = errors.also(lambda: divide_dataset(experiment, whole, self.feature_skew))
                 data = data if changed is data.dataset else Loaded.of(changed)
             errors.check()
         if on_host is None:
             on_host = coordinates_on_host(experiment)
-        super().__init__(experiment, data.dataset, division.counts, division.class_counts, findings, on_host)
+        super().__init__(experiment, data.dataset, client_split.counts, client_split.class_counts, probe, on_host)
         self.data = data
         self.dataset = data.dataset
-        self.division = division
-        self.shards = division.shards
-        self.client_tests = division.client_tests
-        self.training = division.training
-        self.owners = division.owners
-        wanted = self.rule.root_samples if division.serves else 0
-        self.root, held_back = root_of(experiment, wanted, division.held_out, Streams(experiment.split_seed))
+        self.client_split = client_split
+        self.shards = client_split.shards
+        self.client_tests = client_split.client_tests
+        self.training = client_split.training
+        self.owners = client_split.owners
+        wanted = self.rule.root_samples if client_split.serves else 0
+        self.root, held_back = root_of(experiment, wanted, client_split.held_out, Streams(experiment.split_seed))
         self.trusted, self.validation = trusted_of(self, held_back)
         roots = [] if self.root is None else [self.root]
         here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
-        agreed = torch.nn.functional.pad(division.counts, (0, len(roots)))
+        agreed = torch.nn.functional.pad(client_split.counts, (0, len(roots)))
         self.counts = torch.where(here > 0, here, agreed)
         if self.declared.traits.gradients and not self.declared.traits.own_data:
             check_batches(experiment, self.learner.model, self.counts.tolist(), self.root)
@@ -104,7 +118,7 @@ class Federation(Agreement):
     def fits_custom_encoder(self) -> bool:
         """Whether the samples have passed through custom code that may have learned from them."""
         read = self.dataset.intake
-        return isinstance(read, EncodedIntake) and ":" in read.encoder and is_fitted(read.encoder, read.parameters)
+        return isinstance(read, EncodedInputReader) and ":" in read.encoder and is_fitted(read.encoder, read.parameters)
 
     @lazy_property
     def _custom_code(self) -> str:
@@ -128,9 +142,9 @@ class Federation(Agreement):
         index = self._index.index_select(0, clients)[:, : int(counts.max())]
         x, y = self._x, self._y
         if round >= 0 and int(clients.max()) < len(self.shards) and self.synthetic is not None:
-            held, share = self.division.class_counts, self.experiment.data.synthetic.share
-            assert held is not None
-            drawn = self.synthetic.draw(held[clients], share, index.shape[1], self.streams, round, clients)
+            class_counts, share = self.client_split.class_counts, self.experiment.data.synthetic.share
+            assert class_counts is not None
+            drawn = self.synthetic.draw(class_counts[clients], share, index.shape[1], self.streams, round, clients)
             index = torch.where((drawn >= 0) & self._is_replaceable[index], len(y) + drawn, index)
             x, y = self._with_synthetic
         state = {name: value.to(device) for name, value in client_state.items()}
@@ -176,7 +190,9 @@ class Federation(Agreement):
     @lazy_property
     def devices(self) -> Devices:
         """The simulated devices of the clients; used by the coordinator only."""
-        return Devices.of(self.experiment, local_steps(self, self.division.counts.numpy()), self.streams, self.owners)
+        return Devices.of(
+            self.experiment, local_steps(self, self.client_split.counts.numpy()), self.streams, self.owners
+        )
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:

@@ -30,10 +30,10 @@ from fedgen.engines.native import descent_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced_weights, cross_entropy
 from fedgen.evaluation.measure import declared_traits
-from fedgen.federation.checks import check_takes, has_own_data
+from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.custom_training import fit_of
 from fedgen.federation.model_checks import check_tokens
-from fedgen.federation.probing import Findings, count_parameters, probe_model
+from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
 from fedgen.machine.generator import own_generator, seed_generator
@@ -60,13 +60,13 @@ from fedgen.training.optimizers import Adjustment
 from fedgen.training.trainer import Trainer
 
 
-def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, findings: Findings | None = None) -> Model:
-    """Build the experiment's model and probe it on the host, unless another process supplies `findings`."""
+def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None = None) -> Model:
+    """Build the experiment's model and probe it on the host, unless another process supplies `probe`."""
     section = experiment.model
-    model = unprobed_model(section, dataset, streams, findings)
-    if isinstance(model, SavedModel) and findings is None and (is_planning() or experiment.training.device != "cpu"):
+    model = unprobed_model(section, dataset, streams, probe)
+    if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
         model = model.but(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
-    if findings is None:
+    if probe is None:
         _check_module(experiment, model)
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
@@ -80,7 +80,7 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, find
                 else FrozenLayers()
             )
     else:
-        model, frozen = findings.apply_to(model)
+        model, frozen = probe.apply_to(model)
     folder = data_folder(experiment.runtime.data_dir)
     frozen.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen, experiment.training.checkpoint_activations)
@@ -104,21 +104,23 @@ def is_pretrained(section: ModelSection) -> bool:
     return registry.is_pretrained(section.name) or section.name == "transformers"
 
 
-def unprobed_model(section: ModelSection, alike: Dataset, streams: Streams, findings: Findings | None = None) -> Model:
-    """Build the model without instantiating a module. `alike` has samples of the training samples' form."""
+def unprobed_model(
+    section: ModelSection, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
+) -> Model:
+    """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
     is_saved = is_pretrained(section)
-    last_layer = LastLayer(alike.x[:2].clone(), set(findings.last_layer if findings else ()), weightless=is_saved)
-    loss = _loss(section, alike)
+    last_layer = LastLayer(example_data.x[:2].clone(), set(probe.last_layer if probe else ()), weightless=is_saved)
+    loss = _loss(section, example_data)
     return (SavedModel if is_saved else Model)(
-        _with_start_weights(maker_of(section, alike, mapped=is_saved), section, last_layer),
+        _with_start_weights(maker_of(section, example_data, mapped=is_saved), section, last_layer),
         loss,
-        {name: _measure("metric", name, alike) for name in section.metrics},
+        {name: _measure("metric", name, example_data) for name in section.metrics},
         xavier=section.init == "xavier",
         seed=streams.seed_for("initial_model", 0),
         settled=is_saved,
         find_last_layer=last_layer,
         frozen_dtype=torch.bfloat16 if section.frozen_dtype == "bfloat16" else torch.float32,
-        answers=_answers(section, alike, loss),
+        answers=_answers(section, example_data, loss),
     )
 
 
@@ -236,7 +238,7 @@ def _loss(section: ModelSection, dataset: Dataset) -> Any:
 
 def _measure(kind: str, name: str, dataset: Dataset) -> Any:
     part = registry.build(kind, name, {}, targets=dataset.targets)
-    check_takes("model.loss" if kind == "loss" else "model.metrics", kind, name, part, dataset.targets)
+    check_target_types("model.loss" if kind == "loss" else "model.metrics", kind, name, part, dataset.targets)
     return part
 
 
@@ -322,15 +324,15 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     return Learner(model, trainer, registry.build("server_optimizer", optimizer.name, optimizer.params), device)
 
 
-def module_with(experiment: Experiment, alike: Dataset, tensors: Tensors, where: str) -> nn.Module:
+def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors, where: str) -> nn.Module:
     """Build the module in evaluation mode from `tensors`, read from `where`. Missing ones keep their initial values."""
     if experiment.model.save_trained_only:
-        model = unprobed_model(experiment.model, alike, Streams(experiment.experiment.seed))
+        model = unprobed_model(experiment.model, example_data, Streams(experiment.experiment.seed))
         if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
             tensors = model.state_dict(model.layout.flatten(tensors))
     with own_generator():
         seed_generator(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
-        module = maker_of(experiment.model, alike)()
+        module = maker_of(experiment.model, example_data)()
     try:
         further = module.load_state_dict(tensors, strict=False).unexpected_keys
     except RuntimeError as error:

@@ -67,20 +67,20 @@ def check_outputs(section: ModelSection, outputs: object, x: Tensor) -> Tensor:
     return outputs
 
 
-def check_goals(section: ModelSection, model: Model, dataset: Dataset) -> None:
+def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> None:
     """A module that computes its own losses must give one a sample in every turn."""
     if check_samples := getattr(model.module, "check_samples", None):
         check_samples(dataset.x)
     x, y = dataset.x[:2], dataset.y[:2]
-    for goal in model.goals:
+    for objective in model.objectives:
         tensors = model.layout.view(model.row_of(model.module))
-        drawn = torch.zeros(len(x), goal.normals + goal.uniforms)
+        drawn = torch.zeros(len(x), objective.normals + objective.uniforms)
         with own_generator(), torch.no_grad():
-            got = _shape_of(partial(goal.losses, partial(model.forward, tensors), x, y, drawn))
+            got = _shape_of(partial(objective.losses, partial(model.forward, tensors), x, y, drawn))
         if got != (len(x),):
             raise SettingError(
-                f"model.name {section.name!r} must give one loss per sample, shape {(len(x),)}, in turn {goal.name!r} "
-                f"for a batch x{list(x.shape)}, y{list(y.shape)} of the data; it gave {got}"
+                f"model.name {section.name!r} must give one loss per sample, shape {(len(x),)}, in turn "
+                f"{objective.name!r} for a batch x{list(x.shape)}, y{list(y.shape)} of the data; it gave {got}"
             )
 
 

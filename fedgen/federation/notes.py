@@ -11,14 +11,14 @@ from torch import Tensor
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.duplicates import fingerprints, is_first
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy_samples import chunks, is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.engines.trial import parameters_without_gradient
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
@@ -38,7 +38,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     if federation.rule.linear or federation.mixes:
         rule = within(experiment.aggregation.rule, experiment.aggregation.wrappers)
         of_rule = [
-            Idle(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')
+            NoEffect(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')
         ]
     checks = [
         _auto_rule_note,
@@ -132,7 +132,7 @@ def _defence_note(federation: Federation) -> str:
     traits = federation.declared.traits
     section = experiment.byzantine
     attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
-    has_own_rule = traits.replicated or traits.once or traits.own_server
+    has_own_rule = traits.replicated or traits.one_shot or traits.own_server
     if not attacks or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
         return ""
     rule = experiment.aggregation.rule.name
@@ -267,7 +267,7 @@ def _drawn_once(federation: Federation) -> str:
 
 def _duplicates_note(federation: Federation) -> str:
     dataset = federation.dataset
-    alike = 0 if federation.declared.traits.once else count_duplicates(dataset.x, dataset.test_x)
+    alike = 0 if federation.declared.traits.one_shot else count_duplicates(dataset.x, dataset.test_x)
     if not alike:
         return ""
     return (
@@ -279,7 +279,7 @@ def _duplicates_note(federation: Federation) -> str:
 def _repeated_note(federation: Federation) -> str:
     """Name the classes of which a tenth or more are duplicates, if clients share class statistics."""
     dataset = federation.dataset
-    if not federation.method.setup_rounds or federation.declared.traits.once or dataset.kind != "classes":
+    if not federation.method.setup_rounds or federation.declared.traits.one_shot or dataset.kind != "classes":
         return ""
     first = is_first(torch.cat([fingerprints(part) for part in chunks(dataset.x)]) + dataset.y)
     counts, distinct = (torch.bincount(y, minlength=len(dataset.classes)) for y in (dataset.y, dataset.y[first]))
@@ -309,7 +309,7 @@ LARGE = 10.0
 
 def _scale(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.declared.traits.once:  # nothing is trained
+    if federation.declared.traits.one_shot:  # nothing is trained
         return ""
     if dataset.x.dim() != 2 or not dataset.x.is_floating_point():
         return ""
@@ -326,7 +326,7 @@ def _scale(federation: Federation) -> str:
 
 def _large_targets(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.declared.traits.once or dataset.kind != "numbers":
+    if federation.declared.traits.one_shot or dataset.kind != "numbers":
         return ""
     size = float(dataset.y.double().square().mean().sqrt())
     if not LARGE < size < inf:
@@ -342,14 +342,14 @@ def _large_targets(federation: Federation) -> str:
     )
 
 
-def is_f_relevant(federation: Agreement) -> bool:
+def is_f_relevant(federation: Components) -> bool:
     """Return whether f matters: there is an attack, and the rule's minimum number of rows grows with f."""
     rule = federation.rule
     attacked = federation.experiment.byzantine.attack.name != "none"
     return attacked and not rule.linear and rule.minimum(federation.experiment.data.clients) > rule.minimum(0)
 
 
-def byzantine_exposure(federation: Agreement, received: Matrix, senders: Tensor, round: int) -> Array:
+def byzantine_exposure(federation: Components, received: Matrix, senders: Tensor, round: int) -> Array:
     """Count the Byzantine messages int64[k] of each honest peer. received csr[N, m] has the messages of senders[m]."""
     peers = received.shape[0]
     byzantine = federation.byzantine_among(senders, round).numpy()
@@ -358,7 +358,7 @@ def byzantine_exposure(federation: Agreement, received: Matrix, senders: Tensor,
     return of_honest
 
 
-def low_f_note(federation: Agreement) -> str:
+def low_f_note(federation: Components) -> str:
     """Return the warning for more Byzantine participants than `aggregation.f`, or "" if the bound holds."""
     experiment = federation.experiment
     named = experiment.byzantine.clients
@@ -370,7 +370,7 @@ def low_f_note(federation: Agreement) -> str:
     return _in_inboxes(federation) if experiment.federation.mode == "gossip" else _in_cohorts(federation, byzantine)
 
 
-def _in_cohorts(federation: Agreement, byzantine: int) -> str:
+def _in_cohorts(federation: Components, byzantine: int) -> str:
     clients = federation.experiment.data.clients
     cohort = federation.experiment.cohort_size
     fixed = federation.experiment.byzantine.per_cohort
@@ -388,7 +388,7 @@ def _in_cohorts(federation: Agreement, byzantine: int) -> str:
     return _describe_excess(federation, who, most, cohort)
 
 
-def _in_inboxes(federation: Agreement) -> str:
+def _in_inboxes(federation: Components) -> str:
     """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
     experiment = federation.experiment
     start = experiment.byzantine.start
@@ -404,7 +404,7 @@ def _in_inboxes(federation: Agreement) -> str:
     return _describe_excess(federation, who, most, int(graph.degrees.max()))
 
 
-def _describe_excess(federation: Agreement, who: str, most: int, rows: int) -> str:
+def _describe_excess(federation: Components, who: str, most: int, rows: int) -> str:
     """Word the warning for up to `most` Byzantine rows among `rows`."""
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)

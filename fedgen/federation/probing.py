@@ -13,7 +13,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
-from fedgen.federation.model_checks import check_goals, check_measures, check_outputs, outputs_of
+from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, outputs_of
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
@@ -34,7 +34,7 @@ TOKENS = 8
 
 
 @dataclass(frozen=True)
-class Findings:
+class ProbeResult:
     """The picklable results of probing a model and of `engine_of`, without weights or samples. See `Model`."""
 
     last_layer: frozenset[str]
@@ -48,7 +48,7 @@ class Findings:
     engine_reason: str
 
     @classmethod
-    def of(cls, model: Model, engine: str, engine_reason: str) -> Findings:
+    def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
         assert isinstance(model.find_last_layer, LastLayer)
         frozen = model.frozen.unused()
         frozen.disk_cache = None
@@ -65,7 +65,7 @@ class Findings:
         )
 
     @classmethod
-    def of_pretrained(cls, engine: str) -> Findings:
+    def of_pretrained(cls, engine: str) -> ProbeResult:
         """Return what holds for every model of transformers, which is enough for one that is only read."""
         return cls(
             last_layer=frozenset(),
@@ -97,7 +97,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     if isinstance(model, SavedModel):
         return _probe_pretrained(model, section, x, y, still)
     if model.alternates:
-        check_goals(section, model, dataset)
+        check_objectives(section, model, dataset)
     else:
         check_measures(section, model, outputs_of(section, model, x[:2]), y[:2])
     model = measure_model(model, x, y)

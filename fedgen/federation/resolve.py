@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import torch
 
 from fedgen import registry
-from fedgen.contracts import Facts, Method, Spent
+from fedgen.contracts import Method, PrivacyCost, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
 from fedgen.federation.participants import Participants
@@ -21,7 +21,7 @@ from fedgen.machine.device import device_name
 from fedgen.privacy.accountant import compose_epsilon, multiplier_for
 from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.noise import PerParticipant, PerSample
-from fedgen.privacy.release import Release
+from fedgen.privacy.release import PrivacyMechanism
 from fedgen.settings.choice import unset
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.gaps import asks_for_epsilon
@@ -40,7 +40,7 @@ def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] =
     """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
     runtime = experiment.runtime
     joins = runtime.backend == "auto" and bool(runtime.address or environment.get("RAY_ADDRESS"))
-    return not experiment.apart and (runtime.backend == "ray" or joins or runtime.is_collective)
+    return not experiment.cross_silo and (runtime.backend == "ray" or joins or runtime.is_collective)
 
 
 def apply_suggestions(experiment: Experiment) -> Experiment:
@@ -156,18 +156,20 @@ def with_noise(learner: Learner, multiplier: float) -> Learner:
 
 
 def release_of(
-    experiment: Experiment, facts: Facts, method: Method, learner: Learner, participants: Participants
-) -> Release:
+    experiment: Experiment, facts: RunInfo, method: Method, learner: Learner, participants: Participants
+) -> PrivacyMechanism:
     """Return the privacy mechanism that the experiment names, or one calibrated to its target epsilon."""
     section = experiment.privacy
     if section.epsilon is None:
-        named: Release = registry.build("release", section.release.name, section.release.params, facts=facts)
+        named: PrivacyMechanism = registry.build("release", section.release.name, section.release.params, facts=facts)
         return named
     spent = own_noise(experiment, method)
     if section.unit == "sample":
         steps = learner.trainer.noisy
         assert isinstance(steps, PrivateSteps)
-        times = max(1, round(method.trainings * learner.trainer.noisy_steps) * most_rounds(experiment, participants))
+        times = max(
+            1, round(method.step_multiplier * learner.trainer.noisy_steps) * most_rounds(experiment, participants)
+        )
         return PerSample(
             multiplier=multiplier_for(section.epsilon, section.delta, steps.rate, times, spent), rate=steps.rate
         )
@@ -182,7 +184,7 @@ def release_of(
     )
 
 
-def check_schema_declared(experiment: Experiment, facts: Facts, method: Method) -> None:
+def check_schema_declared(experiment: Experiment, facts: RunInfo, method: Method) -> None:
     """Raise SettingError, with a draft, if the experiment asks for an epsilon and its schema depends on the rows."""
     asked = asks_for_epsilon(experiment, SimpleNamespace(method=method))
     if asked and facts.schema is not None:
@@ -208,7 +210,7 @@ def most_rounds(experiment: Experiment, participants: Participants) -> int:
     return int(times.max())
 
 
-def own_noise(experiment: Experiment, method: Method) -> tuple[Spent, ...]:
+def own_noise(experiment: Experiment, method: Method) -> tuple[PrivacyCost, ...]:
     """Return the privacy cost of the method's own noise over all rounds; refuse it if it uses up the budget."""
     section = experiment.privacy
     rounds = range(-method.setup_rounds, experiment.federation.rounds)

@@ -7,20 +7,20 @@ from functools import partial
 import numpy as np
 import torch
 
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Array
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.experiment import Experiment
 from fedgen.training.learner import planned_steps
 
 
-def local_steps(agreement: Agreement, counts: Array) -> Array:
+def local_steps(components: Components, counts: Array) -> Array:
     """Return the steps float64[N] of clients with counts[N] samples; for SPSA, the number of directions."""
-    if not agreement.declared.traits.gradients:
-        samples = agreement.experiment.training.method.params.get("samples")
+    if not components.declared.traits.gradients:
+        samples = components.experiment.training.method.params.get("samples")
         return np.full(len(counts), samples if isinstance(samples, int) else 1, np.float64)
-    return agreement.method.local_steps(
-        torch.from_numpy(counts), partial(planned_steps, agreement.learner.trainer)
+    return components.method.local_steps(
+        torch.from_numpy(counts), partial(planned_steps, components.learner.trainer)
     ).numpy()
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from torch import Tensor
 
 from fedgen.errors import SettingError
-from fedgen.federation.agreement import Agreement
-from fedgen.federation.division import shuffled_numbers
+from fedgen.federation.client_split import shuffled_numbers
+from fedgen.federation.components import Components
 from fedgen.streams import Streams
 
 
-def trusted_of(federation: Agreement, held_out: Tensor) -> tuple[Tensor, Tensor]:
+def trusted_of(federation: Components, held_out: Tensor) -> tuple[Tensor, Tensor]:
     """Split the numbers of the held-out samples into those for unlearning and those for validation."""
     experiment = federation.experiment
     wanted = experiment.aggregation.unlearning_samples

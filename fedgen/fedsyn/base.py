@@ -13,10 +13,10 @@ from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.verdict import Verdict
-from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Update
-from fedgen.contracts.method import CLIENT, Assessment, Exam, Traits
+from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
+from fedgen.contracts.method import CLIENT, EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
-from fedgen.exhibits import Exhibit, Text
+from fedgen.exhibits import ReportItem, Text
 from fedgen.fedsyn.exhibits import SECTION, baseline_table, class_table, copying_items, describe_exchange, sample_grid
 from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
 from fedgen.generative.gan import is_image
@@ -25,7 +25,7 @@ from fedgen.generative.sampling import Generators, join_generators
 from fedgen.judging.faults import SEARCHED, CopyCheck, describe_copying, relative_spread
 from fedgen.judging.judge import LOWER_IS_BETTER, SampleEvaluator, meaningful_metrics
 from fedgen.methods.personal import KeptRows
-from fedgen.models.goals import Goal
+from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Layout, Tensors
 from fedgen.settings.choice import Choice, PartKind
 from fedgen.training.learner import Learner
@@ -57,7 +57,7 @@ Decay = Annotated[
 class Generative(Method):
     """Base class of methods that train a GAN. Class statistics from a setup exchange are state, named like buffers."""
 
-    facts: Facts
+    facts: RunInfo
     learner: Learner
     classifiers: Annotated[
         tuple[str, ...],
@@ -80,9 +80,9 @@ class Generative(Method):
             "facebook/dinov2-small; default: a small classifier trained on the real data"
         ),
     ] = None
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     traits: ClassVar[Traits] = Traits(
-        in_turns=True,
+        alternating=True,
         running_mean=EMA,
         suggested={"optimizer": {"name": "adam", "beta1": 0.5, "beta2": 0.9}, "keep_optimizer": True, "steps": 10},
     )
@@ -94,9 +94,9 @@ class Generative(Method):
     @property
     def known(self) -> Tensor:
         """The label counts int64[clients, classes], or ones if they are private or unknown."""
-        if self.facts.held is None or self.facts.private or self.facts.noisy_updates:
+        if self.facts.class_counts is None or self.facts.private or self.facts.noisy_updates:
             return torch.ones(self.facts.clients, self.classes, dtype=torch.int64)
-        return self.facts.held
+        return self.facts.class_counts
 
     @lazy_property
     def common(self) -> frozenset[str]:
@@ -128,7 +128,7 @@ class Generative(Method):
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         if round < 0 and self.setup_rounds:
             return self.setup.exchange.broadcast(state["model"])
-        return replace(self.training_broadcast(state), tensors=self.constants(state), lasting=self.common)
+        return replace(self.training_broadcast(state), tensors=self.constants(state), static_tensors=self.common)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         if broadcast.phase == PHASE:
@@ -156,8 +156,8 @@ class Generative(Method):
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         """Compute the state after a training round."""
 
-    def goal(self, turn: str) -> Goal:
-        return next(goal for goal in self.learner.model.goals if goal.name == turn)
+    def objective(self, turn: str) -> TrainingObjective:
+        return next(objective for objective in self.learner.model.objectives if objective.name == turn)
 
     def part(self, columns: slice) -> Layout:
         """Return the layout of some columns of the model's row."""
@@ -174,7 +174,7 @@ class Generative(Method):
 
     def label_distribution_of(self, block: Block) -> Tensor:
         """Return each client's label frequencies [n, classes]; uniform if they are private or unknown."""
-        if self.facts.private or self.facts.held is None:
+        if self.facts.private or self.facts.class_counts is None:
             return torch.full((len(block.counts), self.classes), 1 / self.classes, device=block.start.device)
         counts = torch.zeros(len(block.counts), self.classes, device=block.start.device)
         counts.scatter_add_(1, block.y, block.mask.float())
@@ -194,7 +194,7 @@ class Generative(Method):
         layout = self.learner.model.layout
         whole = parts[0][1].new_empty(rows, layout.size)
         if layout.statistics:
-            whole[:, layout.measured] = self.first[layout.measured]
+            whole[:, layout.statistics_slice] = self.first[layout.statistics_slice]
         for columns, part in parts:
             whole[:, columns] = part
         return whole
@@ -204,7 +204,7 @@ class Generative(Method):
         return torch.lerp(generator, mean, min(decay, (1 + updates) / (WARM + updates)))
 
     def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        """Return no metrics; `assessment` evaluates a generator by its samples."""
+        """Return no metrics; `evaluator` evaluates a generator by its samples."""
         return {}
 
     @lazy_property
@@ -213,11 +213,11 @@ class Generative(Method):
         scaling = self.facts.scaling
         return SampleEvaluator(classifiers=self.classifiers, samples=self.judged, encoder=encoder, scaling=scaling)
 
-    def assessment(self) -> Assessment:
+    def state_evaluator(self) -> Evaluator:
         needed = frozenset({OWN, HELD}) if self.scattered else frozenset()
         lower_is_better = meaningful_metrics(self.judge.lower_is_better, self.classes)
         first_only = frozenset(LOWER_IS_BETTER) - {"finite"}
-        return Assessment(self._assess, lower_is_better, needed, self.trained, self._copying_notes, first_only)
+        return Evaluator(self._assess, lower_is_better, needed, self.trained, self._copying_notes, first_only)
 
     def _draw(self, generators: Generators, count: int) -> tuple[Tensor, Tensor]:
         """Draw the samples [count, ...] and labels [count] that are evaluated."""
@@ -225,53 +225,57 @@ class Generative(Method):
         labels = generators.labels(count, seed)
         return generators.draw(self.learner.model, labels, seed), labels
 
-    def _copying_notes(self, state: Tensors, exam: Exam) -> list[str]:
-        samples, _ = self._draw(self.trained(state, exam.client_state), SEARCHED)
-        check = CopyCheck.of(samples, exam.real_x, exam.x)
+    def _copying_notes(self, state: Tensors, eval_data: EvalData) -> list[str]:
+        samples, _ = self._draw(self.trained(state, eval_data.client_state), SEARCHED)
+        check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
         verdict = check if isinstance(check, Verdict) else check.verdict
         return [] if verdict.holds else [describe_copying(verdict)]
 
-    def _assess(self, state: Tensors, exam: Exam) -> dict[str, float]:
-        samples, labels = self._draw(self.trained(state, exam.client_state), self.judge.wanted(len(exam.real_y)))
-        if exam.first:
-            reference = self.judge.reference(exam.real_x, exam.real_y, self.classes)
-            metrics = self.judge.against(reference, exam.x, exam.y, samples, labels).metrics
-            if (spread := relative_spread(samples, labels, exam.real_x, exam.real_y)) is not None:
+    def _assess(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
+        samples, labels = self._draw(
+            self.trained(state, eval_data.client_state), self.judge.wanted(len(eval_data.real_y))
+        )
+        if eval_data.first:
+            reference = self.judge.reference(eval_data.real_x, eval_data.real_y, self.classes)
+            metrics = self.judge.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
+            if (spread := relative_spread(samples, labels, eval_data.real_x, eval_data.real_y)) is not None:
                 metrics["spread"] = spread
-            return metrics | self.judge.baselines(exam.real_x, exam.real_y, exam.x, exam.y, self.classes)
-        return self.judge.tstr(samples, labels, exam.x, exam.y, self.classes).metrics
+            return metrics | self.judge.baselines(
+                eval_data.real_x, eval_data.real_y, eval_data.x, eval_data.y, self.classes
+            )
+        return self.judge.tstr(samples, labels, eval_data.x, eval_data.y, self.classes).metrics
 
     @property
     def scattered(self) -> bool:
         """Whether generators stay with the clients."""
         return False
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""
-        dataset = occasion.dataset
-        shown = occasion.honest if occasion.members == "clients" else occasion.honest[:64]
-        client_state = {**occasion.block(shown).client_state, CLIENT: shown} if self.scattered else {}
-        if occasion.members == "clients":
+        dataset = context.dataset
+        shown = context.honest if context.members == "clients" else context.honest[:64]
+        client_state = {**context.block(shown).client_state, CLIENT: shown} if self.scattered else {}
+        if context.members == "clients":
             generators = self.trained(state, client_state)
         else:
             parts = []
             for peer in shown.tolist():
-                peer_state = {name: value if name in occasion.common else value[peer] for name, value in state.items()}
+                peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
                 parts.append(
                     self.trained(peer_state, {name: value[peer : peer + 1] for name, value in client_state.items()})
                 )
             generators = join_generators(parts)
-        words = describe_exchange(len(generators.rows), self.training_broadcast(state), occasion)
-        exhibits: list[Exhibit] = [Text("generated-words", "Generated samples", words, section=SECTION)]
+        words = describe_exchange(len(generators.rows), self.training_broadcast(state), context)
+        exhibits: list[ReportItem] = [Text("generated-words", "Generated samples", words, section=SECTION)]
         seed = self.facts.streams.seed_for("judged")
         if is_image(dataset.input_shape):
             exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))
-        if occasion.last:
+        if context.last:
             if len(dataset.classes) > 1 and self.classifiers:
-                samples, labels = self._draw(generators, self.judge.wanted(occasion.samples))
-                exhibits.append(baseline_table(self.classifiers, occasion))
+                samples, labels = self._draw(generators, self.judge.wanted(context.samples))
+                exhibits.append(baseline_table(self.classifiers, context))
                 exhibits.append(class_table(self.judge, samples, labels, dataset))
-            if not self.facts.apart:  # the server of a cross-silo run has no training samples
+            if not self.facts.cross_silo:  # the server of a cross-silo run has no training samples
                 exhibits += copying_items(self._draw(generators, SEARCHED)[0], dataset)
         return exhibits
 

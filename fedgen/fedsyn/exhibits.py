@@ -10,10 +10,10 @@ from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.verdict import Verdict
-from fedgen.contracts import Broadcast, Occasion
+from fedgen.contracts import Broadcast, ReportContext
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.metric_names import baselines_of, in_words
-from fedgen.exhibits import Exhibit, Images, Table, Text
+from fedgen.exhibits import Images, ReportItem, Table, Text
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Generators, gan_of
 from fedgen.judging.faults import CopyCheck, describe_copying
@@ -29,18 +29,18 @@ MOST_CLASSES, MOST_SAMPLES, REAL = 10, 10, 3
 """The size of the image grid: its rows, and the generated and real samples per row."""
 
 
-def describe_exchange(generators: int, sends: Broadcast, occasion: Occasion) -> str:
-    down, up = human_bytes(4 * sends.start.shape[-1]), human_bytes(4 * sends.expects.size)
-    of = "the generator" if generators == 1 else f"the generators of {generators} {occasion.members}"
+def describe_exchange(generators: int, sends: Broadcast, context: ReportContext) -> str:
+    down, up = human_bytes(4 * sends.start.shape[-1]), human_bytes(4 * sends.reply_layout.size)
+    of = "the generator" if generators == 1 else f"the generators of {generators} {context.members}"
     exchange = (
         f"In a round every client receives {down} and sends {up}"
-        if occasion.members == "clients"
+        if context.members == "clients"
         else f"In a round every peer sends each of its neighbours {up}"
     )
     metrics = (
         "Metrics named TSTR (train on synthetic, test on real) are accuracies on real samples of a classifier, such as "
         "k nearest neighbours (knn), that learned from generated samples alone."
-        if len(occasion.dataset.classes) > 1
+        if len(context.dataset.classes) > 1
         else "Density measures how realistic the samples are, and coverage how much of the real data they cover."
     )
     return f"{exchange}. Samples are those of {of}. They may reveal training data: nothing here bounds that. {metrics}"
@@ -87,20 +87,20 @@ def class_table(judge: SampleEvaluator, samples: Tensor, labels: Tensor, dataset
     )
 
 
-def baseline_table(classifiers: Sequence[str], occasion: Occasion) -> Table:
+def baseline_table(classifiers: Sequence[str], context: ReportContext) -> Table:
     """Tabulate the round's TSTR against the Gaussian baseline and the real training samples."""
     columns = [{"the generator": name, **baselines_of(name)} for name in map("tstr_{}_accuracy".format, classifiers)]
     return Table(
         "generated-baselines",
         "Accuracy on real test samples, beside the baselines",
         ("trained on", *map(in_words, classifiers)),
-        tuple((row, *(_per_cent(occasion.metrics.get(each[row])) for each in columns)) for row in columns[0]),
+        tuple((row, *(_per_cent(context.metrics.get(each[row])) for each in columns)) for row in columns[0]),
         caption="The baseline fits one Gaussian per class to the pooled training data, and needs no training.",
         section=SECTION,
     )
 
 
-def copying_items(samples: Tensor, dataset: Dataset) -> list[Exhibit]:
+def copying_items(samples: Tensor, dataset: Dataset) -> list[ReportItem]:
     """Compare generated and held-out samples by their nearest training samples, and show the closest pairs."""
     check = CopyCheck.of(samples, dataset.x[:], dataset.test_x)
     clause = describe_copying(check if isinstance(check, Verdict) else check.verdict)

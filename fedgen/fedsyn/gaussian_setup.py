@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.duplicates import is_distinct
-from fedgen.contracts import Block, Facts, Inbox, Update
+from fedgen.contracts import Block, Inbox, RunInfo, Update
 from fedgen.generative.gaussian import gaussian_buffers
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.uploads import LowRank
@@ -29,7 +29,7 @@ class GaussianSetup:
     """Pools the clients' class means and principal axes into the buffers of a GAN with a `GaussianGenerator`."""
 
     gan: nn.Module
-    facts: Facts
+    facts: RunInfo
 
     @property
     def exchange(self) -> StatisticsExchange:

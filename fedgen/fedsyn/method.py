@@ -10,9 +10,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.contracts import Block, Broadcast, Inbox, Occasion, Update
+from fedgen.contracts import Block, Broadcast, Inbox, ReportContext, Update
 from fedgen.contracts.method import CLIENT, Traits
-from fedgen.exhibits import Exhibit, Text
+from fedgen.exhibits import ReportItem, Text
 from fedgen.fedsyn.base import DISCRIMINATOR, EMA, GENERATOR, HELD, NETWORK, OWN, Decay, Generative
 from fedgen.fedsyn.exhibits import SECTION
 from fedgen.generative.sampling import Generators
@@ -51,14 +51,14 @@ class FedSyn(Generative):
         """The columns of the model that a client sends."""
         if self.sync == "both":
             return slice(0, self.learner.model.layout.size)
-        return self.goal(self.sync).columns
+        return self.objective(self.sync).columns
 
     @property
     def stays(self) -> slice:
         """The columns of the local network; empty if both are sent."""
         if self.sync == "both":
             return slice(0, 0)
-        return self.goal(DISCRIMINATOR if self.sync == GENERATOR else GENERATOR).columns
+        return self.objective(DISCRIMINATOR if self.sync == GENERATOR else GENERATOR).columns
 
     @property
     def scattered(self) -> bool:
@@ -74,17 +74,19 @@ class FedSyn(Generative):
 
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.facts.streams, replica)
-        law = row.new_full((self.classes,), 1 / self.classes)
-        state = initial_server_state(self.learner.server_optimizer, torch.cat([row[self.travels], law]), self.layout)
+        label_distribution = row.new_full((self.classes,), 1 / self.classes)
+        state = initial_server_state(
+            self.learner.server_optimizer, torch.cat([row[self.travels], label_distribution]), self.layout
+        )
         if self.sync == DISCRIMINATOR:
             return state
-        return {**state, EMA: row[self.goal(GENERATOR).columns].clone()}
+        return {**state, EMA: row[self.objective(GENERATOR).columns].clone()}
 
     def training_broadcast(self, state: Tensors) -> Broadcast:
         return Broadcast(state["model"], self.layout)
 
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
-        begun, law = block.start.split([self.layout.size - self.classes, self.classes], 1)
+        begun, label_distribution = block.start.split([self.layout.size - self.classes, self.classes], 1)
         parts = [(self.travels, begun)]
         if self.sync != "both":
             parts.append((self.stays, self.held(block, self.stays)))
@@ -96,18 +98,18 @@ class FedSyn(Generative):
         state = trained.client_state
         if self.sync != "both":
             state = {**state, **NETWORK.keeping(trained.rows[:, self.stays])}
-        rows = torch.cat([changed, self.label_distribution_of(block) - law], 1)
+        rows = torch.cat([changed, self.label_distribution_of(block) - label_distribution], 1)
         return Update(rows, block.counts.double(), state, trained.metrics)
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         new = apply_server_optimizer(self.learner.server_optimizer, state, inbox.aggregate, self.layout)
         if self.sync == DISCRIMINATOR:
             return new
-        own = self.goal(GENERATOR).columns  # a generator that is sent comes first in the row
+        own = self.objective(GENERATOR).columns  # a generator that is sent comes first in the row
         return {**new, EMA: self.update_average(state[EMA], new["model"][..., own], self.ema, round)}
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
-        inner = super().exhibits(state, occasion)
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
+        inner = super().exhibits(state, context)
         if not self.noise:
             return inner
         words = (
@@ -118,7 +120,7 @@ class FedSyn(Generative):
 
     def trained(self, state: Tensors, client_state: Tensors) -> Generators:
         rows, known = self._local_generators(client_state) if self.scattered else (state[EMA][None], None)
-        layout = self.part(self.goal(GENERATOR).columns)
+        layout = self.part(self.objective(GENERATOR).columns)
         return Generators(rows, layout, self.known.sum(0), None, known, self.facts.scaling, self.constants(state))
 
     def _local_generators(self, client_state: Tensors) -> tuple[Tensor, Tensor | None]:

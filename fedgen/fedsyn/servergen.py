@@ -73,12 +73,12 @@ class ServerGen(Generative):
 
     @property
     def layout(self) -> Layout:
-        return self.part(self.goal(GENERATOR).columns)
+        return self.part(self.objective(GENERATOR).columns)
 
     @property
     def sent(self) -> Layout:
         """The layout of a client's row: its discriminator and its label distribution."""
-        return self.with_label_distribution(self.part(self.goal(DISCRIMINATOR).columns))
+        return self.with_label_distribution(self.part(self.objective(DISCRIMINATOR).columns))
 
     @property
     def shows(self) -> Literal["", "rows", "networks"]:
@@ -98,19 +98,19 @@ class ServerGen(Generative):
 
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.facts.streams, replica)
-        model = row[self.goal(GENERATOR).columns].clone()
+        model = row[self.objective(GENERATOR).columns].clone()
         fresh = self.learner.trainer.optimizer.state(model[None])
         kept = {OPTIMIZER + name: value for name, value in fresh.items()}
-        law = row.new_full((self.classes,), 1 / self.classes)
-        return {"model": model, EMA: model.clone(), LABEL_DISTRIBUTION: law, **kept, **self._jury(row)}
+        label_distribution = row.new_full((self.classes,), 1 / self.classes)
+        return {"model": model, EMA: model.clone(), LABEL_DISTRIBUTION: label_distribution, **kept, **self._jury(row)}
 
     def training_broadcast(self, state: Tensors) -> Broadcast:
         return Broadcast(state["model"], self.sent, reduce="derive", values=True)
 
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
-        discriminators = self.goal(DISCRIMINATOR).columns
+        discriminators = self.objective(DISCRIMINATOR).columns
         begun = replace(block, start=self._whole(block.start, self.held(block, discriminators)))
-        trained = trainer.train(begun, goals={DISCRIMINATOR})
+        trained = trainer.train(begun, objectives={DISCRIMINATOR})
         own = trained.rows[:, discriminators]
         state = {**trained.client_state, **NETWORK.keeping(own)}
         return Update(
@@ -118,9 +118,9 @@ class ServerGen(Generative):
         )
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        assert inbox.rows is not None
+        assert inbox.updates is not None
         assert inbox.derive is not None
-        rows = inbox.rows.collect()
+        rows = inbox.updates.collect()
         clients = inbox.clients
         if inbox.root is not None:
             rows = torch.cat([rows, inbox.root[None].to(rows)])
@@ -147,9 +147,11 @@ class ServerGen(Generative):
         if JURY in state:
             rows, sent = state[JURY].split([self.sent.size - self.classes, self.classes], 1)
             counts = self.known.to(sent) * (sent > 0).any(1, keepdim=True)  # reported counts cannot raise a weight
-            jury = Jury(rows, self.part(self.goal(DISCRIMINATOR).columns), counts, self.keep)
-        law = self.known.sum(0)
-        return Generators(state[EMA][None], self.layout, law, jury, None, self.facts.scaling, self.constants(state))
+            jury = Jury(rows, self.part(self.objective(DISCRIMINATOR).columns), counts, self.keep)
+        label_distribution = self.known.sum(0)
+        return Generators(
+            state[EMA][None], self.layout, label_distribution, jury, None, self.facts.scaling, self.constants(state)
+        )
 
     def _jury(self, row: Tensor) -> Tensors:
         """Create the state [clients, sent] of each client's last discriminator and reported label counts."""
@@ -157,7 +159,10 @@ class ServerGen(Generative):
 
     def _whole(self, generator: Tensor, discriminators: Tensor) -> Tensor:
         """Assemble model rows [n, d] from generator[p] or [n, p], and discriminators[n, q]."""
-        parts = [(self.goal(GENERATOR).columns, generator), (self.goal(DISCRIMINATOR).columns, discriminators)]
+        parts = [
+            (self.objective(GENERATOR).columns, generator),
+            (self.objective(DISCRIMINATOR).columns, discriminators),
+        ]
         return self.rows_of(parts, len(discriminators))
 
     def _gradients(
@@ -204,8 +209,8 @@ def _generator_gradients(shape: tuple[int, ...], seeds: list[int], learner: Lear
     """Compute gradients [n, p] against discriminators[n, q], on labels[n, b] with noise from seeds[n]."""
     y = tensors["labels"]
     rows = tensors[GENERATOR].new_zeros(len(y), learner.model.layout.size)
-    for goal in learner.model.goals:
-        rows[:, goal.columns] = tensors[goal.name]
+    for objective in learner.model.objectives:
+        rows[:, objective.columns] = tensors[objective.name]
     blank = rows.new_zeros(1, 1, *shape).expand(*y.shape, *shape)
     trainer = trainer_with(learner, {name: tensors[name] for name in gaussian_buffer_names(learner.model.skeleton)})
     return trainer.gradients(GENERATOR, start=rows, samples=Samples.of(blank, y), draw_seeds=torch.tensor(seeds))

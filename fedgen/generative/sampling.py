@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedgen.basics.scaling import Scaling
-from fedgen.contracts.generators import Learned, Ready
+from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.errors import SettingError, suggest
 from fedgen.files.categories import reading
 from fedgen.generative.gan import Gan, OutputForm
@@ -22,9 +22,10 @@ from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import measured_by, travelling
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 
-Holder = TypeVar("Holder", bound=Learned)
+Holder = TypeVar("Holder", bound=GeneratorState)
 
 CHUNK = 500
 """The number of samples generated at a time."""
@@ -82,9 +83,10 @@ class Jury:
         return total
 
 
+@with_old_members
 @dataclass(frozen=True)
-class Generators(Learned):
-    """k generators rows[k, p] of one `layout`, with the unnormalised label distribution `law`[classes].
+class Generators(GeneratorState):
+    """k generators rows[k, p] of one `layout`, with the unnormalised `label_distribution`[classes].
 
     A generator is used for a label in proportion to its counts `known`[k, classes], or else uniformly. `scaling` is
     that of the training data, and `constants` are shared buffers, such as class statistics.
@@ -92,7 +94,7 @@ class Generators(Learned):
 
     rows: Tensor
     layout: Layout
-    law: Tensor
+    label_distribution: Tensor
     jury: Jury | None = None
     known: Tensor | None = None
     scaling: Scaling | None = None
@@ -112,7 +114,7 @@ class Generators(Learned):
 
     def labels(self, count: int, seed: int) -> Tensor:
         """Draw labels int64[count] from the distribution of the data."""
-        return drawn_labels(self.law, count, seed)
+        return drawn_labels(self.label_distribution, count, seed)
 
     def draw(self, model: Model, labels: Tensor, seed: int) -> Tensor:
         """Draw x[n, ...] with the labels int64[n], on the host and in training units; repeatable by seed."""
@@ -137,8 +139,12 @@ class Generators(Learned):
         batches, size = CALIBRATION
         z = torch.randn(batches, size, gan.design.form.latent, generator=torch.Generator().manual_seed(0)).to(device)
         calibrated, inputs = [], []
-        for tensors, law in zip(each, [self.law] * len(each) if self.known is None else self.known, strict=True):
-            inputs = [*zip(z, drawn_labels(law.cpu(), batches * size, 0).to(device).split(size), strict=True)]
+        for tensors, label_distribution in zip(
+            each, [self.label_distribution] * len(each) if self.known is None else self.known, strict=True
+        ):
+            inputs = [
+                *zip(z, drawn_labels(label_distribution.cpu(), batches * size, 0).to(device).split(size), strict=True)
+            ]
             load_into(gan.generator, tensors)
             calibrated.append(tensors | measure_buffers(gan.generator, inputs))
         if self.jury is None:
@@ -178,7 +184,7 @@ class JurySelection:
 
 
 @dataclass(frozen=True, eq=False)
-class Sampler(Ready):
+class Sampler(StandaloneGenerator):
     """A module generator(z, y), and the `tensors` of each generator to load into it. See `Generators`.
 
     Even without an objective that `uses_labels`, samples follow their labels if the generator starts from class
@@ -316,19 +322,19 @@ def join_generators(several: Sequence[Holder]) -> Holder:
     return first.beside(others) if others else first
 
 
-def drawn_labels(law: Tensor, count: int, seed: int, even: bool = False) -> Tensor:
-    """Draw int64[count] from the unnormalised law[classes]; with `even`, within one of the expected counts.
+def drawn_labels(label_distribution: Tensor, count: int, seed: int, even: bool = False) -> Tensor:
+    """Draw int64[count] from unnormalised label frequencies; with `even`, within one of the expected counts.
 
     >>> drawn_labels(torch.tensor([1.0, 3.0]), 8, 0, even=True).bincount().tolist()
     [2, 6]
     """
     generator = torch.Generator().manual_seed(seed)
     if even:
-        ends = valid_distribution(law).cumsum(0)
+        ends = valid_distribution(label_distribution).cumsum(0)
         start = torch.rand(1, generator=generator, dtype=torch.float64)
         aims = (torch.randperm(count, generator=generator) + start) / count
         return torch.searchsorted(ends, aims * ends[-1], right=True).clamp_max(len(ends) - 1)
-    return torch.multinomial(valid_distribution(law), count, replacement=True, generator=generator)
+    return torch.multinomial(valid_distribution(label_distribution), count, replacement=True, generator=generator)
 
 
 def valid_distribution(values: Tensor) -> Tensor:
@@ -354,7 +360,7 @@ WHOLE = re.compile("[0-9]{1,18}")
 
 
 def asked_labels(
-    labels: Labels, count: int, seed: int, law: Tensor, classes: Sequence[str], even: bool = False
+    labels: Labels, count: int, seed: int, label_distribution: Tensor, classes: Sequence[str], even: bool = False
 ) -> Tensor:
     """Resolve `Labels` to int64[count]. "balanced" cycles through the classes. Raises SettingError.
 
@@ -366,7 +372,7 @@ def asked_labels(
     if isinstance(labels, np.ndarray | Tensor):
         labels = labels.tolist()
     if labels is None or labels == LIKE_DATA:
-        return drawn_labels(law, count, seed, even)
+        return drawn_labels(label_distribution, count, seed, even)
     if labels == BALANCED:
         return torch.arange(count) % len(classes)
     if isinstance(labels, str) or not isinstance(labels, Sequence):

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import format_count, human_bytes, human_count
-from fedgen.contracts import Occasion
-from fedgen.exhibits import Curve, Curves, Exhibit, Heatmap, Points, Table, Text
+from fedgen.contracts import ReportContext
+from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, Text
 from fedgen.geometry.changes import Changes
 
 SECTION = "Generated samples"
@@ -32,25 +32,25 @@ class Uploads:
     simulated: bool = False
 
 
-def exhibits_of(changes: Changes, uploads: Uploads, occasion: Occasion) -> list[Exhibit]:
+def exhibits_of(changes: Changes, uploads: Uploads, context: ReportContext) -> list[ReportItem]:
     return [
-        Text("augmentation-words", "Generated samples", _sentence(changes, uploads, occasion), section=SECTION),
-        _counts(changes, occasion),
+        Text("augmentation-words", "Generated samples", _sentence(changes, uploads, context), section=SECTION),
+        _counts(changes, context),
         _distances(changes),
-        *_shapes(changes, occasion),
-        _samples(changes, occasion),
-        _table(changes, occasion),
+        *_shapes(changes, context),
+        _samples(changes, context),
+        _table(changes, context),
     ]
 
 
-def _counts(changes: Changes, occasion: Occasion) -> Heatmap:
+def _counts(changes: Changes, context: ReportContext) -> Heatmap:
     return Heatmap(
         "augmentation",
         "Samples of every class at every client, before and after",
         {name: counts.mT.double().numpy() for name, counts in zip(("before", "after"), changes.counts, strict=True)},
         x_label="client",
         y_label="class",
-        row_names=occasion.dataset.classes,
+        row_names=context.dataset.classes,
         unit="samples",
         section=SECTION,
     )
@@ -74,11 +74,11 @@ def _distances(changes: Changes) -> Curves:
     )
 
 
-def _shapes(changes: Changes, occasion: Occasion) -> list[Exhibit]:
+def _shapes(changes: Changes, context: ReportContext) -> list[ReportItem]:
     """Plot the similarity of the covariances, if two clients or domains have enough samples of one class."""
     if not isfinite(changes.same):
         return []
-    names = occasion.dataset.domains[: len(changes.similarity)]
+    names = context.dataset.domains[: len(changes.similarity)]
     other = f", those of different classes by {changes.different:.2f}" if isfinite(changes.different) else ""
     where = "in different domains" if names else "at different clients"
     plot = Heatmap(
@@ -97,8 +97,8 @@ def _shapes(changes: Changes, occasion: Occasion) -> list[Exhibit]:
     return [plot, Text("augmentation-shapes-words", "Shapes", words, section=SECTION)]
 
 
-def _samples(changes: Changes, occasion: Occasion) -> Points:
-    classes = occasion.dataset.classes
+def _samples(changes: Changes, context: ReportContext) -> Points:
+    classes = context.dataset.classes
     repeated = " (ten colours in turn)" if len(classes) > MOST_COLOURS else ""
     kinds = {"real": ~changes.generated, "generated": changes.generated}
     return Points(
@@ -114,11 +114,11 @@ def _samples(changes: Changes, occasion: Occasion) -> Points:
     )
 
 
-def _table(changes: Changes, occasion: Occasion) -> Table:
+def _table(changes: Changes, context: ReportContext) -> Table:
     """Tabulate the sample counts before and after, per class if there are few."""
     before, after = changes.counts
     shown = range(before.shape[1]) if before.shape[1] <= MOST_TABLE_CLASSES else range(0)
-    names = [occasion.dataset.classes[label] for label in shown]
+    names = [context.dataset.classes[label] for label in shown]
     rows = []
     for client in range(len(before)):
         amounts = [_arrow(before[client].sum(), after[client].sum())]
@@ -126,7 +126,7 @@ def _table(changes: Changes, occasion: Occasion) -> Table:
         pairs = changes.label_distance[:, client].tolist(), changes.embedding_distance[:, client].tolist()
         distances = [f"{earlier:.2f} → {later:.2f}" for earlier, later in pairs]
         rows.append((str(client), *amounts, *distances))
-    member = occasion.members[:-1]
+    member = context.members[:-1]
     return Table(
         "augmentation-table",
         f"Samples and distances, {member} by {member}",
@@ -141,14 +141,14 @@ def _arrow(before: Tensor, after: Tensor) -> str:
     return f"{int(before):,} → {int(after):,}"
 
 
-def _sentence(changes: Changes, uploads: Uploads, occasion: Occasion) -> str:
+def _sentence(changes: Changes, uploads: Uploads, context: ReportContext) -> str:
     before, after = changes.counts.sum((1, 2)).tolist()
     times = uploads.dense_bytes / max(uploads.size_bytes, 1)
     size = human_bytes(uploads.size_bytes)
     shown = changes.counts.shape[1]
     some = f"Of the first {shown} of {human_count(uploads.clients)} clients, " if shown < uploads.clients else ""
     flooded = f"The statistics of every peer, {size}, were passed on from neighbour to neighbour until all had them"
-    sent = f"Every client sent {size} of statistics once" if occasion.members == "clients" else flooded
+    sent = f"Every client sent {size} of statistics once" if context.members == "clients" else flooded
     labels = changes.label_distance.mean(1).tolist()
     embeddings = changes.embedding_distance.mean(1).tolist()
     sentence = (

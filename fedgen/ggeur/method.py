@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Broadcast, Inbox, Occasion, Samples, Spent, Update
-from fedgen.exhibits import Exhibit
+from fedgen.contracts import Block, Broadcast, Inbox, PrivacyCost, ReportContext, Samples, Update
+from fedgen.exhibits import ReportItem
 from fedgen.geometry.changes import changes_of
 from fedgen.geometry.heads import Head, lda, nearest_mean, ridge, row_of
 from fedgen.geometry.sampler import AugmentedSet, Centre, Recall, augment
@@ -139,7 +139,9 @@ class Ggeur(GgeurParameters):
         if round < 0:
             return inner
         geometry = {name: state[name] for name in self._geometry}
-        return replace(inner, tensors={**inner.tensors, **geometry}, lasting=inner.lasting | geometry.keys())
+        return replace(
+            inner, tensors={**inner.tensors, **geometry}, static_tensors=inner.static_tensors | geometry.keys()
+        )
 
     # The participant's half.
 
@@ -161,7 +163,7 @@ class Ggeur(GgeurParameters):
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
         """Include the generated samples, assuming that the server accepts the statistics of all participants."""
-        if (held := self.facts.held) is not None:
+        if (held := self.facts.class_counts) is not None:
             sent = (held >= (1 if self.epsilon else self.minimum_count)).long()
             has_centre = sent.any(0) & ((held > 0) | (self.mode == "centred"))
             lacking = (torch.tensor(self.target) - held).clamp_min(0) * has_centre
@@ -243,13 +245,13 @@ class Ggeur(GgeurParameters):
         device = state["model"].device
         return {**state, **{name: value.to(device).expand_as(state[name]).contiguous() for name, value in new.items()}}
 
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         noise = self.exchange.noise
         if broadcast.phase != PHASE or noise is None:
             return self.inner.spent(broadcast, inbox)
         return noise.spent(len(inbox.clients))
 
-    def planned(self, round: int) -> tuple[Spent, ...]:
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         noise = self.exchange.noise
         if round != -self.setup_rounds or noise is None:
             return self.inner.planned(round)
@@ -266,10 +268,10 @@ class Ggeur(GgeurParameters):
         # Ridge scores lie around 0 .. 1, which as logits would be almost uniform.
         return ridge(statistics, self.penalty, self.balanced).scaled(self.sharpness)
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Add the augmentation's report items once, after the setup exchange."""
-        inner = super().exhibits(state, occasion)
-        if occasion.round != -1:
+        inner = super().exhibits(state, context)
+        if context.round != -1:
             return inner
         privacy = None
         if self.exchange.noise is not None:  # fewer participants add less noise
@@ -282,15 +284,15 @@ class Ggeur(GgeurParameters):
             privacy=privacy,
             simulated=self.facts.repeatable_noise,
         )
-        changes = changes_of(self._before_and_after(state, occasion), self.facts.targets.classes)
-        return [*inner, *exhibits_of(changes, uploads, occasion)]
+        changes = changes_of(self._before_and_after(state, context), self.facts.targets.classes)
+        return [*inner, *exhibits_of(changes, uploads, context)]
 
-    def _before_and_after(self, state: Tensors, occasion: Occasion) -> Iterator[tuple[AugmentedSet, Tensor | None]]:
+    def _before_and_after(self, state: Tensors, context: ReportContext) -> Iterator[tuple[AugmentedSet, Tensor | None]]:
         """Yield the samples of the first clients, with the domains of the real ones."""
         tensors = self.broadcast(state, 0).tensors
-        domain = occasion.dataset.domain
+        domain = context.dataset.domain
         for client in range(min(self.facts.clients, MOST_CLIENTS)):
-            block = occasion.block(torch.tensor([client]))
+            block = context.block(torch.tensor([client]))
             (places,) = places_of(block)
             (augmented,) = self.augmentations(tensors, block)
             yield augmented.on_host(), None if domain is None else domain[on_host(places)]

@@ -9,8 +9,8 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from fedgen.basics.idle import Idle
-from fedgen.contracts import Facts
+from fedgen.basics.idle import NoEffect
+from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.geometry.heads import linear_names
@@ -25,14 +25,14 @@ Number = Annotated[int, Field(ge=0)]
 class GgeurParameters(MethodWrapper):
     """The parameters of GGEUR, checked against the model, the classes and the privacy settings."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         unless("upload", "low_rank", "rank"),
         unless("pooling", "bounded", "bound"),
         unless("start", "ridge", "penalty", "balanced", "sharpness"),
         unless("start", "lda", "shrinkage"),
         without("epsilon", "delta", "clip"),
     )
-    facts: Facts
+    facts: RunInfo
     mode: Annotated[
         Literal["centred", "code", "paper"],
         Field(
@@ -98,7 +98,7 @@ class GgeurParameters(MethodWrapper):
     clip: Annotated[
         float | None, Field(gt=0, description="with epsilon: clipping norm (L2) of the embeddings in the statistics")
     ] = None
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def __post_init__(self) -> None:
         classes = self.facts.targets.classes

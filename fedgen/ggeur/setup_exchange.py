@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.duplicates import is_distinct
-from fedgen.contracts import Block, Broadcast, Facts, Inbox, Samples
+from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Samples
 from fedgen.errors import FedgenError
 from fedgen.geometry.pooling import plain_pooled, possible_classes, robust_pooled
 from fedgen.geometry.statistics import Statistics, statistics_of
@@ -94,8 +94,8 @@ class StatisticsExchange:
             # Drop invalid classes or, with noise, those whose count is below one.
             pooled = possible_classes(pooled) if self.noise is None else pooled.only(pooled.counts >= 1)
             return StatisticsPool(pooled, inbox.clients, torch.empty(0))
-        assert inbox.rows is not None
-        parts = map(self.encoding.decode, on_host(inbox.rows.collect()))
+        assert inbox.updates is not None
+        parts = map(self.encoding.decode, on_host(inbox.updates.collect()))
         try:
             if self.bound is None:
                 trusted = plain_pooled(parts)
@@ -107,9 +107,9 @@ class StatisticsExchange:
         return StatisticsPool(trusted.statistics, inbox.clients[list(trusted.means)], means)
 
 
-def describe_withheld(facts: Facts, minimum_count: int) -> str:
+def describe_withheld(facts: RunInfo, minimum_count: int) -> str:
     """Name the classes that have samples, but too few at every client; "" if there is none or counts are unknown."""
-    held, names = facts.held, facts.targets.names
+    held, names = facts.class_counts, facts.targets.names
     withheld = [] if held is None else ((held < minimum_count).all(0) & held.any(0)).nonzero().flatten().tolist()
     if not withheld:
         return ""

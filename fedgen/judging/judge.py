@@ -1,11 +1,11 @@
-"""Computes all metrics of synthetic data in one call (`fedgen.judge`)."""
+"""Computes all metrics of synthetic data in one call (`fedgen.evaluate_samples`)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from warnings import warn
 
 import torch
@@ -28,6 +28,7 @@ from fedgen.judging.distances import (
 )
 from fedgen.judging.embedding import ImageEmbedding
 from fedgen.machine.cores import on_all_cores
+from fedgen.old_names import old_functions
 from fedgen.settings.choice import Choice
 
 Pair = tuple[Any, Any]
@@ -37,7 +38,7 @@ Table = Mapping[str, Any]
 """{column: cells}; a pandas frame is such a table, too."""
 
 
-def judge(
+def evaluate_samples(
     synthetic: Pair | Table,
     real: Pair | Table,
     test: Pair | Table | None = None,
@@ -294,7 +295,7 @@ class RealReference:
     classes: int
     compared: int
     classifier: Fitted
-    law: Tensor
+    label_distribution: Tensor
     size: float
     gaussian: FeatureGaussian
     balls: Balls
@@ -323,7 +324,7 @@ class RealReference:
             classes=classes,
             compared=compared,
             classifier=classifier,
-            law=label_law(real_y, classes),
+            label_distribution=label_law(real_y, classes),
             size=size,
             gaussian=FeatureGaussian.of(features),
             balls=Balls.around(features, k),
@@ -345,7 +346,7 @@ class RealReference:
             "kid": kernel_distance(self.likeness, self.balls.points, features),
             **overlap(self.balls, Balls.around(features, self.balls.k)),
             "label_agreement": float((labels == fake_y).double().mean()),
-            "label_distance": total_variation(label_law(labels, self.classes), self.law),
+            "label_distance": total_variation(label_law(labels, self.classes), self.label_distribution),
         }
 
 
@@ -354,3 +355,7 @@ def subsample(x: Tensor, most: int) -> Tensor:
     if len(x) <= most:
         return x
     return x[torch.randperm(len(x), generator=torch.Generator().manual_seed(0))[:most]]
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

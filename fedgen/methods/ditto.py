@@ -39,10 +39,10 @@ class Ditto(LocalSgd):
         return True
 
     @property
-    def trainings(self) -> float:
+    def step_multiplier(self) -> float:
         return 2.0
 
-    def own_models(self, block: Block) -> Tensor:
+    def personalised_models(self, block: Block) -> Tensor:
         return PERSONAL.of(block, block.start)
 
     @property
@@ -51,7 +51,7 @@ class Ditto(LocalSgd):
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         update = super().client_update(broadcast, block)
-        personal = self.own_models(block)
+        personal = self.personalised_models(block)
         # The trainer pulls towards where it starts, v_i; the rest of the way to w is the same in every step.
         rest = self.strength * (personal - block.start)[:, self.layout.parameters]
         trainer = replace(self.learner.trainer, proximal=self.strength, keep_optimizer=False)

@@ -32,7 +32,7 @@ class FedRep(LocalPart):
     head_epochs: Annotated[int, Field(ge=1, description="local epochs of the head, before the other layers")] = 1
 
     @property
-    def trainings(self) -> float:
+    def step_multiplier(self) -> float:
         """The head's DP-SGD steps count too, because the shared layers learn from the head."""
         trainer = self.learner.trainer
         head = replace(trainer, epochs=self.head_epochs, steps=None)

@@ -68,22 +68,22 @@ class LocalPart(LocalSgd):
     @lazy_property
     def kept_columns(self) -> Tensor:
         """The columns int64[j] of the local parameters and statistics."""
-        measured = self.layout.measured
+        measured = self.layout.statistics_slice
         statistics = torch.arange(measured.start, measured.stop if self.with_statistics else measured.start)
         return torch.cat([self.own_columns, statistics.to(self.own_columns)])
 
-    def own_models(self, block: Block) -> Tensor:
+    def personalised_models(self, block: Block) -> Tensor:
         own = PART.of(block, block.start[:, self.kept_columns])
         return block.start.index_copy(1, self.kept_columns, own)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         layout = self.layout.extended(**{OWN: (len(self.own_columns),)})
-        expects = replace(layout, statistics=self.layout.statistics | {OWN})
+        reply_layout = replace(layout, statistics=self.layout.statistics | {OWN})
         local = frozenset({*self.own_names(), OWN, *(self.layout.statistics if self.with_statistics else ())})
-        return Broadcast(state["model"], expects, shared=self.layout.size - len(self.kept_columns), local=local)
+        return Broadcast(state["model"], reply_layout, shared=self.layout.size - len(self.kept_columns), local=local)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
-        trained = self.trained(replace(block, start=self.own_models(block)))
+        trained = self.trained(replace(block, start=self.personalised_models(block)))
         state = {**trained.client_state, **PART.keeping(trained.rows[:, self.kept_columns])}
         moved = trained.rows.sub_(block.start)
         own = moved[:, self.own_columns]

@@ -47,8 +47,8 @@ class Scaffold(LocalSgd):
         return {**state, CONTROL: state["model"].new_zeros(self.learner.model.parameters.size)}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        expects = self.layout.extended(**{CONTROL: state[CONTROL].shape[-1:]})
-        return Broadcast(state["model"], expects, {CONTROL: state[CONTROL]})
+        reply_layout = self.layout.extended(**{CONTROL: state[CONTROL].shape[-1:]})
+        return Broadcast(state["model"], reply_layout, {CONTROL: state[CONTROL]})
 
     @property
     def kept_rows(self) -> float:

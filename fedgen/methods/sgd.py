@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Added, Block, Broadcast, Facts, Inbox, Method, Update
+from fedgen.contracts import Block, Broadcast, Inbox, Method, RunInfo, Update, WeightedSum
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.learner import Learner
@@ -26,7 +26,7 @@ class LocalSgd(Method):
     arXiv 2003.00295 (2021), algorithm 1.
     """
 
-    facts: Facts
+    facts: RunInfo
     learner: Learner
     modes: ClassVar[frozenset[str]] = frozenset({"star", "gossip"})
 
@@ -45,7 +45,7 @@ class LocalSgd(Method):
         trained = self.learner.trainer.train(block)
         return Update(trained.rows.sub_(block.start), block.counts.double(), trained.client_state, trained.metrics)
 
-    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> Added | None:
+    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
         if type(self) is not LocalSgd:  # others send other rows
             return None
         weights = block.counts.double()

@@ -13,10 +13,18 @@ from fedgen.parameters import Layout, Tensors
 
 
 @forward_to_inner(
-    "setup_rounds", "setup_protected", "common", "personal", "aggregates", "trainings", "kept_rows", "shows"
+    "setup_rounds", "setup_protected", "common", "personal", "aggregates", "step_multiplier", "kept_rows", "shows"
 )
 @forward_to_inner(
-    "check_new_run", "notes", "own_models", "prepared", "spent", "planned", "log", "assessment", "exhibits"
+    "check_new_run",
+    "notes",
+    "personalised_models",
+    "prepared",
+    "spent",
+    "planned",
+    "log",
+    "state_evaluator",
+    "exhibits",
 )
 @dataclass(frozen=True, kw_only=True)
 class MethodWrapper(Method):
@@ -48,4 +56,4 @@ class MethodWrapper(Method):
         return self.inner.evaluate(state, x, y)
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        return self.inner.local_steps(counts, planned) * (self.trainings / (self.inner.trainings or 1))
+        return self.inner.local_steps(counts, planned) * (self.step_multiplier / (self.inner.step_multiplier or 1))

@@ -9,7 +9,7 @@ from threading import get_ident
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
-from fedgen.models.goals import Call, Goal, LossTerm
+from fedgen.models.objectives import Call, LossTerm, TrainingObjective
 
 
 def trace_last_layer(compute: Callable[[], Tensor]) -> tuple[Tensor, Tensor, Tensor]:
@@ -24,9 +24,9 @@ def trace_last_layer(compute: Callable[[], Tensor]) -> tuple[Tensor, Tensor, Ten
         return compute(), seen[0], seen[1]
 
 
-def add_term(goal: Goal, term: LossTerm) -> Goal:
+def add_term(objective: TrainingObjective, term: LossTerm) -> TrainingObjective:
     def losses(call: Call, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
-        own, features, outputs = trace_last_layer(lambda: goal.losses(call, x, y, drawn))
+        own, features, outputs = trace_last_layer(lambda: objective.losses(call, x, y, drawn))
         return own + term(features, outputs, y)
 
-    return replace(goal, losses=losses, term=term)
+    return replace(objective, losses=losses, term=term)

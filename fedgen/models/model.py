@@ -23,10 +23,10 @@ from fedgen.models.frozen import FrozenLayers
 from fedgen.models.frozen_guard import guard_frozen
 from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
-from fedgen.models.goals import AlternatingModel, Call, Goal, goals_of, weight_losses
 from fedgen.models.in_parts import measured_in_parts, samples_at_once
 from fedgen.models.last_layer import FindLastLayer, made_last
 from fedgen.models.low_rank import merge_adapters
+from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
 from fedgen.models.placing import compute_in_bfloat16, never_flatten, place
 from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.stand_ins import copy_module
@@ -51,7 +51,7 @@ class DeferredTensor(NamedTuple):
 
 @dataclass(frozen=True)
 class AnswerScoring:
-    """The sample weights (see `Goal`) and metrics (generate, x, y) -> [s] of a model for prompts with answers."""
+    """The sample weights and the metrics (generate, x, y) -> [s] of a model for prompts with answers."""
 
     weigh: Callable[[Tensor], Tensor] | None
     generated: Mapping[str, Callable[[Generate, Tensor, Tensor], Tensor]]
@@ -250,14 +250,14 @@ class Model:
         return isinstance(self.skeleton, AlternatingModel)
 
     @lazy_property
-    def goals(self) -> tuple[Goal, ...]:
+    def objectives(self) -> tuple[TrainingObjective, ...]:
         """The objectives of a training step, with one optimiser step each: the loss, or the module's turns."""
         if isinstance(self.skeleton, AlternatingModel):
-            return goals_of(self.skeleton, self.parameters)
+            return objectives_of(self.skeleton, self.parameters)
         loss = self.loss  # self would keep a model that is replaced, and its module, until garbage collection
         scored, weigh = self._scored, self.answers.weigh if self.answers else None
         columns = slice(0, self.parameters.size)
-        return (Goal("", columns, lambda call, x, y, drawn: loss(*scored(call, x, y)), weigh=weigh),)
+        return (TrainingObjective("", columns, lambda call, x, y, drawn: loss(*scored(call, x, y)), weigh=weigh),)
 
     @property
     def _scored(self) -> Callable[[Call, Tensor, Tensor], tuple[Tensor, Tensor]]:
@@ -266,8 +266,8 @@ class Model:
 
     def batch_loss(self, call: Call, x: Tensor, y: Tensor) -> Tensor:
         """Return the float64 loss of a batch, as training minimises it, for a forward pass of the module."""
-        (goal,) = self.goals
-        return weight_losses(self.loss(*self._scored(call, x, y)), goal.shares(y)).double().mean()
+        (objective,) = self.objectives
+        return weight_losses(self.loss(*self._scored(call, x, y)), objective.shares(y)).double().mean()
 
     @lazy_property
     def first_kept(self) -> Tensors:

@@ -51,7 +51,7 @@ class ResNet:
         ),
     ] = "auto"
 
-    idle = (unless("norm", "group", "groups"),)
+    ignored_settings = (unless("norm", "group", "groups"),)
 
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         if len(input_shape) != 3:

@@ -9,16 +9,16 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.contracts import Facts, Spent
+from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.machine.exact_noise import add_noise
 from fedgen.privacy.noise import normal_of
-from fedgen.privacy.release import Leaving, Release, clip_rows
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
 from fedgen.registry import register
 
 
 @register("release", "central")
 @dataclass(frozen=True, kw_only=True)
-class Central(Release):
+class Central(PrivacyMechanism):
     """Clips each update, and adds Gaussian noise to the mean.
 
     g_i <- g_i min(1, clip / |g_i|);  mean <- mean + multiplier clip w z, where w is the largest weight of a client in
@@ -27,27 +27,27 @@ class Central(Release):
     Source: H. B. McMahan et al., Learning differentially private recurrent language models, ICLR 2018.
     """
 
-    facts: Facts
+    facts: RunInfo
     clip: Annotated[float, Field(gt=0, description="clipping norm (L2) of an update")] = 1.0
     multiplier: Annotated[float, Field(ge=0, description="noise multiplier, relative to one weighted update")] = 1.0
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     linear: ClassVar[bool] = True
 
-    def sent(self, rows: Tensor, leaving: Leaving) -> Tensor:
-        return rows if leaving.round < 0 else clip_rows(rows, self.clip)
+    def sent(self, updates: Tensor, context: MechanismContext) -> Tensor:
+        return updates if context.round < 0 else clip_rows(updates, self.clip)
 
-    def combined(self, aggregate: Tensor, leaving: Leaving) -> Tensor:
-        if leaving.round < 0:
+    def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
+        if context.round < 0:
             return aggregate
         server = torch.tensor([self.facts.clients])
-        purpose = f"central.{leaving.aggregates}" if leaving.aggregates else "central"
-        normal = normal_of(self.facts, purpose, leaving.round, server, aggregate.shape[-1])
-        deviation = self.multiplier * self.clip * leaving.largest
+        purpose = f"central.{context.aggregates}" if context.aggregates else "central"
+        normal = normal_of(self.facts, purpose, context.round, server, aggregate.shape[-1])
+        deviation = self.multiplier * self.clip * context.largest
         return add_noise(aggregate, deviation, None if normal is None else normal[0]).to(aggregate)
 
-    def spent(self, leaving: Leaving) -> tuple[Spent, ...]:
+    def spent(self, context: MechanismContext) -> tuple[PrivacyCost, ...]:
         """Participation and weights count as public. Replacing an update changes it by at most 2 clip."""
-        if leaving.round < 0 or not leaving.aggregates:
+        if context.round < 0 or not context.aggregates:
             return ()
-        means = leaving.aggregates
-        return (Spent("mean of the updates", self.multiplier / 2, "participant", times=means, neighbours="data"),)
+        means = context.aggregates
+        return (PrivacyCost("mean of the updates", self.multiplier / 2, "participant", times=means, neighbours="data"),)

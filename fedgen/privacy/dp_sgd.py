@@ -16,11 +16,11 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise, clipping_factors
 from fedgen.machine.generator import Noise, system_uniform
-from fedgen.models.goals import Goal
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.training.loader import Wanted, load
-from fedgen.training.trainer import Task, Trained, Turn
+from fedgen.training.trainer import OptimizerStep, Task, Trained
 
 MOST_NUMBERS = 50_000_000
 """The maximum number of elements of per-sample gradients in memory at a time."""
@@ -54,7 +54,7 @@ class PrivateSteps:
         state = {name: value.clone() for name, value in task.optimizer_state.items()}
         real = torch.arange(task.samples.index.shape[1]) < counts[:, None]
         randomness = _Randomness(task.seeds if self.repeatable else None, rows.device)
-        total = rows.new_zeros(len(rows), len(task.turns))
+        total = rows.new_zeros(len(rows), len(task.optimizer_steps))
         seen = torch.zeros(len(rows))
         for _ in range(steps):
             chosen = real & (on_host(randomness.uniform(*real.shape)) < self.rate)
@@ -68,30 +68,34 @@ class PrivateSteps:
                 draws = augmenter.draws((uniforms * chosen.gather(1, places)[..., None]).numpy(), rows.device)
             ((x, y),) = load(task.samples, [Wanted(task.samples.index.gather(1, places.to(rows.device)), draws)])
             seen += chosen.sum(1)
-            for number, turn in enumerate(task.turns):
-                trained = rows[:, turn.goal.columns]
-                drawn = randomness.draw_values(turn.goal, *mask.shape)
-                gradients, losses = self._sum_clipped(task.model, turn, rows, (x, y, drawn), mask)
+            for number, optimizer_step in enumerate(task.optimizer_steps):
+                trained = rows[:, optimizer_step.objective.columns]
+                drawn = randomness.draw_values(optimizer_step.objective, *mask.shape)
+                gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask)
                 # All turns of a step are on the same samples, and share its noise.
-                deviation = self.multiplier * self.clip * sqrt(len(task.turns))
+                deviation = self.multiplier * self.clip * sqrt(len(task.optimizer_steps))
                 gradients = (add_noise(gradients, deviation, randomness.normal(*gradients.shape)) / self.batch_size).to(
                     rows
                 )
-                control = None if task.adjustment.control is None else task.adjustment.control[:, turn.goal.columns]
-                task.adjustment.apply(gradients, trained, task.start[:, turn.goal.columns], control)
-                turn.optimizer.step(trained, gradients, turn.own(state))
+                control = (
+                    None
+                    if task.adjustment.control is None
+                    else task.adjustment.control[:, optimizer_step.objective.columns]
+                )
+                task.adjustment.apply(gradients, trained, task.start[:, optimizer_step.objective.columns], control)
+                optimizer_step.optimizer.step(trained, gradients, optimizer_step.own(state))
                 total[:, number] += losses
         losses = total / seen.clamp_min(1)[:, None].to(total)
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})
 
     def _sum_clipped(
-        self, model: Model, turn: Turn, rows: Tensor, batch: tuple[Tensor, ...], mask: Tensor
+        self, model: Model, optimizer_step: OptimizerStep, rows: Tensor, batch: tuple[Tensor, ...], mask: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return the sums of the clipped gradients [n, p] and of the losses [n] over the samples in mask[n, b]."""
-        gradients = rows.new_zeros(len(rows), turn.size, dtype=torch.float64)
+        gradients = rows.new_zeros(len(rows), optimizer_step.size, dtype=torch.float64)
         losses = rows.new_zeros(len(rows))
-        compute = of_samples(model, turn.goal)
-        samples = max(1, MOST_NUMBERS // turn.size)
+        compute = of_samples(model, optimizer_step.objective)
+        samples = max(1, MOST_NUMBERS // optimizer_step.size)
         clients = max(1, samples // mask.shape[1])
         for some in torch.arange(len(rows)).split(clients):
             for part in torch.arange(mask.shape[1]).split(samples):
@@ -110,13 +114,13 @@ def unfused_attention() -> AbstractContextManager[object]:
     return context
 
 
-def of_samples(model: Model, goal: Goal) -> Callable[..., tuple[Tensor, Tensor]]:
+def of_samples(model: Model, objective: TrainingObjective) -> Callable[..., tuple[Tensor, Tensor]]:
     """Return (rows[n, d], x[n, b, ...], y[n, b], drawn[n, b, ...]) -> per-sample (gradients[n, b, p], losses[n, b])."""
-    trained_names = goal.trained(model.layout)
+    trained_names = objective.trained(model.layout)
 
     def loss(trained: Tensors, fixed: Tensors, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
         call = partial(model.forward, {**trained, **fixed})
-        return goal.losses(call, x[None], y[None], drawn[None]).sum()
+        return objective.losses(call, x[None], y[None], drawn[None]).sum()
 
     gradients_and_losses = vmap(vmap(grad_and_value(loss), (None, None, 0, 0, 0)), (0, 0, 0, 0, 0))
 
@@ -149,10 +153,10 @@ class _Randomness:
             return None
         return torch.stack([each.normal(*shape[1:]) for each in self._generators])
 
-    def draw_values(self, goal: Goal, clients: int, width: int) -> Tensor:
+    def draw_values(self, objective: TrainingObjective, clients: int, width: int) -> Tensor:
         """Return the random inputs [n, b, normals + uniforms] of the objective, which need not be secret."""
-        normals = self.normal(clients, width, goal.normals)
+        normals = self.normal(clients, width, objective.normals)
         if normals is None:
-            normals = self._latent.normal(clients, width, goal.normals)
-            return torch.cat([normals, self._latent.uniform(clients, width, goal.uniforms)], 2)
-        return torch.cat([normals, self.uniform(clients, width, goal.uniforms)], 2)
+            normals = self._latent.normal(clients, width, objective.normals)
+            return torch.cat([normals, self._latent.uniform(clients, width, objective.uniforms)], 2)
+        return torch.cat([normals, self.uniform(clients, width, objective.uniforms)], 2)

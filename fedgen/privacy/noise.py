@@ -10,20 +10,20 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Facts, Spent
+from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise
 from fedgen.machine.generator import Words64, system_words
 from fedgen.privacy.accountant import multiplier_for
-from fedgen.privacy.release import Leaving, Release, clip_rows
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
 
 
-def normal_of(facts: Facts, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:
+def normal_of(facts: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:
     """Return standard normal noise [n, size] from the seeded streams, or None if the system's entropy is used."""
     return facts.streams.normal(purpose, round, clients, size) if facts.repeatable_noise else None
 
 
-def words_of(facts: Facts, purpose: str, round: int, clients: Tensor, size: int) -> Words64:
+def words_of(facts: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Words64:
     """Return random uint64[n, size] from the system's entropy, or from the streams if the noise is repeatable."""
     if facts.repeatable_noise:
         return facts.streams.words(purpose, round, clients, 2 * size).view("uint64")
@@ -51,17 +51,17 @@ class NoisySums:
     delta: float
     clip: float
     participants: int
-    apart: bool = False
+    full_noise_each: bool = False
     finest: float = 0.0
 
     @lazy_property
     def multiplier(self) -> float:
         return multiplier_for(self.epsilon, self.delta)
 
-    def spent(self, received: int) -> tuple[Spent, ...]:
+    def spent(self, received: int) -> tuple[PrivacyCost, ...]:
         """Return the sample-level cost of a sum over `received` clients."""
-        left = self.multiplier if self.apart else self.multiplier * sqrt(received / self.participants)
-        return (Spent("statistics of embeddings", left),) if received else ()
+        left = self.multiplier if self.full_noise_each else self.multiplier * sqrt(received / self.participants)
+        return (PrivacyCost("statistics of embeddings", left),) if received else ()
 
     @lazy_property
     def deviations(self) -> Tensor:
@@ -78,7 +78,7 @@ class NoisySums:
     @property
     def spectral_norm(self) -> float:
         """The approximate spectral norm of the noise in a second moment: 2 deviation sqrt(d)."""
-        copies = self.participants if self.apart else 1
+        copies = self.participants if self.full_noise_each else 1
         return 2 * float(self.deviations[-1]) * sqrt(copies * self.sums.features)
 
     def clip_samples(self, x: Tensor) -> Tensor:
@@ -87,7 +87,7 @@ class NoisySums:
 
     def with_noise(self, rows: Tensor, normal: Tensor | None = None) -> Tensor:
         """Add each client's noise share to rows[n, size] on a common grid, from `normal` if it is to be repeatable."""
-        parts = self.deviations / (1 if self.apart else sqrt(self.participants))
+        parts = self.deviations / (1 if self.full_noise_each else sqrt(self.participants))
         sent = torch.empty_like(rows, dtype=torch.float64)
         for deviation in parts.unique().tolist():
             own = parts == deviation
@@ -98,7 +98,7 @@ class NoisySums:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PerParticipant(Release):
+class PerParticipant(PrivacyMechanism):
     """DP-FedAvg: client-level differential privacy, with clients Poisson-sampled at `rate`.
 
     aggregate = (sum_i g_i min(1, clip / |g_i|) + multiplier clip z) / divisor, where z is standard normal
@@ -106,7 +106,7 @@ class PerParticipant(Release):
     Source: H. B. McMahan et al., Learning differentially private recurrent language models, ICLR 2018, algorithm 1.
     """
 
-    facts: Facts
+    facts: RunInfo
     clip: float
     multiplier: float
     rate: float
@@ -115,39 +115,41 @@ class PerParticipant(Release):
     linear: ClassVar[bool] = True
 
     @property
-    def expects(self) -> float:
+    def fixed_divisor(self) -> float:
         return self.divisor
 
-    def sent(self, rows: Tensor, leaving: Leaving) -> Tensor:
+    def sent(self, updates: Tensor, context: MechanismContext) -> Tensor:
         """Clip the rows that are aggregated. Rows from which the server derives others stay unclipped."""
-        seen = leaving.derived or not leaving.derives
-        return clip_rows(rows, self.clip) if seen and leaving.round >= 0 else rows
+        seen = context.derived or not context.derives
+        return clip_rows(updates, self.clip) if seen and context.round >= 0 else updates
 
-    def combined(self, aggregate: Tensor, leaving: Leaving) -> Tensor:
-        if leaving.round < 0:
+    def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
+        if context.round < 0:
             return aggregate
         server = torch.tensor([self.facts.clients])
-        normal = normal_of(self.facts, f"participants.{leaving.aggregates}", leaving.round, server, len(aggregate))
-        total = aggregate.double() * (1.0 if leaving.summed else float(leaving.weights.sum()))
+        normal = normal_of(self.facts, f"participants.{context.aggregates}", context.round, server, len(aggregate))
+        total = aggregate.double() * (1.0 if context.summed else float(context.weights.sum()))
         sent = add_noise(total, self.multiplier * self.clip, None if normal is None else normal[0])
         return (sent / self.divisor).to(aggregate)
 
-    def spent(self, leaving: Leaving) -> tuple[Spent, ...]:
+    def spent(self, context: MechanismContext) -> tuple[PrivacyCost, ...]:
         """All aggregates of a round use the same sample of clients, so they count as one release."""
-        if leaving.round < 0 or not leaving.aggregates:
+        if context.round < 0 or not context.aggregates:
             return ()
-        together = self.multiplier / leaving.aggregates**0.5
-        return (Spent("sum of the updates", together, "participant", self.rate),)
+        together = self.multiplier / context.aggregates**0.5
+        return (PrivacyCost("sum of the updates", together, "participant", self.rate),)
 
 
 @dataclass(frozen=True, kw_only=True)
-class PerSample(Release):
+class PerSample(PrivacyMechanism):
     """Accounts for DP-SGD with the batch sampling `rate`. The noise is added in fedgen/privacy/dp_sgd.py."""
 
     multiplier: float
     rate: float
 
-    def spent(self, leaving: Leaving) -> tuple[Spent, ...]:
-        if not leaving.steps:
+    def spent(self, context: MechanismContext) -> tuple[PrivacyCost, ...]:
+        if not context.steps:
             return ()
-        return (Spent("steps of the participants' training", self.multiplier, "sample", self.rate, leaving.steps),)
+        return (
+            PrivacyCost("steps of the participants' training", self.multiplier, "sample", self.rate, context.steps),
+        )

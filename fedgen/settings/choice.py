@@ -227,7 +227,7 @@ def with_rounds(tables: Mapping[str, object]) -> Table:
     """Default to no rounds and no validation set for a method that finishes in the setup phase."""
     training, federation = (tables.get(name) or {} for name in ("training", "federation"))
     declared = _method_class(training.get("method")) if isinstance(training, Mapping) else None
-    if declared is None or not declared.traits.once or not isinstance(federation, Mapping):
+    if declared is None or not declared.traits.one_shot or not isinstance(federation, Mapping):
         return dict(tables)
     data = tables.get("data") or {}
     held_out = {"data": {"validation": 0.0, **data}} if isinstance(data, Mapping) else {}

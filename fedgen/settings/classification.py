@@ -237,7 +237,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "federation",
         "rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
-        fewest=PolicyRow(
+        min_clients=PolicyRow(
             guarantee=only(1, why="one client could have a round skipped without noise"), when=("server",)
         ),
         mode=PolicyRow(secure=only("star", why="in gossip no server adds updates")),
@@ -258,7 +258,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_simulation_only(
         "virtual_time", availability_period_s=None, trace=None, trace_start_s="auto", deadline_s=None, tick_s=None
     ),
-    **_settings("gossip", "mixing keep protocol seed_agreement", topology=PolicyRow(kind="topology")),
+    **_settings("gossip", "mixing self_weight protocol seed_agreement", topology=PolicyRow(kind="topology")),
     **_simulation_only("gossip", clock="rounds", consensus_step=0.2, hops=1, signatures=None),
     **_simulation_only(
         "virtual_time", training_ticks=(8, 12), stragglers=0.0, slowdown=4.0, delay=(0, 0), inbox=1.0, age_decay=0.0

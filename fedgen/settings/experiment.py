@@ -13,13 +13,13 @@ from typing import Annotated, Any, ClassVar, Self
 from pydantic import Field, ValidationError, model_validator
 
 from fedgen import registry
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
 from fedgen.basics.own_code import by_path
 from fedgen.errors import SettingError
-from fedgen.files.keys import ABSENT, drop, get
+from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
-from fedgen.old_names import with_old_members
+from fedgen.old_names import RENAMED_KEYS, with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
 from fedgen.settings.choice import (
     PartKind,
@@ -55,7 +55,7 @@ from fedgen.settings.sections import (
 )
 
 LATER: Mapping[str, tuple[object, ...]] = {
-    "federation.fewest": (1,),
+    "federation.min_clients": (1,),
     "federation.selection": ({"name": "uniform"},),
     "federation.over_selection": (0.0,),
     "federation.staleness_exponent": (0.5,),
@@ -162,10 +162,10 @@ def conflicts(
             yield f"federation.{key} = {count} is more than data.clients = {most}; ask for at most {most}"
     cohort = min(cohort, data.clients)
     star = federation.mode == "star"
-    if star and federation.fewest > cohort:
+    if star and federation.min_clients > cohort:
         yield (
-            f"federation.fewest = {federation.fewest} is more than the cohort of {cohort}: no round would count; lower "
-            "it"
+            f"federation.min_clients = {federation.min_clients} is more than the cohort of {cohort}: no round "
+            "would count; lower it"
         )
     f = aggregation.f
     if star and 2 * f >= cohort and not trusts_itself:
@@ -221,7 +221,7 @@ class Experiment(SettingsInUse, Section):
         byzantine: The Byzantine clients and their attack.
         runtime: Where the run is computed. It does not affect the result.
         tracking: The report and the callbacks.
-        idle: Further rules that find settings without effect (a class attribute).
+        ignored_settings: Further rules that find settings without effect (a class attribute).
 
     Raises:
         SettingError: A key is unknown, a value is invalid, or settings conflict.
@@ -230,7 +230,7 @@ class Experiment(SettingsInUse, Section):
     'dirichlet'
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = ()
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = ()
     experiment: ExperimentSection = Field(ExperimentSection(), validate_default=True)
     data: DataSection = Field(default_factory=DataSection)
     model: Annotated[ModelSection, PartKind("model")] = Field(
@@ -317,16 +317,17 @@ class Experiment(SettingsInUse, Section):
         """Whether sites encrypt and sign for each other the messages that the server relays."""
         return self.federation.mode == "gossip" or self.privacy.sums == "secure"
 
-    def fewest_of(self, clients: int) -> int:
+    def min_clients_of(self, clients: int) -> int:
         """Compute the minimum number of updates that an exchange needs.
 
         Args:
             clients: The number of clients that were asked.
 
         Returns:
-            `federation.fewest`, at most `clients`; with secure aggregation at least two, and two thirds of `clients`.
+            `federation.min_clients`, at most `clients`; with secure aggregation at least two, and two thirds of
+            `clients`.
         """
-        fewest = min(clients, self.federation.fewest)
+        fewest = min(clients, self.federation.min_clients)
         # Bonawitz et al. 2017, figure 5: floor(2n/3) + 1 tolerates ceil(n/3) - 1 clients that collude with the server.
         # That is none for n <= 3, where the paper's threshold against the server alone, floor(n/2) + 1 = 2, suffices.
         threshold = 2 * clients // 3 + 1 if clients > 3 else 2
@@ -335,7 +336,11 @@ class Experiment(SettingsInUse, Section):
     @property
     def identity(self) -> str:
         """The SHA-256 of all settings that affect the result. With the data, it determines the state hash."""
-        return hashlib.sha256(json.dumps(self.decisive, sort_keys=True).encode()).hexdigest()
+        settings = self.decisive
+        for old, new in RENAMED_KEYS.items():  # stored identities hash the old names
+            if (value := get(settings, new, ABSENT)) is not ABSENT:
+                settings = put(drop(settings, new), old, value)
+        return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
     @property
     def decisive(self) -> Table:
@@ -356,7 +361,7 @@ class Experiment(SettingsInUse, Section):
         return self.experiment.seed if self.data.split_seed is None else self.data.split_seed
 
     @property
-    def apart(self) -> bool:
+    def cross_silo(self) -> bool:
         """Whether the experiment runs on real sites, which keep their data."""
         return self.data.dataset.name == "sites"
 

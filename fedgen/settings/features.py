@@ -35,7 +35,7 @@ class Undecided(Exception):
 
 
 class ExperimentSetup(SettingValues):
-    """An experiment's settings by dotted key, and the `Agreement` or `Federation` as far as it has been built."""
+    """An experiment's settings by dotted key, and the `Components` or `Federation` as far as it has been built."""
 
     experiment: Any
 
@@ -176,7 +176,7 @@ NO_GOSSIP = feature("outside gossip", STAR.find)
 NO_MESSAGES = feature("outside gossip", lambda s: STAR.find(s) and not s.experiment.relays_messages)
 NO_EVENTS = feature("outside gossip in virtual time", lambda s: STAR.find(s) or not EVENTS.find(s))
 NO_SIMULATION = feature("outside simulations", lambda s: s["runtime.sites"] is not None)
-SITES = feature("`--sites`", lambda s: s.experiment.apart)
+SITES = feature("`--sites`", lambda s: s.experiment.cross_silo)
 ROUNDS = feature("`federation.rounds` above 0", lambda s: s["federation.rounds"], "federation.rounds")
 NO_ROUNDS = feature("`federation.rounds = 0`", lambda s: not s["federation.rounds"])
 EARLY_STOPPING = feature("`federation.stop`", lambda s: s["federation.stop.on"])
@@ -242,12 +242,12 @@ SINGLE_REPLIES = feature("training messages that are sent one by one", lambda s:
 CUSTOM_LOOP = any_set("training.fit") | FLOWER
 NOT_SPSA = feature("a custom method", lambda s: not SPSA.find(s))
 NOT_SGD = feature("a method other than `sgd`", lambda s: s["training.method"].name != "sgd", "training.method")
-GENERATIVE = _trait("a method for GANs", "in_turns")
-NOT_GENERATIVE = _trait("a method with one loss", "in_turns", False)
+GENERATIVE = _trait("a method for GANs", "alternating")
+NOT_GENERATIVE = _trait("a method with one loss", "alternating", False)
 NO_GRADIENTS = _trait("a method without gradients", "gradients", False)
 REPLICATED = _trait("a method that sends all messages to all clients (`spsa`)", "replicated")
 MERGES_MODELS = _trait("a method that merges models", "replicated", False)
-ONCE = _trait("a method that ends in the setup phase", "once")
+ONCE = _trait("a method that ends in the setup phase", "one_shot")
 LACKS_MODE = _of_wrapped_method("a method whose `modes` lack the mode", _lacks_mode)
 SETUP = _of_wrapped_method("a setup exchange", lambda s: s.built("method").setup_rounds)
 NO_SETUP = _of_wrapped_method("a method without a setup exchange", lambda s: not s.built("method").setup_rounds)

@@ -1,4 +1,4 @@
-"""Detects settings without effect, which sections and components declare in a class attribute `idle`."""
+"""Detects settings without effect, which sections and components declare in a class attribute `ignored_settings`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from fedgen import registry
-from fedgen.basics.idle import Idle
-from fedgen.old_names import warn
+from fedgen.basics.idle import NoEffect
+from fedgen.old_names import declared_member, warn
 from fedgen.settings.choice import Choice, PartKind, format_value
 
 
@@ -55,13 +55,13 @@ def default_table(table: type[BaseModel]) -> BaseModel:
     return table()
 
 
-def without(other: str, *settings: str) -> Idle:
+def without(other: str, *settings: str) -> NoEffect:
     """Settings that have no effect unless another one is given.
 
     >>> without("momentum", "nesterov").remedy
     'set momentum, or leave {them} out'
     """
-    return Idle(
+    return NoEffect(
         settings,
         f", as {{{other}}}",
         f"set {other}, or leave {{them}} out",
@@ -69,14 +69,14 @@ def without(other: str, *settings: str) -> Idle:
     )
 
 
-def unless(other: str, value: object, *settings: str) -> Idle:
+def unless(other: str, value: object, *settings: str) -> NoEffect:
     """Settings that have no effect unless another one has this value.
 
     >>> unless("upload", "low_rank", "rank").remedy
     'set upload = "low_rank", or leave {them} out'
     """
     wanted = f"{other} = {format_value(value)}"
-    return Idle(
+    return NoEffect(
         settings,
         f", as {{{other}}}",
         f"set {wanted}, or leave {{them}} out",
@@ -84,9 +84,9 @@ def unless(other: str, value: object, *settings: str) -> Idle:
     )
 
 
-def refuse_beside(why: str, *settings: str) -> Idle:
+def refuse_beside(why: str, *settings: str) -> NoEffect:
     """Settings that are refused beside the part that lists them, by their paths in the experiment."""
-    return Idle(settings, f" with {{part}}: {why}", refused=True)
+    return NoEffect(settings, f" with {{part}}: {why}", refused=True)
 
 
 def _is_given(value: object) -> bool:
@@ -96,7 +96,10 @@ def _is_given(value: object) -> bool:
 OF_MODE: Mapping[str, tuple[str, ...]] = {
     "a star": ("federation.cohort",),
     "gossip": (
-        *(f"gossip.{key}" for key in ("topology", "mixing", "keep", "protocol", "consensus_step", "seed_agreement")),
+        *(
+            f"gossip.{key}"
+            for key in ("topology", "mixing", "self_weight", "protocol", "consensus_step", "seed_agreement")
+        ),
         *(f"gossip.{key}" for key in ("hops", "signatures", "clock")),
         *(f"faults.{key}" for key in ("loss", "late", "churn", "churn_rounds", "away", "newcomers")),
         "byzantine.per_neighbour",
@@ -146,11 +149,11 @@ def in_star(values: SettingValues) -> bool:
     return bool(values["federation.mode"] == "star")
 
 
-ONLY_MERGES = Idle((), " in a star: it is for models that peers merge in gossip", when=in_star)
-"""The `idle` entry of components that act only on merged models."""
+ONLY_MERGES = NoEffect((), " in a star: it is for models that peers merge in gossip", when=in_star)
+"""The `ignored_settings` entry of components that act only on merged models."""
 
 
-def legacy_entries(part: object) -> Iterator[Idle]:
+def legacy_entries(part: object) -> Iterator[NoEffect]:
     """Convert `needs`, {setting: other or (other, its value)}, and a method's `refuse_beside`, {setting: why}."""
     for setting, other in _table(part, "needs").items():
         yield without(other, setting) if isinstance(other, str) else unless(*other, setting)
@@ -181,18 +184,20 @@ class SettingsInUse:
             return frozenset({"gossip", *(["gossip in virtual time"] if self.gossip.clock == "events" else [])})
 
 
-def without_effect(experiment: BaseModel, *, refused: bool, also: Iterable[Idle] = ()) -> Iterator[str]:
+def without_effect(experiment: BaseModel, *, refused: bool, also: Iterable[NoEffect] = ()) -> Iterator[str]:
     """Yield a message for each setting without effect that is `refused`, or that is not. `also` adds entries."""
     for values, listed in [*_idle_entries(experiment, experiment, ""), (SettingValues(experiment, "", {}, {}), also)]:
         yield from filter(None, (idle.sentence(values) for idle in listed if idle.refused == refused))
 
 
-def _idle_entries(experiment: BaseModel, table: BaseModel, path: str) -> Iterator[tuple[SettingValues, Iterable[Idle]]]:
-    """Yield the values and `idle` entries of this table, its subtables and their components."""
+def _idle_entries(
+    experiment: BaseModel, table: BaseModel, path: str
+) -> Iterator[tuple[SettingValues, Iterable[NoEffect]]]:
+    """Yield the values and `ignored_settings` entries of this table, its subtables and their components."""
     fields = type(table).model_fields
     values = {name: getattr(table, name) for name in fields}
     defaults = {} if table is experiment else dict(default_table(type(table)))
-    yield SettingValues(experiment, path, values, defaults), _idle(table)
+    yield SettingValues(experiment, path, values, defaults), _ignored_settings(table)
     for name, value in values.items():
         if isinstance(value, BaseModel) and not isinstance(value, Choice):
             yield from _idle_entries(experiment, value, f"{path}{name}.")
@@ -202,12 +207,12 @@ def _idle_entries(experiment: BaseModel, table: BaseModel, path: str) -> Iterato
                 known = registry.parameters(part).model_fields
                 defaults = {name: field.get_default(call_default_factory=True) for name, field in known.items()}
                 of_part = SettingValues(experiment, f"{path}{name} {choice.name!r}: ", choice.params, defaults)
-                yield of_part, (*_idle(part), *legacy_entries(part))
+                yield of_part, (*_ignored_settings(part), *legacy_entries(part))
 
 
-def _idle(owner: object) -> Sequence[Idle]:
-    """Return the `idle` entries of a table or component. These have no common base class."""
-    listed = getattr(owner, "idle", ())
+def _ignored_settings(owner: object) -> Sequence[NoEffect]:
+    """Return the `ignored_settings` entries of a table or component. These have no common base class."""
+    listed = declared_member(owner, "ignored_settings", ())
     return listed if isinstance(listed, tuple) else ()  # a part may have a parameter of this name
 
 

@@ -36,7 +36,7 @@ SETTINGS = {
     "federation.server_optimizer": "server optimiser",
     "federation.server_optimizer.lr": "server learning rate",
     "federation.server_optimizer.momentum": "server momentum",
-    "gossip.keep": "self-weight",
+    "gossip.self_weight": "self-weight",
     "gossip.mixing": "mixing weights",
     "model.hidden": "hidden layers",
     "model.trained": "trained parameters",

@@ -1,4 +1,4 @@
-"""Keys of the experiment file that have moved to another table: the old ones work, and a note gives the new ones."""
+"""Keys of the experiment file that were moved or renamed: the old ones work, and a note gives the new ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get, put
-from fedgen.old_names import warn
+from fedgen.old_names import RENAMED_KEYS, warn
 
 _FROM_FEDERATION: Mapping[str, tuple[str, ...]] = {
     "gossip": ("topology", "mixing", "keep", "protocol", "seed_agreement", "clock"),
@@ -20,8 +20,10 @@ _FROM_FEDERATION: Mapping[str, tuple[str, ...]] = {
 }
 
 MOVED: Mapping[str, str] = {
-    f"federation.{key}": f"{table}.{key}" for table, keys in _FROM_FEDERATION.items() for key in keys
-}
+    f"federation.{key}": RENAMED_KEYS.get(f"{table}.{key}", f"{table}.{key}")
+    for table, keys in _FROM_FEDERATION.items()
+    for key in keys
+} | RENAMED_KEYS
 """Old path -> new path."""
 
 HOMES = tuple(_FROM_FEDERATION)
@@ -63,18 +65,18 @@ class OldKeys:
 
 
 class ReadWhereTheyWere:
-    """A section whose keys that have moved can still be read: `experiment.federation.topology`."""
+    """A section whose old keys can still be read: `experiment.federation.topology`."""
 
     if not TYPE_CHECKING:  # other names stay errors
 
         def __getattr__(self, name: str) -> Any:
-            new = MOVED.get(f"federation.{name}")
-            beside = vars(self).get("_beside")
-            if new is None or beside is None:
+            own = type(self).__name__.removesuffix("Section").lower()
+            table, _, key = MOVED.get(f"{own}.{name}", "").partition(".")
+            section = self if table == own else vars(self).get("_beside", {}).get(table)
+            if section is None:
                 return super().__getattr__(name)
-            warn(f"federation.{name}", new)
-            table, key = new.split(".")
-            return getattr(beside[table], key)
+            warn(f"{own}.{name}", f"{table}.{key}")
+            return getattr(section, key)
 
 
 def beside(federation: BaseModel, tables: Mapping[str, BaseModel]) -> BaseModel:
@@ -106,11 +108,14 @@ def migrate_keys(tables: Tables, has_faults: Callable[[Tables], bool] = lambda _
 
 def check_agreement(settings: Mapping[str, object]) -> None:
     """Raise SettingError if an old dotted key and its new one have different values."""
-    for old, new in MOVED.items():
-        if old in settings and new in settings and _plain(settings[old]) != _plain(settings[new]):
-            raise SettingError(
-                f"{old} = {settings[old]!r}, but {new} = {settings[new]!r}, which is its new name; keep one of them"
-            )
+    for old in (old for old in MOVED if old in settings):
+        for other in (key for key in settings if MOVED.get(key, key) == MOVED[old]):
+            if _plain(settings[old]) != _plain(settings[other]):
+                relation = "another old" if other in MOVED else "its new"
+                raise SettingError(
+                    f"{old} = {settings[old]!r}, but {other} = {settings[other]!r}, which is {relation} name; keep one "
+                    "of them"
+                )
 
 
 def new_path(path: str) -> str:
@@ -136,11 +141,12 @@ def old_keys(paths: Iterable[str]) -> tuple[str, ...]:
 def place_in(tables: Tables, path: str) -> tuple[Tables, str]:
     """Tables in which a key can be set, and its dotted path there: the old one where any of both has it."""
     new = _key_of(new_path(path))
-    old = next((old for old in MOVED if MOVED[old] == new), "")
-    if not old or (_key_of(path) == new and get(tables, old, ABSENT) is ABSENT):
+    present = [key for key in (*MOVED, new) if MOVED.get(key, key) == new and get(tables, key, ABSENT) is not ABSENT]
+    old = next((key for key in (*present, _key_of(path)) if key in MOVED), "")
+    if not old:
         return tables, path
-    if (value := get(tables, new, ABSENT)) is not ABSENT:
-        tables = put(drop(tables, new), old, value)
+    for key in present:
+        tables = put(drop(tables, key), old, get(tables, key))
     return tables, f"{old}{new_path(path)[len(new) :]}"
 
 
@@ -150,7 +156,7 @@ def _key_of(path: str) -> str:
 
 def _counts(old: str, tables: Tables, has_faults: Callable[[Tables], bool]) -> bool:
     """Return whether an old key has an effect in the mode of the tables. Earlier releases ignored it otherwise."""
-    if old == "federation.clock" or (MOVED[old].startswith("faults.") and has_faults(tables)):
+    if old in ("federation.clock", *RENAMED_KEYS) or (MOVED[old].startswith("faults.") and has_faults(tables)):
         return True
     virtual_time = get(tables, "gossip.clock") == "events"
     return get(tables, "federation.mode") == "gossip" and (virtual_time or not MOVED[old].startswith("virtual_time."))

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.settings.choice import Choice, Count, PartKind, Section
 from fedgen.settings.idle import SettingValues, without
 
@@ -18,35 +18,35 @@ def _has_sites(values: SettingValues) -> bool:
 class RuntimeSection(Section):
     """The backend and its resources; nothing here changes the result."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
-        Idle(
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(
             ("workers", "workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: no worker is used",
             "leave runtime.backend out",
             lambda values: values["backend"] == "serial" and not _has_sites(values),
         ),
-        Idle(
+        NoEffect(
             ("workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: workers are processes of this machine",
             "leave runtime.backend out",
             lambda values: values["backend"] == "processes" and not _has_sites(values),
         ),
-        Idle(
+        NoEffect(
             ("workers", "workers_per_gpu", "address", "data", "transport"),
             " with --sites: participants train on their own machines",
             when=_has_sites,
         ),
-        Idle(
+        NoEffect(
             ("backend",),
             " with --sites: participants train on their own machines",
             when=lambda values: values["backend"] == "ray" and _has_sites(values),
         ),
-        Idle(
+        NoEffect(
             ("allow_unencrypted",),
             ", as {transport}: all traffic passes through Ray",
             when=lambda values: values["transport"] != "collective",
         ),
-        Idle(
+        NoEffect(
             ("block_timeout_s", "worker_timeout_s"),
             " with --sites",
             "set answer_timeout_s in the file of the participants",
@@ -105,7 +105,7 @@ class RuntimeSection(Section):
 class PrometheusSection(Section):
     """Metrics of a run for Prometheus: a page that it scrapes, or a gateway that gets them."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("gateway", "every_s"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("gateway", "every_s"),)
     port: int = Field(
         9400, ge=0, le=65535, description="port of the metrics endpoint; 0: a free port, which is printed"
     )

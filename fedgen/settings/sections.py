@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.settings.choice import Choice, Count, Named, PartKind, Section, Share, conflict
 from fedgen.settings.idle import SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
@@ -21,15 +21,15 @@ def _component(default: str, description: str) -> Any:
 class PrivacySection(Section):
     """Differential privacy and secure aggregation."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
-        Idle(
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(
             ("noise",),
             ": nothing adds noise",
             "set privacy.epsilon, or epsilon of the method or wrapper that has one, or leave noise out",
             lambda values: not _adds_noise(values),
         ),
         without("epsilon", "clip"),
-        Idle(
+        NoEffect(
             ("unit",),
             ": it is the unit of epsilon and epsilon_budget, and neither is set",
             "set one of them, or leave unit out",
@@ -104,7 +104,7 @@ class ExperimentSection(Section):
 class SyntheticSection(Section):
     """Generated samples in the clients' batches, mostly of the classes that a client lacks."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("generator", "share", "samples"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("generator", "share", "samples"),)
     generator: str | None = Field(None, min_length=1, description="folder of a finished run or an exported generator")
     share: float = Field(0.5, gt=0, le=1, description="expected fraction of generated samples in a batch")
     samples: Count = Field(20_000, description="number of samples that are drawn from the generator before training")
@@ -262,7 +262,7 @@ class TrainingSection(Section):
 class StopSection(Section):
     """Early stopping: the run ends once a metric has not improved for some rounds."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("on", "patience", "min_delta"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("on", "patience", "min_delta"),)
     on: str | None = Field(None, description="validation or training metric to monitor; none: no early stopping")
     patience: Count = Field(20, description="rounds without improvement after which the run stops")
     min_delta: float = Field(0.0, ge=0, description="minimum change that counts as an improvement")
@@ -280,13 +280,13 @@ class StopSection(Section):
 class FederationSection(ReadWhereTheyWere, Section):
     """The mode, the rounds, client sampling and the server optimiser."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
-        Idle(
-            ("cohort", "fewest"),
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(
+            ("cohort", "min_clients"),
             " in gossip, where every peer takes part in every round",
             when=lambda values: values["mode"] == "gossip",
         ),
-        Idle(("cohort",), ", as {concurrency}", when=lambda values: values["concurrency"]),
+        NoEffect(("cohort",), ", as {concurrency}", when=lambda values: values["concurrency"]),
     )
     mode: Literal["star", "gossip"] = Field(
         "star",
@@ -298,7 +298,9 @@ class FederationSection(ReadWhereTheyWere, Section):
         description="clients sampled per round in star mode: a count (integer) or a fraction of all (0 < fraction <= "
         "1.0)",
     )
-    fewest: Count = Field(1, description="minimum number of valid updates in star mode; a round with fewer is skipped")
+    min_clients: Count = Field(
+        1, description="minimum number of valid updates in star mode; a round with fewer is skipped"
+    )
     selection: Annotated[Choice, PartKind("selection", "uniform")] = _component("uniform", "client selection")
     over_selection: float = Field(
         0.0,
@@ -339,17 +341,19 @@ class FederationSection(ReadWhereTheyWere, Section):
     )
 
 
-class GossipSection(Section):
+class GossipSection(ReadWhereTheyWere, Section):
     """Gossip: topology and mixing weights."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("training.compression", "consensus_step"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("training.compression", "consensus_step"),)
     topology: Annotated[Choice, PartKind("topology", "k_regular")] = _component(
         "k_regular", "communication graph of gossip"
     )
     mixing: Literal["uniform", "metropolis_hastings"] = Field(
         "uniform", description="mixing weights: uniform, or Metropolis-Hastings, which preserves the mean of the models"
     )
-    keep: float | None = Field(None, ge=0, lt=1, description="self-weight of a peer under uniform mixing; default: 0.5")
+    self_weight: float | None = Field(
+        None, ge=0, lt=1, description="self-weight of a peer under uniform mixing; default: 0.5"
+    )
     protocol: Literal["push", "pull", "push_pull"] = Field(
         "push",
         description="on an edge i -> j: i sends to j, i requests from j, or both; equivalent on undirected graphs",
@@ -380,9 +384,9 @@ def _per_client(description: str) -> Any:
 class VirtualTimeSection(Section):
     """Simulated time: the clients' devices in seconds, and the ticks of `gossip.clock = "events"`."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         without("stragglers", "slowdown"),
-        Idle(
+        NoEffect(
             ("federation.rounds", "training_ticks"),
             ": the run ends before any peer has trained",
             "raise federation.rounds or lower virtual_time.training_ticks",
@@ -392,8 +396,8 @@ class VirtualTimeSection(Section):
                 and not (values.is_set("step_s") or values["trace"])
             ),
         ),
-        Idle(("trace_start_s",), ": there is no trace", "leave {them} out", lambda values: not values["trace"]),
-        Idle(
+        NoEffect(("trace_start_s",), ": there is no trace", "leave {them} out", lambda values: not values["trace"]),
+        NoEffect(
             ("availability_period_s",),
             ": clients are always online",
             "set availability or trace, or leave {them} out",
@@ -446,7 +450,7 @@ class VirtualTimeSection(Section):
 class FaultsSection(Section):
     """Simulated faults: dropouts; in gossip and with spsa also lost and late messages, churn and late joiners."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("churn", "churn_rounds", "away"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("churn", "churn_rounds", "away"),)
     dropout: float = Field(0.0, ge=0, lt=1, description="probability that a client abandons the work of a round")
     loss: float = Field(0.0, ge=0, lt=1, description="probability that a message is lost")
     late: float = Field(
@@ -476,7 +480,7 @@ class FaultsSection(Section):
 class AggregationSection(Section):
     """The aggregation rule, the limits for admitting updates, and backdoor unlearning."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("unlearning_samples", "unlearning_lr"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("unlearning_samples", "unlearning_lr"),)
     rule: Annotated[Choice, PartKind("rule", "mean")] = _component("mean", "aggregation rule")
     wrappers: Annotated[tuple[Annotated[Choice, PartKind("rule_wrapper")], ...], Field(strict=False)] = Field(
         (), description="rule wrappers, such as pre-aggregation, innermost first"
@@ -513,10 +517,10 @@ class AggregationSection(Section):
 class ByzantineSection(Section):
     """Byzantine clients and their attack."""
 
-    idle: ClassVar[tuple[Idle, ...]] = (
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         without("clients", "attack", "start", "stop", "every", "per_cohort", "redraw", "per_neighbour"),
         without("attack", "clients"),
-        Idle(
+        NoEffect(
             ("attack",),
             ", as {start} and {federation.rounds}: no round is left to attack in",
             "lower byzantine.start",

@@ -14,7 +14,7 @@ from fedgen.basics.json_types import Json
 from fedgen.contracts import Block, Samples
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.learning import module_with
 from fedgen.files.folders import data_folder
 from fedgen.parameters import Tensors
@@ -49,25 +49,25 @@ def export_own_model(site: Site, folder: Path) -> Path:
     manifest = common.manifest if common else newest[0]  # type: ignore[index]
     experiment = parse_offer(manifest.offer, site.file)
     preparation = manifest.offer.reading
-    agreement = Agreement(experiment, preparation.alike, torch.tensor(manifest.counts), None)
+    components = Components(experiment, preparation.example_data, torch.tensor(manifest.counts), None)
     if common:
         row = common.row
         training = training_of(experiment, common.rounds, state="as distributed by the server")
         claimed = (common.facts.get("metrics") or {}).items()
         metrics = {name: value for name, value in claimed if not re.match(r"(?i)[\W_]*own(?![a-z])", name)}
         metrics |= {f"own_{name}": value for name, value in (common.facts.get("here") or {}).items()}
-        privacy = _guarantee(site, agreement, COMMON)
+        privacy = _guarantee(site, components, COMMON)
     else:
         assert newest is not None
         stored = site.states.take(manifest.run, newest[1])
         if START not in stored and "state/model" not in stored:
             raise SettingError(f"{site.file.path}: the global model is the server's, which can send it; {OWN}")
-        row = _own_row(agreement, stored, manifest.offer.names.index(site.file.name), preparation)
+        row = _own_row(components, stored, manifest.offer.names.index(site.file.name), preparation)
         metrics = {}
         training = training_of(experiment, round_of(newest[1]) + 1, state="as the peer has it")
-        privacy = _guarantee(site, agreement, OWN_MODELS) if own_models_have_noise(agreement) else {}
-    tensors = agreement.to_state_dict(row)
-    module = module_with(experiment, preparation.alike, tensors, str(site.file.path))
+        privacy = _guarantee(site, components, OWN_MODELS) if own_models_have_noise(components) else {}
+    tensors = components.to_state_dict(row)
+    module = module_with(experiment, preparation.example_data, tensors, str(site.file.path))
     preparation = preparation.with_wrappers(wrappers_of(experiment))
     trained = TrainedModel(module, preparation, data_folder(site.file.keys.data_dir))
     files, described = standard_network(trained)
@@ -93,7 +93,7 @@ def _learned_from(manifest: RunManifest) -> dict[str, Json]:
     return {"dataset": ", ".join(manifest.offer.names), **samples}
 
 
-def _guarantee(site: Site, agreement: Agreement, covers: str) -> dict[str, Json]:
+def _guarantee(site: Site, components: Components, covers: str) -> dict[str, Json]:
     """Return the guarantee of a site's whole ledger, or {} if any answer had no noise or was sent before the ledger.
 
     The server and other peers can put the answers of any run into a model. The sample counts in the answer to an offer
@@ -102,7 +102,7 @@ def _guarantee(site: Site, agreement: Agreement, covers: str) -> dict[str, Json]
     spent = [kind for answer in site.states.ledger.answers() if answer.kind != "offer" for kind in answer.spent]
     if not spent or not all(kind.multiplier for kind in spent) or site.states.earlier():
         return {}
-    section = agreement.experiment.privacy
+    section = components.experiment.privacy
     releases: list[Json] = [asdict(kind) for kind in spent_in({"releases": [asdict(kind) for kind in spent]})]
     unit = "sample" if any(kind.unit == "sample" for kind in spent) else "participant"
     epsilon = total_epsilon([{"releases": releases}], section.delta, [unit])
@@ -116,12 +116,12 @@ def _guarantee(site: Site, agreement: Agreement, covers: str) -> dict[str, Json]
     }
 
 
-def _own_row(agreement: Agreement, tensors: Tensors, client: int, preparation: Preparation) -> Tensor:
+def _own_row(components: Components, tensors: Tensors, client: int, preparation: Preparation) -> Tensor:
     if START not in tensors:
-        return agreement.for_evaluation(PeerState.of(tensors).state)["model"]
+        return components.for_evaluation(PeerState.of(tensors).state)["model"]
     state = {name: value for name, value in tensors.items() if name != START}
-    alike = preparation.alike
-    samples = Samples.of(alike.x[:1, None], alike.y[:1, None])
+    example_data = preparation.example_data
+    samples = Samples.of(example_data.x[:1, None], example_data.y[:1, None])
     one = torch.ones(1, dtype=torch.int64)
-    block = Block(torch.tensor([client]), tensors[START], samples, one, state, 0, agreement.streams)
-    return agreement.method.own_models(block)[0]
+    block = Block(torch.tensor([client]), tensors[START], samples, one, state, 0, components.streams)
+    return components.method.personalised_models(block)[0]

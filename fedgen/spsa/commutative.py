@@ -39,7 +39,7 @@ def units_of(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers: Arr
 def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directions: Array, units: Array) -> None:
     """Add m directions, named by steps[m] and directions[m], to weights[k, d] in place, by units int64[k, m]."""
     needed = np.flatnonzero(units.any(0))
-    together = 8 if recipe.law == "signs" else 1  # directions that one pass over the weights adds
+    together = 8 if recipe.distribution == "signs" else 1  # directions that one pass over the weights adds
     bound = _wrap(weights, grid)
     for step in np.unique(steps[needed]).tolist():
         of_step = needed[steps[needed] == step]
@@ -56,7 +56,7 @@ def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directi
 
 def _tables(recipe: Recipe, units: Array) -> Array:
     """Return [k, 2^m] or [k, 256]: the change of a weight for each value of its random bits, from units[k, m]."""
-    if recipe.law == "signs":
+    if recipe.distribution == "signs":
         count = units.shape[1]
         changes = units @ (2 * (np.arange(1 << count) >> np.arange(count)[:, None] & 1) - 1)
     else:
@@ -69,7 +69,7 @@ def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int
     """Add to each of weights[k, d] the entry of its replica's table that the random bits of the directions select."""
 
     def add(vector: Tensor, table: Tensor) -> None:
-        if recipe.law == "signs":
+        if recipe.distribution == "signs":
             add_signs(vector, recipe.seed, step, directions, table)
         else:
             add_bytes(vector, recipe.seed, step, directions[0], table)

@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from fedgen.basics.amounts import format_count, human_bytes, human_count
-from fedgen.exhibits import Exhibit, Table
+from fedgen.exhibits import ReportItem, Table
 from fedgen.parameters import Layout
 from fedgen.spsa.log import HASH, LogFormat
 from fedgen.spsa.recipe import Grid
@@ -94,7 +94,7 @@ def _adapter(rows: int, *columns: int) -> int:
     return min(RANK * (rows + prod(columns)), rows * prod(columns))
 
 
-def limit_table(weights: Tensor, grid: Grid) -> Iterator[Exhibit]:
+def limit_table(weights: Tensor, grid: Grid) -> Iterator[ReportItem]:
     at_limit = int((weights.abs() >= grid.limit).sum())
     if grid.unit and at_limit:
         yield Table(
@@ -108,7 +108,7 @@ def limit_table(weights: Tensor, grid: Grid) -> Iterator[Exhibit]:
         )
 
 
-def trust_table(trust: Trust) -> Iterator[Exhibit]:
+def trust_table(trust: Trust) -> Iterator[ReportItem]:
     if not trust.audits.any():
         return
     counts = trust.weights(np.arange(len(trust.audits)))

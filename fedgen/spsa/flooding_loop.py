@@ -14,7 +14,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.exhibits import Table
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.exchange import NOBODY, exchange
@@ -130,8 +130,8 @@ class Flooding(Gossip):
         return time.commit(record)
 
 
-def _spsa(agreement: Agreement) -> Spsa:
-    method = getattr(agreement.method, "inner", agreement.method)
+def _spsa(components: Components) -> Spsa:
+    method = getattr(components.method, "inner", components.method)
     assert isinstance(method, Spsa)
     return method
 
@@ -225,12 +225,12 @@ def _step_peers(
     origins: Array,
     units: Array,
     changes: Array,
-    agreement: Agreement,
+    components: Components,
     peers: Tensor,
     models: Tensor,
 ) -> Tensors:
     """Add each of m messages with units[m, s] to models[k, d], changes[peer, message] times: 1, 0 or -1."""
-    method = _spsa(agreement)
+    method = _spsa(components)
     directions = np.empty_like(units)
     for step in np.unique(steps).tolist():
         directions[steps == step] = method.recipe.directions(step, origins[steps == step])

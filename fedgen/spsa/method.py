@@ -12,13 +12,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Update
+from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Log, Traits
 from fedgen.engines.stacked import Stacked
 from fedgen.errors import FedgenError, SettingError
-from fedgen.exhibits import Exhibit, Text
+from fedgen.exhibits import ReportItem, Text
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
@@ -61,7 +61,7 @@ class Spsa(Method):
     Gossip needs that form, and floods the messages (fedgen/spsa/flooding_loop.py).
     """
 
-    facts: Facts
+    facts: RunInfo
     learner: Learner
     code: Annotated[
         Literal["int8", "log8", "int4", "sign", "float32"],
@@ -123,9 +123,11 @@ class Spsa(Method):
     ] = 16.0
 
     traits: ClassVar[Traits] = Traits(gradients=False, replicated=True)
-    idle: ClassVar[tuple[Idle, ...]] = (
-        Idle(("hash_every",), " in gossip, where peers agree only at the end", when=lambda values: not in_star(values)),
-        Idle(
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(
+            ("hash_every",), " in gossip, where peers agree only at the end", when=lambda values: not in_star(values)
+        ),
+        NoEffect(
             ("limit",), " without commutative = true", when=lambda values: in_star(values) and not values["commutative"]
         ),
     )
@@ -152,7 +154,7 @@ class Spsa(Method):
 
     @property
     def modes(self) -> frozenset[str]:
-        return frozenset({"gossip" if self.facts.gossip and not self.facts.apart else "star"})
+        return frozenset({"gossip" if self.facts.gossip and not self.facts.cross_silo else "star"})
 
     @property
     def common(self) -> frozenset[str]:
@@ -178,7 +180,7 @@ class Spsa(Method):
             lr=lambda step: _round_portably(trainer.optimizer_of(step).lr),
             eps=lambda step: _round_portably(self.eps * schedule.factor(step)),
             typical=self.slope,
-            law=self.directions,
+            distribution=self.directions,
             samples=self.samples,
             weight_decay=self.weight_decay,
             group=self.group,
@@ -250,9 +252,9 @@ class Spsa(Method):
         }
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        expects = Layout({"numbers": (self.samples,)}, dtype=self.recipe.code.dtype)
+        reply_layout = Layout({"numbers": (self.samples,)}, dtype=self.recipe.code.dtype)
         known = {name: state[name] for name in KNOWN if name in state}
-        return Broadcast(state["model"], expects, known, reduce="gather", values=True, bits=self.recipe.code.bits)
+        return Broadcast(state["model"], reply_layout, known, reduce="gather", values=True, bits=self.recipe.code.bits)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         if not self.facts.gossip:
@@ -296,11 +298,11 @@ class Spsa(Method):
 
     def read_inbox(self, inbox: Inbox) -> Received:
         """Return the numbers of an inbox as the wire carries them, in the order of their senders."""
-        assert inbox.rows is not None
+        assert inbox.updates is not None
         if not len(inbox.clients):
             return Received(np.zeros(0, np.int64), torch.zeros(0, self.samples, dtype=self.recipe.code.dtype).numpy())
         order = inbox.clients.argsort()
-        sent = on_host(inbox.rows.collect())[order].numpy()
+        sent = on_host(inbox.updates.collect())[order].numpy()
         return Received(inbox.clients[order].numpy(), self.recipe.code.clip_to_range(sent))
 
     def with_record(self, state: Tensors, round: int, received: Received) -> Tensors:
@@ -352,14 +354,14 @@ class Spsa(Method):
         if Replica.joined(self.recipe, start, replica.sums).digest() != replica.digest():
             raise FedgenError("the sums of the pool lead to other weights than the log: this is a bug in fedgen")
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
-        if not occasion.last or self.facts.gossip:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
+        if not context.last or self.facts.gossip:
             return []
         weights, grid = state["model"][self.layout.parameters], Grid(float(state["unit"]))
         warning = self.near_limit(weights, grid)
         return [
             *([Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []),
-            traffic(self.form, self.layout, occasion.round + 1, self._last(state)),
+            traffic(self.form, self.layout, context.round + 1, self._last(state)),
             last_step(self.form, self._last(state)),
             *limit_table(weights, grid),
             *trust_table(_trust(state)),

@@ -217,7 +217,7 @@ class Recipe:
     """The settings of SPSA that all clients share; `Spsa` describes the options.
 
     `counts` float64[N] are the clients' weights, `lr` and `eps` are functions of the step, `typical` is the magnitude
-    of the first derivatives, and `law` the distribution of directions.
+    of the first derivatives, and `distribution` the distribution of directions.
     """
 
     seed: int
@@ -226,7 +226,7 @@ class Recipe:
     lr: Callable[[int], float]
     eps: Callable[[int], float]
     typical: float = 1.0
-    law: Distribution = "signs"
+    distribution: Distribution = "signs"
     samples: int = 1
     weight_decay: float = 0.0
     group: int = 1

@@ -144,7 +144,7 @@ class Replica:
     def _move(self, weights: Tensor, step: int, direction: int, size: float, times: int) -> None:
         """weights[d] <- weights + times * size z, exactly."""
         recipe = self.recipe
-        if recipe.law == "signs":
+        if recipe.distribution == "signs":
             add_signs(weights, recipe.seed, recipe.drawn_in(step), [direction], _both(times * size))
         else:
             table = times * self.grid.snap(torch.from_numpy(NORMAL * size)).float()
@@ -209,10 +209,10 @@ class Replica:
         """Add directions that were drawn in a step, each times so many units of the grid."""
         recipe = self.recipe
         numbers = list(units)
-        together = 8 if recipe.law == "signs" else 1  # directions that one pass over the weights adds
+        together = 8 if recipe.distribution == "signs" else 1  # directions that one pass over the weights adds
         for first in range(0, len(numbers), together):
             part = numbers[first : first + together]
-            if recipe.law == "signs":
+            if recipe.distribution == "signs":
                 sums = np.zeros(1)
                 for number in part:
                     sums = np.concatenate([sums - units[number], sums + units[number]])

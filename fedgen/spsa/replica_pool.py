@@ -14,7 +14,7 @@ from fedgen.clients.remote import Remote, TensorRecipe
 from fedgen.clients.sharded import form_of
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Pool, PoolWrapper, Result, Shared, results_of
@@ -37,26 +37,26 @@ RECENT_STEPS = 2
 class InitialModel(Remote):
     """The initial model, built only in a process that needs its values."""
 
-    agreement: Agreement
+    components: Components
 
     def fetch(self) -> Tensor:
-        return on_host(_initial_model(self.agreement))
+        return on_host(_initial_model(self.components))
 
     def defer(self) -> TensorRecipe:
         return TensorRecipe(_initial_model, ())
 
 
-def _initial_model(agreement: Agreement) -> Tensor:
-    return agreement.method.initial_state(0)["model"]
+def _initial_model(components: Components) -> Tensor:
+    return components.method.initial_state(0)["model"]
 
 
-def state_without_model(agreement: Agreement) -> Tensors:
+def state_without_model(components: Components) -> Tensors:
     """Return the initial state for a run with replicas; for SPSA, with a lazy model."""
-    method = agreement.method
+    method = components.method
     if not isinstance(method, Spsa):
         return method.initial_state(0)
     model = InitialModel.blank(((method.layout.size,), method.layout.dtype))
-    model.agreement = agreement
+    model.components = components
     return method.first_state(model)
 
 
@@ -83,8 +83,8 @@ class Replicated(Remote):
 
     def stepped(self, inbox: Inbox, round: int) -> Tensors:
         """Apply the inbox to every worker's replica, and return the new state."""
-        assert inbox.rows is not None
-        sent = (on_host(each).numpy().copy() for each in (inbox.clients, inbox.weights, inbox.rows.collect()))
+        assert inbox.updates is not None
+        sent = (on_host(each).numpy().copy() for each in (inbox.clients, inbox.weights, inbox.updates.collect()))
         step = ReplicaStep(self.version, randbits(63), round, *sent)
         model = self.blank(form_of(self))
         model.pool, model.snapshot = self.pool, self.snapshot

@@ -9,7 +9,7 @@ import torch
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.file_form import PLAIN, Format
-from fedgen.contracts.generators import Ready
+from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.contracts.table import Tables
 from fedgen.files.table_file import Cells, TableFile
 from fedgen.parameters import Tensors
@@ -32,7 +32,7 @@ def _write_rows(path: Path, schema: Schema, rows: Mapping[str, Array], format: F
         file.add(table)
 
 
-def _load_sampler(schema: Schema, tensors: Tensors, features: int, even: bool) -> Ready:
+def _load_sampler(schema: Schema, tensors: Tensors, features: int, even: bool) -> StandaloneGenerator:
     sampler = RowGenerator.of(schema, grids_of(schema), tensors, features, even).ready
     sampler.draw_values(torch.zeros(1, dtype=torch.int64), 0)  # raises if the tensors do not fit
     return sampler

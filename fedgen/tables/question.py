@@ -16,11 +16,11 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Spent, Update
+from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Traits
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError, suggest
-from fedgen.exhibits import Exhibit, Table
+from fedgen.exhibits import ReportItem, Table
 from fedgen.ggeur.setup_exchange import places_of, take_to_host
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise
@@ -233,7 +233,7 @@ class Question(Method):
     Raises SettingError where the samples are no rows of a table, or columns do not fit the question.
     """
 
-    facts: Facts
+    facts: RunInfo
     ask: Annotated[Asked, Field(description="statistic to compute")] = "count"
     columns: Annotated[tuple[str, ...], Field(strict=False, description="columns of the statistic")] = ()
     where: Annotated[
@@ -248,8 +248,8 @@ class Question(Method):
         int, Field(ge=2, description="without an epsilon: minimum size of a group that is reported")
     ] = 10
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes", "numbers")
-    traits: ClassVar[Traits] = Traits(gradients=False, once=True)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "numbers")
+    traits: ClassVar[Traits] = Traits(gradients=False, one_shot=True)
     setup_rounds: ClassVar[int] = 1
     setup_protected: ClassVar[bool] = True
 
@@ -257,7 +257,7 @@ class Question(Method):
         if self.facts.schema is None:
             raise SettingError(
                 f"training.method 'question' is about rows of a table, and the data set is none; set "
-                f"{place_of_table(self.facts.apart)}"
+                f"{place_of_table(self.facts.cross_silo)}"
             )
         _ = self.summary, self.conditions
 
@@ -298,7 +298,7 @@ class Question(Method):
     @property
     def each(self) -> bool:
         """Whether the answer of every participant is reported, beside that of all."""
-        return not self.facts.fewest_summed and (self.facts.apart or not self.private)
+        return not self.facts.fewest_summed and (self.facts.cross_silo or not self.private)
 
     @property
     def layout(self) -> Layout:
@@ -347,20 +347,20 @@ class Question(Method):
         """The number of participants whose noise shares add up to the full noise."""
         return 1 if self.facts.shows_rows else self.facts.sharers
 
-    def planned(self, round: int) -> tuple[Spent, ...]:
-        return (Spent("the answer", self._multiplier),) if self.private and round < 0 else ()
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
+        return (PrivacyCost("the answer", self._multiplier),) if self.private and round < 0 else ()
 
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         if not self.private:
             return ()
         participation = 1.0 if self.facts.shows_rows else len(inbox.clients) / self.facts.sharers
-        return (Spent("the answer", self._multiplier * sqrt(participation)),) if participation else ()
+        return (PrivacyCost("the answer", self._multiplier * sqrt(participation)),) if participation else ()
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         answers = torch.zeros(self.layout.shapes["answers"], dtype=torch.float64)
         if self.each:
-            assert inbox.rows is not None
-            answers[1 + inbox.clients] = on_host(inbox.rows.collect()).double()
+            assert inbox.updates is not None
+            answers[1 + inbox.clients] = on_host(inbox.updates.collect()).double()
             answers[0] = answers[1:].sum(0)
         else:
             answers[0] = on_host(inbox.aggregate)
@@ -370,9 +370,9 @@ class Question(Method):
         """Return no metrics, as no model is trained."""
         return {}
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         answers = self.layout.view(on_host(state["model"]))["answers"].numpy()
-        whose = ["all", *(occasion.names or map(str, range(self.facts.clients)))][: len(answers)]
+        whose = ["all", *(context.names or map(str, range(self.facts.clients)))][: len(answers)]
         lines = [
             (name, *line) for name, sums in zip(whose, answers, strict=True) for line in self.summary.answers(sums)
         ]

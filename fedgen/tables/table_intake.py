@@ -12,7 +12,7 @@ import numpy as np
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.records import to_json
-from fedgen.contracts.intake import Intake, RawSamples
+from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, require_input, row_numbers
 from fedgen.errors import ErrorCollector
 from fedgen.files.numerals import Mark
@@ -29,7 +29,7 @@ from fedgen.tables.totals import samples_of
 
 
 @dataclass(frozen=True)
-class TableIntake(TableForm, Intake):
+class TableInputReader(TableForm, InputReader):
     """Reads new rows from files and from objects in memory."""
 
     name: ClassVar[str] = "table"
@@ -122,7 +122,7 @@ IDENTIFIER = "an identifier"
 """The reason for leaving out an identifier column."""
 
 
-def of_first(table: Table, roles: Roles, settings: TableSettings) -> TableIntake:
+def of_first(table: Table, roles: Roles, settings: TableSettings) -> TableInputReader:
     """Return the intake of a table that was read as in the first release."""
     columns = []
     missing: Literal["refuse", "drop"] = "drop" if settings.missing == "drop" else "refuse"
@@ -137,7 +137,7 @@ def of_first(table: Table, roles: Roles, settings: TableSettings) -> TableIntake
     return _intake(table, roles, columns, settings)
 
 
-def intake_of(rows: FeatureRows, roles: Roles, settings: TableSettings) -> TableIntake:
+def intake_of(rows: FeatureRows, roles: Roles, settings: TableSettings) -> TableInputReader:
     """Return an intake that encodes new rows in the same way, and imputes with the same statistics."""
     columns = []
     for column in rows.features:
@@ -157,8 +157,8 @@ def _rounded_range(column: Column) -> tuple[float, float] | None:
     return round_bounds(column.low, column.high)
 
 
-def _intake(table: Table, roles: Roles, columns: Iterable[DeclaredColumn], settings: TableSettings) -> TableIntake:
-    return TableIntake(
+def _intake(table: Table, roles: Roles, columns: Iterable[DeclaredColumn], settings: TableSettings) -> TableInputReader:
+    return TableInputReader(
         columns=tuple(columns),
         label=roles.label,
         names=tuple(name for name, why in roles.left.items() if why == IDENTIFIER),

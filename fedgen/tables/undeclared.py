@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedgen.contracts import Facts
+from fedgen.contracts import RunInfo
 from fedgen.errors import SettingError
 from fedgen.tables.schema import Column, schema_of
 from fedgen.tables.schema_keys import place_of_schema
@@ -11,12 +11,12 @@ MOST_NAMED = 5
 """The maximum number of columns that a message names."""
 
 
-def check_declared(facts: Facts, guarantee: str, without: str) -> None:
+def check_declared(facts: RunInfo, guarantee: str, without: str) -> None:
     """Raise SettingError if anything but a range was inferred from the data, before there was any noise.
 
     `guarantee` names the setting that gives the target epsilon, and `without` says how to do without it.
     """
-    schema, draft, place = schema_of(facts), facts.draft, place_of_schema(facts.apart)
+    schema, draft, place = schema_of(facts), facts.draft, place_of_schema(facts.cross_silo)
     if not schema.declared:
         used = [column for column in schema.columns if column.role in ("feature", "target")]
         lines = f":\n\n{draft()}\n`fedgen describe TABLE --out people.schema.toml` writes them" if draft else ""

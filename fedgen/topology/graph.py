@@ -126,15 +126,15 @@ class Mixing(Protocol):
 
 @dataclass(frozen=True)
 class UniformMixing:
-    """Equal neighbour weights; self-weight `keep`: w_ii = keep, w_ij = (1 - keep) / |inbox of i|."""
+    """Equal neighbour weights: w_ii = self_weight, w_ij = (1 - self_weight) / |inbox of i|."""
 
-    keep: float = 0.5
+    self_weight: float = 0.5
 
     def weights(self, graph: Graph) -> Matrix:
         return graph.in_weights
 
     def share(self, received: Array) -> Array:
-        return np.where(received > 0, 1 - self.keep, 0.0)
+        return np.where(received > 0, 1 - self.self_weight, 0.0)
 
 
 @dataclass(frozen=True)
@@ -158,8 +158,12 @@ class MetropolisHastings:
         return received
 
 
-def mixing_of(name: Literal["uniform", "metropolis_hastings"], keep: float | None) -> Mixing:
-    return MetropolisHastings() if name == "metropolis_hastings" else UniformMixing(0.5 if keep is None else keep)
+def mixing_of(name: Literal["uniform", "metropolis_hastings"], self_weight: float | None) -> Mixing:
+    return (
+        MetropolisHastings()
+        if name == "metropolis_hastings"
+        else UniformMixing(0.5 if self_weight is None else self_weight)
+    )
 
 
 def normalise_rows(weights: Matrix) -> tuple[Matrix, Array]:

@@ -138,7 +138,7 @@ def network_of(experiment: Experiment) -> GossipNetwork:
     return GossipNetwork(
         topology=registry.build("topology", choice.name, choice.params),
         peers=experiment.data.clients,
-        mixing=mixing_of(gossip.mixing, gossip.keep),
+        mixing=mixing_of(gossip.mixing, gossip.self_weight),
         streams=Streams(experiment.experiment.seed),
         protocol=gossip.protocol,
         name=choice.name,

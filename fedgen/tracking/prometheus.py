@@ -15,7 +15,7 @@ from threading import Event as Flag
 from threading import Lock, Thread
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.registry import register
@@ -44,7 +44,7 @@ class Exporter(Observer):
     scrape time, as a round may be as short as a few milliseconds.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = PrometheusSection.idle
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = PrometheusSection.ignored_settings
     port: Annotated[int, KEYS["port"]] = KEYS["port"].default
     address: Annotated[str, KEYS["address"]] = KEYS["address"].default
     gateway: Annotated[str | None, KEYS["gateway"]] = KEYS["gateway"].default

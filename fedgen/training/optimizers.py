@@ -9,7 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.settings.idle import without
@@ -56,7 +56,7 @@ class Sgd:
     As torch.optim.SGD has it: lr multiplies the buffer, the first buffer is the first gradient.
     """
 
-    idle: ClassVar[tuple[Idle, ...]] = (without("momentum", "nesterov"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("momentum", "nesterov"),)
     lr: Rate = 0.1
     momentum: Annotated[float, Field(ge=0, lt=1, description="momentum")] = 0.0
     nesterov: Annotated[bool, Field(description="use Nesterov momentum")] = False

@@ -10,7 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.old_names import old_functions
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
@@ -40,7 +40,7 @@ def apply_server_optimizer(optimizer: ServerOptimizer, state: Tensors, update: T
     """Step the parameters by update[..., d]. Running statistics get model + update, with variances clamped at 0."""
     model = state["model"]
     trained = layout.parameters
-    measured = layout.measured
+    measured = layout.statistics_slice
     moved, changed = optimizer.step(model[..., trained], update[..., trained], state)
     if layout.statistics:
         moved = torch.cat([moved, model[..., measured] + update[..., measured]], dim=-1)
@@ -62,7 +62,7 @@ class ServerSgd:
     lr: Rate = 1.0
     momentum: Annotated[float, Field(ge=0, lt=1, description="server momentum")] = 0.0
     nesterov: Annotated[bool, Field(description="Nesterov momentum, as in DiLoCo")] = False
-    idle: ClassVar[tuple[Idle, ...]] = (without("momentum", "nesterov"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("momentum", "nesterov"),)
 
     def state(self, model: Tensor) -> Tensors:
         return {f"{PREFIX}momentum": torch.zeros_like(model)} if self.momentum else {}

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Added, Block, Samples
+from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, Stack, computing_in, gpu_errors
 from fedgen.machine.generator import seed_generator
 from fedgen.models.features import add_term
-from fedgen.models.goals import Goal, LossTerm, TurnDraws
 from fedgen.models.model import Model
+from fedgen.models.objectives import LossTerm, TrainingObjective, TurnDraws
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.training.augment import Augmenter
@@ -31,49 +31,65 @@ KEPT = "optimizer."
 
 
 @dataclass(frozen=True)
-class Turn:
-    """One objective with its optimiser. A training step takes one optimiser step for each turn."""
+class OptimizerStep:
+    """One objective with its optimiser. Each minibatch gets one such step per objective: two for a GAN."""
 
-    goal: Goal
+    objective: TrainingObjective
     optimizer: Optimizer
 
     @property
     def size(self) -> int:
         """The number p of columns that it trains."""
-        first, last = self.goal.columns.start, self.goal.columns.stop
+        first, last = self.objective.columns.start, self.objective.columns.stop
         return int(last - first)
 
     def state(self, rows: Tensor) -> Tensors:
         """Create the initial optimiser state for rows[n, d], under the names that a task uses."""
-        fresh = self.optimizer.state(rows[:, self.goal.columns])
-        return {self.goal.prefix + name: value for name, value in fresh.items()}
+        fresh = self.optimizer.state(rows[:, self.objective.columns])
+        return {self.objective.prefix + name: value for name, value in fresh.items()}
 
     def own(self, state: Tensors) -> Tensors:
-        """Extract this turn's part of a task's optimiser state, under the optimiser's own names."""
-        prefix = self.goal.prefix
+        """Extract this step's part of a task's optimiser state, under the optimiser's own names."""
+        prefix = self.objective.prefix
         return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 
 
-def turns_of(model: Model, optimizer: Optimizer, goals: Collection[str] | None = None) -> tuple[Turn, ...]:
-    """Return the turns of a step: one for each named goal, or for every goal of the model."""
-    if len(model.goals) > 1 or model.device != HOST:  # others keep the arithmetic of their published results
+def optimizer_steps_of(
+    model: Model, optimizer: Optimizer, objectives: Collection[str] | None = None
+) -> tuple[OptimizerStep, ...]:
+    """Return the optimiser steps of a minibatch: one for each named objective, or for every objective of the model."""
+    if len(model.objectives) > 1 or model.device != HOST:  # others keep the arithmetic of their published results
         optimizer = fuse_optimizer(optimizer)
-    return tuple(Turn(goal, optimizer) for goal in model.goals if goals is None or goal.name in goals)
+    return tuple(
+        OptimizerStep(objective, optimizer)
+        for objective in model.objectives
+        if objectives is None or objective.name in objectives
+    )
 
 
 @dataclass(frozen=True)
 class Task:
-    """The read-only input of an engine: the local steps of n clients from the models `start`[n, d].
+    """The read-only input of an engine: the local training of n clients.
 
-    `optimizer_state` is {name: [n, p] or [n, 1]} for the p columns of a turn. `seeds` int64[n] are for the module, as
-    in dropout, and `draw_seeds` for the turns. `buffers` {name: [n, ...]} change in training but are not sent.
+    Attributes:
+        model: The model to train.
+        start: [n, d], the weights from which each client starts.
+        samples: The clients' training samples.
+        batches: The samples of each client's minibatches.
+        optimizer_steps: The optimiser steps that each minibatch gets: one, or one per network of a GAN.
+        optimizer_state: {name: [n, p] or [n, 1]}, for the p columns that an optimiser step trains.
+        adjustment: The proximal term, control variate and clipping that are applied to gradients.
+        seeds: int64[n], for the module's own random numbers, as in dropout.
+        buffers: {name: [n, ...]}, which change in training but are not sent.
+        draw_seeds: int64[n], for the random inputs of the objectives, such as a GAN's latent vectors.
+        micro_batch_size: The number of samples per forward pass, if gradients are accumulated.
     """
 
     model: Model
     start: Tensor
     samples: Samples
     batches: Batches
-    turns: tuple[Turn, ...]
+    optimizer_steps: tuple[OptimizerStep, ...]
     optimizer_state: Tensors
     adjustment: Adjustment = field(default_factory=Adjustment)
     seeds: Tensor | None = None
@@ -81,13 +97,13 @@ class Task:
     draw_seeds: Tensor | None = None
     micro_batch_size: int | None = None
 
-    def plain(self, turn: Turn) -> bool:
-        """Return whether a step of the turn is plain SGD, w <- w - lr g."""
+    def plain(self, optimizer_step: OptimizerStep) -> bool:
+        """Return whether the optimiser step is plain SGD, w <- w - lr g."""
         nothing = self.adjustment.control is None and self.adjustment.clip_norm is None and not self.adjustment.proximal
-        return nothing and turn.optimizer == Sgd(lr=turn.optimizer.lr)
+        return nothing and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
 
     def draws(self, clients: Sequence[int]) -> TurnDraws:
-        """Return the random numbers that these clients draw in their turns, starting at the first step."""
+        """Return the random numbers that these clients draw for their objectives, starting at the first step."""
         seeds = self.draw_seeds
         return TurnDraws([] if seeds is None else [int(seeds[client]) for client in clients], self.start.device)
 
@@ -119,8 +135,14 @@ class Task:
 class Trained:
     """The result of local training, in new memory that the caller may modify.
 
-    `rows` is [n, d]. `losses`[n, t] is each turn's mean over the samples, measured before their step. The trainer sets
-    `client_state`, which clients keep until they train again, and `metrics` {name: [n]}.
+    Attributes:
+        rows: [n, d], the trained models.
+        losses: [n, objectives], the mean loss of the samples, each measured before its step.
+        optimizer_state: {name: [n, ...]}, the optimiser's state after the last step.
+        steps: [n], the number of steps that each client took.
+        buffers: {name: [n, ...]}, the buffers that training has changed.
+        client_state: What clients keep until they train again. The trainer sets it, not the engine.
+        metrics: {name: [n]}, such as the training loss. The trainer sets them.
     """
 
     rows: Tensor
@@ -235,7 +257,7 @@ class Trainer:
         self,
         block: Block,
         control: Tensor | None = None,
-        goals: Collection[str] | None = None,
+        objectives: Collection[str] | None = None,
         extra_loss: LossTerm | None = None,
     ) -> Trained:
         """Run the local epochs or steps of a block.
@@ -244,17 +266,21 @@ class Trainer:
             block: The clients. Its client state holds what the last call returned: the optimiser's state with
                 `keep_optimizer`, and the buffers that training changes.
             control: [n, d], added to every gradient.
-            goals: The names of the turns of a step. Default: all of the model's.
+            objectives: The names of the objectives to train. Default: all of the model's.
             extra_loss: A term that is added to the loss of each sample. It must not mix the samples of a batch.
         """
         if extra_loss and (self.fit or self.model.alternates):
             raise SettingError("extra_loss needs fedgen's own training of one loss, not training.fit or a GAN")
         if self.fit is not None:
             return self.fit(self, block)
-        task = self._task(block, control, goals)
+        task = self._task(block, control, objectives)
         if extra_loss:
             task = replace(
-                task, turns=tuple(replace(turn, goal=add_term(turn.goal, extra_loss)) for turn in task.turns)
+                task,
+                optimizer_steps=tuple(
+                    replace(optimizer_step, objective=add_term(optimizer_step.objective, extra_loss))
+                    for optimizer_step in task.optimizer_steps
+                ),
             )
         if self.noisy is None:
             trained = self._run_engine(task)
@@ -265,7 +291,7 @@ class Trainer:
             {KEPT + name: value for name, value in trained.optimizer_state.items()} if self.keep_optimizer else {}
         )
         client_state |= as_client_state(trained.buffers)
-        metrics = _metrics(task.turns, trained.losses)
+        metrics = _metrics(task.optimizer_steps, trained.losses)
         return replace(
             trained, steps=_steps_on(trained.steps, trained.rows.device), client_state=client_state, metrics=metrics
         )
@@ -275,7 +301,7 @@ class Trainer:
         """Whether the engine can sum updates without materialising them, and clients keep no state."""
         return isinstance(self.engine, Adds) and not (self.noisy or self.keep_optimizer or self.model.kept)
 
-    def add(self, block: Block, weights: Tensor) -> Added | None:
+    def add(self, block: Block, weights: Tensor) -> WeightedSum | None:
         """Train and return weights[n] @ updates, or None if the rows are needed."""
         if not self.adds:
             return None
@@ -283,12 +309,18 @@ class Trainer:
         summed = cast(Adds, self.engine).add(task, weights)
         if summed is None:
             return None
-        return Added(summed.total, summed.norms, weights, _metrics(task.turns, summed.losses))
+        return WeightedSum(summed.total, summed.norms, weights, _metrics(task.optimizer_steps, summed.losses))
 
-    def _task(self, block: Block, control: Tensor | None, goals: Collection[str] | None) -> Task:
-        turns = turns_of(self.model, self.optimizer_of(block.round), goals)
-        fresh = {name: value for turn in turns for name, value in turn.state(block.start).items()}
-        asks = any(turn.goal.normals + turn.goal.uniforms for turn in turns)
+    def _task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
+        optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives)
+        fresh = {
+            name: value
+            for optimizer_step in optimizer_steps
+            for name, value in optimizer_step.state(block.start).items()
+        }
+        asks = any(
+            optimizer_step.objective.normals + optimizer_step.objective.uniforms for optimizer_step in optimizer_steps
+        )
         if self.noisy is None:
             draws = self.engine.draws(self.model)
             batches = self.batches(block)
@@ -301,7 +333,7 @@ class Trainer:
             start=block.start,
             samples=block.samples,
             batches=batches,
-            turns=turns,
+            optimizer_steps=optimizer_steps,
             optimizer_state=self._stored_state(block) or fresh,
             adjustment=Adjustment(self.proximal, self.clip_norm, control),
             seeds=self._seeds(block, "module") if draws else None,
@@ -310,9 +342,9 @@ class Trainer:
             micro_batch_size=self.micro_batch_size,
         )
 
-    def gradients(self, goal: str, start: Tensor, samples: Samples, draw_seeds: Tensor) -> Tensor:
-        """Return the full-batch gradients [n, p] of one goal at start[n, d], without training."""
-        (turn,) = turns_of(self.model, Standstill(), {goal})
+    def gradients(self, objective: str, start: Tensor, samples: Samples, draw_seeds: Tensor) -> Tensor:
+        """Return the full-batch gradients [n, p] of one objective at start[n, d], without training."""
+        (optimizer_step,) = optimizer_steps_of(self.model, Standstill(), {objective})
         n, m = samples.index.shape
         trained = self._run_engine(
             Task(
@@ -320,15 +352,15 @@ class Trainer:
                 start=start,
                 samples=samples,
                 batches=all_at_once(n, m),
-                turns=(turn,),
-                optimizer_state=turn.state(start),
+                optimizer_steps=(optimizer_step,),
+                optimizer_state=optimizer_step.state(start),
                 seeds=draw_seeds if self.engine.draws(self.model) else None,
                 buffers={name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()},
                 draw_seeds=draw_seeds,
                 micro_batch_size=self.micro_batch_size,
             )
         )
-        return trained.optimizer_state[turn.goal.prefix + SLOPE]
+        return trained.optimizer_state[optimizer_step.objective.prefix + SLOPE]
 
     def _run_engine(self, task: Task) -> Trained:
         clients = len(task.start)
@@ -363,6 +395,6 @@ def _steps_on(steps: Tensor, device: torch.device) -> Tensor:
     return steps.to(device)
 
 
-def _metrics(turns: Sequence[Turn], losses: Tensor) -> Tensors:
-    names = [f"train_{turn.goal.prefix.replace('.', '_')}loss" for turn in turns]
+def _metrics(optimizer_steps: Sequence[OptimizerStep], losses: Tensor) -> Tensors:
+    names = [f"train_{optimizer_step.objective.prefix.replace('.', '_')}loss" for optimizer_step in optimizer_steps]
     return dict(zip(names, losses.unbind(1), strict=True))

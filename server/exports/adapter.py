@@ -42,8 +42,8 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
     preparation = preparation_of(recorded, experiment)
-    stored = StoredModels.of(run, experiment.replace(model={"frozen_dtype": "float32"}), preparation.alike)
-    model = stored.agreement.learner.model
+    stored = StoredModels.of(run, experiment.replace(model={"frozen_dtype": "float32"}), preparation.example_data)
+    model = stored.components.learner.model
     module = model.module
     assert isinstance(module, Pretrained)
     with torch.no_grad():

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedgen.contracts.intake import Intake
-from fedgen.data.embeddings import EncodedIntake
+from fedgen.contracts.intake import InputReader
+from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import COMMIT
-from fedgen.data.images import ImageIntake
-from fedgen.data.intake import ArrayIntake
+from fedgen.data.images import ImageInputReader
+from fedgen.data.intake import ArrayInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
 from fedgen.data.text_pairs import TokenPairs
@@ -66,18 +66,18 @@ def _tokenising(intake: Tokens) -> str:
     )
 
 
-def _missing_part(intake: Intake) -> str:
+def _missing_part(intake: InputReader) -> str:
     """Return the name of the encoder or tokenizer if model.py cannot compute it; else ""."""
-    if not isinstance(intake, Tokens | Embedded | EncodedIntake):
+    if not isinstance(intake, Tokens | Embedded | EncodedInputReader):
         return ""
     name = intake.tokenizer if isinstance(intake, Tokens) else intake.encoder
     return "" if name in LEARNED and not isinstance(intake, Embedded) and intake.learned else name
 
 
-def _samples(intake: Intake) -> str:
-    if isinstance(intake, EncodedIntake):
+def _samples(intake: InputReader) -> str:
+    if isinstance(intake, EncodedInputReader):
         return _samples(intake.inner)
-    if isinstance(intake, ImageIntake | ArrayIntake):
-        dtype = ", dtype=torch.int64" if isinstance(intake, ArrayIntake) and intake.whole_numbers else ""
+    if isinstance(intake, ImageInputReader | ArrayInputReader):
+        dtype = ", dtype=torch.int64" if isinstance(intake, ArrayInputReader) and intake.whole_numbers else ""
         return f"torch.zeros(1, {', '.join(map(str, intake.shape))}{dtype})"
     return '["a text"]'

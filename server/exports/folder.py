@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts import Method
-from fedgen.contracts.intake import Intake
-from fedgen.data.images import ImageIntake
+from fedgen.contracts.intake import InputReader
+from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
 from fedgen.errors import SettingError
@@ -162,9 +162,9 @@ def check_new_folder(folder: Path, names: Iterable[str] = EXPORT_FILES) -> None:
         raise SettingError(f"--out {str(folder)!r} already holds {', '.join(existing)}; name another folder")
 
 
-def _reading_code(intake: Intake) -> dict[str, bytes]:
+def _reading_code(intake: InputReader) -> dict[str, bytes]:
     """Return {file: source} of the code with which model.py reads tables or image files."""
-    if isinstance(intake, ImageIntake):
+    if isinstance(intake, ImageInputReader):
         return excerpt("fedgen.data.new_images", "new_images", ("numpy",))
     return excerpt(*intake.exported_code) if intake.exported_code else {}
 
@@ -236,9 +236,9 @@ def training_of(experiment: Experiment, rounds: int, **details: Json) -> dict[st
 
 def standard_network(trained: TrainedModel) -> tuple[dict[str, bytes], dict[str, Json]]:
     """Return the files of a module, and what the card says of them: layers of torch, a program, or nothing."""
-    alike = trained.preparation.alike.x
-    layers = layers_of(trained.module, alike)
-    program = program_of(trained.module, alike)
+    example_data = trained.preparation.example_data.x
+    layers = layers_of(trained.module, example_data)
+    program = program_of(trained.module, example_data)
     tensors = {name: value.detach().clone().contiguous() for name, value in trained.module.state_dict().items()}
     files = {WEIGHTS: save(tensors)}
     described: dict[str, Json] = {} if layers is None else {"layers": layers}

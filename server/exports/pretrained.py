@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from fedgen.data.embeddings import build_component
-from fedgen.data.images import ImageIntake
+from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
 from fedgen.data.text_pairs import TokenPairs
@@ -161,7 +161,7 @@ def remark_on(module: Pretrained, preparation: Preparation) -> str:
     also = "" if isinstance(preparation.intake, Prompts) else " also"
     remark = f"`transformers`{also} opens the folder:\n\n```python\n{lines}```\n"
     intake = preparation.intake
-    if isinstance(module, ImageOutputs) and isinstance(intake, ImageIntake):
+    if isinstance(module, ImageOutputs) and isinstance(intake, ImageInputReader):
         remark += "\nUse `model.py` for transparent, 16-bit or non-sRGB images, which the pipeline reads differently.\n"
         _, height, width = intake.shape
         if intake.scales and (height, width) != module.form.size:

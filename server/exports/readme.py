@@ -8,7 +8,7 @@ from contextlib import suppress
 from platform import python_version
 from typing import Any
 
-from fedgen.data.images import ImageIntake
+from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.evaluation.metric_names import in_words
 from fedgen.server.exports.example import Example
@@ -143,7 +143,7 @@ def _text(value: object) -> str:
 def remark_of(preparation: Preparation) -> str:
     """Explain how cells are written or images are scaled; "" if there is nothing to say."""
     intake = preparation.intake
-    if isinstance(intake, ImageIntake):
+    if isinstance(intake, ImageInputReader):
         _, height, width = intake.shape
         files = (
             "With Pillow and NumPy, `predict` also takes image files or Pillow images, and reads them as the run did.\n"

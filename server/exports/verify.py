@@ -63,7 +63,7 @@ def verify_network(folder: Path, trained: TrainedModel) -> None:
     try:
         expected = _call_seeded(trained.module, x)
     except Exception:  # a custom module may accept only some values
-        x = trained.preparation.alike.x
+        x = trained.preparation.example_data.x
         expected = _call_seeded(trained.module, x)
     compare(f"the outputs of {CODE}", _call_seeded(Model(folder).outputs, x), expected)
 

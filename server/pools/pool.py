@@ -11,7 +11,7 @@ from typing import Any, Generic, Protocol, TypeVar, overload
 
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, with_leaves
+from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.clients.worker import HEAP, compute_task
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -86,12 +86,12 @@ class Pool(Protocol):
             items: Frozen dataclasses, dicts, tuples or plain values. `Placed` items name their preferred nodes. Items
                 may contain `Remote` tensors, and handles from earlier results.
             shared: The input common to all items. Each tensor is sent once, and not at all if it was in the last call.
-            keep: The maximum number of `Held` values in a result. They stay with the workers, and the result has
+            keep: The maximum number of `RemoteRef` values in a result. They stay with the workers, and the result has
                 handles.
         """
         ...
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         """Copy a value that stayed with the workers into this process."""
         ...
 
@@ -112,7 +112,7 @@ class PoolWrapper(Pool):
     def remote(self) -> bool:
         return self.pool.remote
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         return self.pool.fetch(held)
 
     def close(self) -> None:
@@ -241,7 +241,7 @@ class SerialPool:
                 reason = self._federation.learner.trainer.stack.halve(error)
             self._on_event("memory", reason)
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         return held.value
 
     def close(self) -> None:
@@ -279,8 +279,8 @@ class Placed(Sequence[LazyItem], Generic[LazyItem]):
         aggregate: Gives the held stripe[c] of an aggregate in a result, if it has one; the items are in column order.
     """
 
-    readers: Callable[[Any], Iterable[tuple[Held[Any], str]]] | None = None
-    aggregate: Callable[[Any], Held[Tensor] | None] | None = None
+    readers: Callable[[Any], Iterable[tuple[RemoteRef[Any], str]]] | None = None
+    aggregate: Callable[[Any], RemoteRef[Tensor] | None] | None = None
 
     def __init__(
         self, count: int, make: Callable[[int], LazyItem], nodes: Sequence[str] = (), sizes: Sequence[int] = ()

@@ -19,7 +19,7 @@ from typing import Any
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.leaves import Held, extract_leaves, with_leaves
+from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote import portable, resolve_remote
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup
 from fedgen.errors import FedgenError
@@ -160,10 +160,10 @@ class ProcessPool:
     def _setup(self) -> tuple[WorkerSetup, SharedMessage | None]:
         """The setup of spawned workers, and the data set in shared memory if it is large."""
         federation = self._federation
-        setup = setup_of(federation.experiment, self._search_path, True, federation.findings, federation.synthetic)
+        setup = setup_of(federation.experiment, self._search_path, True, federation.probe, federation.synthetic)
         if federation.data.dataset_bytes >= SHARED_DATA_BYTES:
             with suppress(pickle.PicklingError, AttributeError, TypeError):  # then each reads a custom data set itself
-                return setup, SharedMessage.of((federation.data, federation.division))
+                return setup, SharedMessage.of((federation.data, federation.client_split))
         return setup, None
 
     def _start(self, workers: int) -> None:
@@ -235,7 +235,7 @@ class ProcessPool:
         for leaf in leaves:
             yield self._apart[id(leaf)][1] if id(leaf) in large else Window.of(leaf) if is_common(leaf) else leaf
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         value: Any = held.value
         kept: Kept = value.opened() if isinstance(value, SharedMessage) else value
         return kept

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.worker import Worker
 from fedgen.errors import FedgenError
@@ -60,8 +60,8 @@ def serve_spawned(descriptor: int) -> None:
     setup, shared_data = receive(link)
     if shared_data is not None:
         setup.modules.install()
-        data, division = shared_data.opened()
-        setup = replace(setup, data=data, division=division)
+        data, client_split = shared_data.opened()
+        setup = replace(setup, data=data, client_split=client_split)
     greeting = worker.start(setup)
     send(link, greeting)
     if not greeting.failure:
@@ -97,7 +97,7 @@ def _compute_blocks(worker: Worker, link: socket.socket) -> None:
             result = worker.run(call.task, shared, with_leaves(item, SharedMessage, SharedMessage.opened))
             spent = monotonic() - began, tensor_bytes(result)
             if call.keep:
-                result = with_leaves(result, Held, _in_shared_memory)
+                result = with_leaves(result, RemoteRef, _in_shared_memory)
             done = Done(call.number, number, result, None, *spent)
         except Exception as error:
             done = Done(call.number, number, error=_sendable(error))
@@ -105,9 +105,9 @@ def _compute_blocks(worker: Worker, link: socket.socket) -> None:
         send(link, done)
 
 
-def _in_shared_memory(held: Held[Any]) -> Held[Any]:
+def _in_shared_memory(held: RemoteRef[Any]) -> RemoteRef[Any]:
     """Move a value to its own shared memory, unless open files run short."""
-    return Held(SharedMessage.of(held.value)) if SharedMessage.affordable() else held
+    return RemoteRef(SharedMessage.of(held.value)) if SharedMessage.affordable() else held
 
 
 def tensor_bytes(result: object) -> int:

@@ -17,7 +17,7 @@ from weakref import finalize
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, extract_leaves, with_leaves
+from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.basics.own_code import format_exception, keep_place
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.groups import StripeSums, Summation
@@ -30,11 +30,11 @@ from fedgen.machine.faults import MachineFault, check_machine
 from fedgen.machine.generator import shared_secret
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.parameters import canonical
-from fedgen.rows import columns_of, slab_gram
+from fedgen.rows import chunk_gram, columns_of
 from fedgen.server.pools.pool import Interrupt, Item, Kept, Placed, Result, Shared, StopRequested
 from fedgen.server.pools.rank_link import Link
 from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
-from fedgen.server.pools.transport import NodeSums, Slabs, Transport
+from fedgen.server.pools.transport import Chunks, NodeSums, Transport
 
 Record = TypeVar("Record")
 
@@ -90,12 +90,12 @@ class RankPool:
                 self._interrupt.check()
                 results.append(self._run(task, common, item))
             self.progress = 1.0, sum(placed.sizes), len(items)
-            return with_leaves(results, Held, keep_here) if keep else results
+            return with_leaves(results, RemoteRef, keep_here) if keep else results
 
-        def keep_here(held: Held[Any]) -> Held[Key]:
+        def keep_here(held: RemoteRef[Any]) -> RemoteRef[Key]:
             numbers.append(next(self._numbers))
             self._values[numbers[-1]] = held.value
-            return Held(Key(link.rank, numbers[-1]), str(link.rank))
+            return RemoteRef(Key(link.rank, numbers[-1]), str(link.rank))
 
         try:
             replies = self.gather_own(f"map {ranks} {placed.sizes}", lambda: (compute(), len(numbers)))
@@ -104,7 +104,7 @@ class RankPool:
                 del self._values[number]
             raise
         self.lendable += sum(held for _, held in replies)
-        for held in extract_leaves(replies[link.rank][0], Held)[1] if numbers else ():
+        for held in extract_leaves(replies[link.rank][0], RemoteRef)[1] if numbers else ():
             self._free_with(held)
         by_rank = [iter(results) for results, _ in replies]
         return iter([next(by_rank[rank]) for rank in ranks])
@@ -116,7 +116,7 @@ class RankPool:
             except OutOfMemory as error:
                 add_gpu_note(self.federation.learner.trainer.stack.halve(error))
 
-    def _free_with(self, held: Held[Key]) -> Held[Key]:
+    def _free_with(self, held: RemoteRef[Key]) -> RemoteRef[Key]:
         """Free a value when its owner drops the handle. The other ranks run the same code, and need it no longer."""
         finalize(held, self._values.pop, held.value.number, None).atexit = False
         return held
@@ -148,26 +148,26 @@ class RankPool:
                 raise result
         return results
 
-    def hold(self, value: Kept, rank: int) -> Held[Kept]:
+    def hold(self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep the `value` that `rank` passes, and return its handle on all ranks."""
         self.lendable += 1
         return self.hold_for_owner(value, rank)
 
-    def hold_for_owner(self, value: Kept, rank: int) -> Held[Kept]:
+    def hold_for_owner(self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep a value like `hold`, for tasks on that rank only."""
         number = next(self._agreed_numbers)
-        held: Held[Any] = Held(Key(rank, number), str(rank))
+        held: RemoteRef[Any] = RemoteRef(Key(rank, number), str(rank))
         if rank == self.link.rank:
             self._values[number] = value
             self._free_with(held)
         return held
 
-    def take(self, handles: Sequence[Held[Any]]) -> list[Any]:
+    def take(self, handles: Sequence[RemoteRef[Any]]) -> list[Any]:
         """Withdraw held values that no task will need, and return those of this rank."""
         self.lendable -= len(handles)
         return [self._values.pop(held.value.number) for held in handles if held.value.rank == self.link.rank]
 
-    def value_of(self, held: Held[Kept]) -> Kept:
+    def value_of(self, held: RemoteRef[Kept]) -> Kept:
         """Return a value that this rank holds."""
         key: Any = held.value
         value: Kept = self._values[key.number]
@@ -189,7 +189,7 @@ class RankPool:
                 borrowed |= values
         return with_leaves(record, Key, lambda key: borrowed[key] if key in borrowed else self._values[key.number])
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         key: Any = held.value
         own: Any = self.value_of(held) if key.rank == self.link.rank else None
         values: list[Kept] = self.link.gather(f"fetch {key}", own)
@@ -216,20 +216,20 @@ class RankRows(SlicedRows):
     pool: RankPool
 
     @property
-    def slab_width(self) -> int:
+    def chunk_width(self) -> int:
         return self.size
 
     def gram(self) -> Tensor:
         """Only rank 0 receives the matrices of all slices, which it adds in their order."""
         link = self.pool.link
-        stripes = link.swap("gram", {0: self.pool.on_own(lambda: self._reduce(slab_gram))})
+        stripes = link.swap("gram", {0: self.pool.on_own(lambda: self._reduce(chunk_gram))})
         total = torch.stack([gram for stripe in stripes for gram in stripe]).sum(0) if stripes else torch.empty(0)
         return link.gather("gram sum", total)[0]
 
     def collect(self) -> Tensor:
         def joined() -> list[Tensor]:
-            slabs = self._reduce(Tensor.contiguous)
-            return [torch.cat(slabs, dim=1)] if slabs else []
+            chunks = self._reduce(Tensor.contiguous)
+            return [torch.cat(chunks, dim=1)] if chunks else []
 
         return torch.cat([part for stripe in self.pool.gather_own("collect", joined) for part in stripe], dim=1)
 
@@ -240,8 +240,8 @@ class RankRows(SlicedRows):
         pool, rank = self.pool, self.pool.link.rank
         if rank >= len(self.parts):
             return []
-        slabs = tuple(Held(pool.value_of(held)) for held in self.parts[rank])
-        stripe = Stripe(columns_of(self.size, self.stripe)[rank], slabs)
+        chunks = tuple(RemoteRef(pool.value_of(held)) for held in self.parts[rank])
+        stripe = Stripe(columns_of(self.size, self.stripe)[rank], chunks)
         return reduce_stripe(pool.federation, Reduction(last, self.functions, self.slice), stripe)
 
 
@@ -273,12 +273,12 @@ class CollectiveTransport(Transport):
         assert root is not None
         return StripeSums.joined(link.gather("sums", StripeSums.of(root, summation.weight)))
 
-    def slab_width(self, size: int, slice_width: int) -> int:
+    def chunk_width(self, size: int, slice_width: int) -> int:
         return size
 
-    def transpose(self, slabs: Slabs, size: int, slice_width: int, slab_width: int) -> SlicedRows:
+    def transpose(self, chunks: Chunks, size: int, slice_width: int, chunk_width: int) -> SlicedRows:
         pool, link = self.pool, self.pool.link
-        (handles,) = slabs
+        (handles,) = chunks
         tables = pool.take(handles)
         width = slice_width * -(-len(columns_of(size, slice_width)) // link.size)
         stripe, labels = link.transpose("transpose", tables, size, width, [*map(len, tables)])

@@ -9,7 +9,7 @@ from itertools import chain
 from time import monotonic, sleep, thread_time
 from typing import Any, Literal
 
-from fedgen.basics.leaves import Held, Leaf, extract_leaves, with_leaves
+from fedgen.basics.leaves import Leaf, RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
@@ -67,7 +67,9 @@ class RayPool(RaySupervisor):
         self._interrupt = interrupt
         self._notes: set[str] = set()
         self._broadcasts = Broadcasts(self._ray)
-        self._wave: list[list[tuple[Held[Any], str]]] = []  # for each recent result, who will read what it has left
+        self._wave: list[
+            list[tuple[RemoteRef[Any], str]]
+        ] = []  # for each recent result, who will read what it has left
         try:
             self._prepare(federation, search_path)
             if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
@@ -123,7 +125,7 @@ class RayPool(RaySupervisor):
         """Return how much client state may stay with the workers; None if that is the coordinator's memory."""
         return sum(node.store_bytes for node in nodes) // 2 or None
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         handle: Ref = held.value
         began = monotonic()
         while not self._ray.wait([handle], timeout=POLL_S)[0]:

@@ -132,7 +132,7 @@ class RaySupervisor:
             device_of("cuda")  # says why there is none
         self._room = WorkerPlaces(self._ray, 0 if is_local else experiment.training.threads, self._per_gpu)
         self._machines = Machines(introduction(federation), self._on_event)  # the setup includes this hash of the data
-        self._setup = setup_of(experiment, search_path, is_local, federation.findings, federation.synthetic)
+        self._setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)
         as_shipped = self._setup.data is not None and experiment.data.feature_skew.name == "none"
         is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
         self._shares_data = is_large and not as_shipped

@@ -13,12 +13,12 @@ from typing import Any
 
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.cohort import train_survivors
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.division import Division
+from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.files import progress
 from fedgen.machine.device import OutOfMemory, gpu_bytes, gpu_errors, gpu_marker, gpus, peak_gpu_bytes
@@ -39,14 +39,14 @@ from fedgen.settings.conflicts import check_combinations
 class TaskResult:
     """A task's result, its time without fetching inputs, the bytes of its inputs and outputs, and notes about its GPU.
 
-    `held` lists the empty `Held` records inside the result, which the coordinator fills with handles.
+    `held` lists the empty `RemoteRef` records inside the result, which the coordinator fills with handles.
     """
 
     result: Any
     seconds: float
     size_bytes: int = 0
     notes: Sequence[str] = ()
-    held: Sequence[Held[Any]] = ()
+    held: Sequence[RemoteRef[Any]] = ()
 
 
 class RayWorker(Worker, Receiver):
@@ -71,7 +71,7 @@ class RayWorker(Worker, Receiver):
         self._rank = None
         return str(ray.get_runtime_context().get_node_id())
 
-    def load(self, setup: WorkerSetup) -> tuple[Loaded, Division]:
+    def load(self, setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
         """Load the data for all workers of this node, which map it from the object store."""
         return divided_data(setup)
 
@@ -82,8 +82,8 @@ class RayWorker(Worker, Receiver):
         for handle in shared_data:
             with suppress(Exception):  # then this worker reads the data itself, or says why it cannot
                 setup.install()
-                data, division = ray.get(handle)
-                setup = replace(setup, data=data, division=division)
+                data, client_split = ray.get(handle)
+                setup = replace(setup, data=data, client_split=client_split)
         return replace(self.start(setup), node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
@@ -103,8 +103,8 @@ class RayWorker(Worker, Receiver):
         size_bytes += _tensor_bytes(result) + self.take_shared_bytes()
         if not keep:
             return TaskResult(result, seconds, size_bytes, take_gpu_notes())
-        outline, held = extract_leaves(result, Held)
-        empty = [Held(None) for _ in held]
+        outline, held = extract_leaves(result, RemoteRef)
+        empty = [RemoteRef(None) for _ in held]
         computed = TaskResult(restore_leaves(outline, empty), seconds, size_bytes, take_gpu_notes(), empty)
         return (computed, *(leaf.value for leaf in held), *[None] * (keep - len(held)))
 

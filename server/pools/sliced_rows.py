@@ -9,12 +9,12 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.placing import upload
-from fedgen.contracts import Columns, SlabFunction
-from fedgen.federation.agreement import Agreement
+from fedgen.contracts import ChunkFunction, Columns
+from fedgen.federation.components import Components
 from fedgen.machine.device import rows_at
-from fedgen.rows import apply, columns_of, slab_gram, slab_squares
+from fedgen.rows import apply, chunk_gram, chunk_squares, columns_of
 from fedgen.server.pools.placement import round_robin
 from fedgen.server.pools.pool import Placed, Pool, results_of
 
@@ -23,20 +23,20 @@ FAILED = "a slice of the round's updates could not be aggregated"
 
 @dataclass(frozen=True)
 class Stripe:
-    """Some consecutive slices of all rows, as the slabs of the plans in order."""
+    """Some consecutive slices of all rows, as the chunks of the plans in order."""
 
     columns: Columns
-    slabs: tuple[Held[Tensor], ...]
+    chunks: tuple[RemoteRef[Tensor], ...]
 
 
 @dataclass(frozen=True)
 class Reorder:
-    """A slab function that takes the rows of slab[n, c] in `order`."""
+    """A chunk function that takes the rows of chunk[n, c] in `order`."""
 
     order: Tensor
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return rows_at(slab, self.order)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return rows_at(chunk, self.order)
 
 
 @dataclass(frozen=True)
@@ -44,75 +44,77 @@ class Reduction:
     """The computation on every slice of `width` columns: `functions` in order, then `last`."""
 
     last: Callable[[Tensor], Tensor]
-    functions: tuple[SlabFunction, ...]
+    functions: tuple[ChunkFunction, ...]
     width: int
 
 
 @dataclass(frozen=True)
 class SlicedRows:
-    """`Rows` on a pool. A stripe is computed on the same node in every pass, so that its slabs cross a link once.
+    """`Rows` on a pool. A stripe is computed on the same node in every pass, so that its chunks cross a link once.
 
-    parts[stripe][plan] is the handle of a slab[rows of the plan, columns of the stripe]. A stripe has `stripe` columns,
-    a multiple of `slice`, or one slice if that is 0. Results are added slice by slice, so their bits depend on `slice`
-    and not on the stripes.
+    parts[stripe][plan] is the handle of a chunk[rows of the plan, columns of the stripe]. A stripe has `stripe`
+    columns, a multiple of `slice`, or one slice if that is 0. Results are added slice by slice, so their bits depend on
+    `slice` and not on the stripes.
     """
 
     pool: Pool
-    parts: tuple[tuple[Held[Tensor], ...], ...]
+    parts: tuple[tuple[RemoteRef[Tensor], ...], ...]
     size: int
     slice: int
     stripe: int = 0
-    functions: tuple[SlabFunction, ...] = ()
+    functions: tuple[ChunkFunction, ...] = ()
 
     @property
-    def slab_width(self) -> int:
-        """The `Transport.slab_width` with which further rows get the same stripes."""
+    def chunk_width(self) -> int:
+        """The `Transport.chunk_width` with which further rows get the same stripes."""
         return self.stripe
 
-    def map(self, function: SlabFunction) -> Self:
+    def map(self, function: ChunkFunction) -> Self:
         return replace(self, functions=(*self.functions, function))
 
     def gram(self) -> Tensor:
-        return torch.stack(list(self.each(slab_gram))).sum(0)
+        return torch.stack(list(self.each(chunk_gram))).sum(0)
 
     def norms(self) -> Tensor:
-        return torch.stack(list(self.each(slab_squares))).sum(0).sqrt()
+        return torch.stack(list(self.each(chunk_squares))).sum(0).sqrt()
 
     def collect(self) -> Tensor:
         if not self.pool.remote or self.size <= self.slice:
             return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
         items = self.stripes
-        items.aggregate = lambda result: result if isinstance(result, Held) else None
+        items.aggregate = lambda result: result if isinstance(result, RemoteRef) else None
         results = self.pool.map(collect_stripe, items, Reduction(Tensor.contiguous, self.functions, self.slice), keep=1)
-        stripes: list[Held[Tensor] | Tensor] = results_of(results, FAILED)
-        return torch.cat([self.pool.fetch(part)[None] if isinstance(part, Held) else part for part in stripes], dim=1)
+        stripes: list[RemoteRef[Tensor] | Tensor] = results_of(results, FAILED)
+        return torch.cat(
+            [self.pool.fetch(part)[None] if isinstance(part, RemoteRef) else part for part in stripes], dim=1
+        )
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
         reduction = Reduction(function, self.functions, self.slice)
         results = self.pool.map(reduce_stripe, self.stripes, reduction)
         stripes = results_of(results, FAILED)
-        return (slab for stripe in stripes for slab in stripe)
+        return (chunk for stripe in stripes for chunk in stripe)
 
     @property
     def stripes(self) -> Placed[Stripe]:
         """The items of one pass."""
         columns = columns_of(self.size, self.stripe or self.slice)
-        items = [Stripe(part, slabs) for part, slabs in zip(columns, self.parts, strict=True)]
+        items = [Stripe(part, chunks) for part, chunks in zip(columns, self.parts, strict=True)]
         return Placed.of(items, round_robin(len(items), self.pool.nodes))
 
 
-def reduce_stripe(agreement: Agreement, reduction: Reduction, stripe: Stripe) -> list[Tensor]:
+def reduce_stripe(components: Components, reduction: Reduction, stripe: Stripe) -> list[Tensor]:
     """Map and reduce each slice of a stripe, for example to its Gram matrix."""
     first = stripe.columns.start
-    reduction = upload(reduction, stripe.slabs[0].value.device)
+    reduction = upload(reduction, stripe.chunks[0].value.device)
     results = []
     for part in columns_of(stripe.columns.stop - first, reduction.width):
-        slab = torch.cat([held.value[:, part] for held in stripe.slabs])
-        results.append(reduction.last(apply(reduction.functions, slab, slice(first + part.start, first + part.stop))))
+        chunk = torch.cat([held.value[:, part] for held in stripe.chunks])
+        results.append(reduction.last(apply(reduction.functions, chunk, slice(first + part.start, first + part.stop))))
     return results
 
 
-def collect_stripe(agreement: Agreement, reduction: Reduction, stripe: Stripe) -> Held[Tensor] | Tensor:
+def collect_stripe(components: Components, reduction: Reduction, stripe: Stripe) -> RemoteRef[Tensor] | Tensor:
     """The mapped rows[k, c] of a stripe. A single whole row, such as an aggregate, stays on the node as [c]."""
-    rows = torch.cat(reduce_stripe(agreement, reduction, stripe), dim=1)
-    return Held(rows[0]) if rows.shape == (1, stripe.columns.stop - stripe.columns.start) else rows
+    rows = torch.cat(reduce_stripe(components, reduction, stripe), dim=1)
+    return RemoteRef(rows[0]) if rows.shape == (1, stripe.columns.stop - stripe.columns.start) else rows

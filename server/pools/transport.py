@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree
 from fedgen.clients.groups import StripeSums, Summation, add_on_node, add_stripe
 from fedgen.federation import Federation
@@ -18,11 +18,11 @@ from fedgen.server.pools.placement import round_robin, stripe_width
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Pool, Result, Shared, results_of
 from fedgen.server.pools.sliced_rows import SlicedRows
 
-NodeSums = Mapping[str, dict[Subtree, Held[Tensor] | None]]
+NodeSums = Mapping[str, dict[Subtree, RemoteRef[Tensor] | None]]
 """Node -> the sums [k, d] of the subtrees that it holds."""
 
-Slabs = tuple[tuple[Held[Tensor], ...], ...]
-"""slabs[i][plan] holds the rows of a plan, and of these the i-th `Transport.slab_width` columns."""
+Chunks = tuple[tuple[RemoteRef[Tensor], ...], ...]
+"""chunks[i][plan] holds the rows of a plan, and of these the i-th `Transport.chunk_width` columns."""
 
 
 @dataclass(frozen=True)
@@ -61,10 +61,10 @@ class Transport:
         results = results_of(pool.map(add_stripe, by_stripe, summation, keep=1), what)
         return StripeSums.joined([StripeSums(pool.fetch(aggregate), honest) for aggregate, honest in results])
 
-    def slab_width(self, size: int, slice_width: int) -> int:
-        """Return the columns of the slabs into which a task must cut rows of `size` columns for `transpose`."""
+    def chunk_width(self, size: int, slice_width: int) -> int:
+        """Return the columns of the chunks into which a task must cut rows of `size` columns for `transpose`."""
         return stripe_width(size, slice_width, self.pool.nodes)
 
-    def transpose(self, slabs: Slabs, size: int, slice_width: int, slab_width: int) -> SlicedRows:
+    def transpose(self, chunks: Chunks, size: int, slice_width: int, chunk_width: int) -> SlicedRows:
         """Turn the rows that the workers have computed into stripes of columns. The rows keep their order."""
-        return SlicedRows(self.pool, slabs, size, slice_width, slab_width)
+        return SlicedRows(self.pool, chunks, size, slice_width, chunk_width)

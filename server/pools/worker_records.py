@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.worker import OwnModules, WorkerSetup, pack_user_modules
 from fedgen.errors import SettingError
-from fedgen.federation.probing import Findings
+from fedgen.federation.probing import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN
@@ -31,14 +31,14 @@ def setup_of(
     experiment: Experiment,
     search_path: tuple[str, ...],
     local: bool,
-    findings: Findings | None = None,
+    probe: ProbeResult | None = None,
     synthetic: SyntheticPool | None = None,
 ) -> WorkerSetup:
     """Build the setup of workers. Those that are not `local` get the user's modules, and the data if it is shipped."""
     modules = OwnModules(search_path) if local else pack_user_modules(search_path, named_modules(experiment))
     modules = replace(modules, main=by_value(named_in_main(experiment)))
     data = None if local else _data_to_ship(experiment)
-    return WorkerSetup(experiment, modules, data, findings=findings, measurements=dict(TAKEN), synthetic=synthetic)
+    return WorkerSetup(experiment, modules, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 
 
 def _data_to_ship(experiment: Experiment) -> Loaded | None:

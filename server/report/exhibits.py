@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedgen import exhibits
-from fedgen.exhibits import Curves, Exhibit, Heatmap, Images, Numbers, Points, Table, Text
+from fedgen.exhibits import Curves, Heatmap, Images, Numbers, Points, ReportItem, Table, Text
 from fedgen.server.drawing.canvas import (
     CLASSES,
     HEIGHT,
@@ -62,7 +62,7 @@ class Shown:
     by: str
     round: int
     again: bool
-    exhibit: Exhibit
+    exhibit: ReportItem
     frames: tuple[tuple[int, Images], ...] = ()
 
     @property
@@ -95,7 +95,7 @@ def read_exhibits(lines: Iterable[Mapping[str, object]], notices: list[str]) -> 
     return shown
 
 
-def _read(line: Mapping[str, Any]) -> tuple[int, Exhibit]:
+def _read(line: Mapping[str, Any]) -> tuple[int, ReportItem]:
     value = {key: value for key, value in line.items() if key not in ("round", "by")}
     return int(line["round"]), exhibits.read(_printable(value))
 
@@ -106,7 +106,7 @@ def _round_of(line: Mapping[str, object]) -> float:
     return inf if round is None else round
 
 
-def _frames(newest: Exhibit, lines: Sequence[Mapping[str, object]]) -> tuple[tuple[int, Images], ...]:
+def _frames(newest: ReportItem, lines: Sequence[Mapping[str, object]]) -> tuple[tuple[int, Images], ...]:
     """Pick (round, images) of at most `MOST_FRAMES` rounds of a series, including the first and the last."""
     if not isinstance(newest, Images) or not newest.series or len(lines) < 2:
         return ()
@@ -141,7 +141,7 @@ GAP, SPLIT, TILE, CAPTION = 0.08, 0.4, 176, 18
 units."""
 
 
-def draw_exhibit(exhibit: Exhibit) -> Canvas | None:
+def draw_exhibit(exhibit: ReportItem) -> Canvas | None:
     """The figure of an exhibit; None for a kind without a figure, such as a table."""
     match exhibit:
         case Curves():
@@ -155,7 +155,7 @@ def draw_exhibit(exhibit: Exhibit) -> Canvas | None:
     return None
 
 
-def is_wide(exhibit: Exhibit) -> bool:
+def is_wide(exhibit: ReportItem) -> bool:
     """Whether the figure takes the width of the page, and scrolls on a narrow one."""
     if isinstance(exhibit, Heatmap | Points):
         return len(exhibit.panels) > 1

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockReport, Training, train_block
 from fedgen.clients.groups import (
@@ -61,15 +61,15 @@ class ExchangeResults:
     weights: Tensor
     rejected: dict[int, str]
     failed: int
-    rows: Rows
+    updates: Rows
     sums: StripeSums | None
 
 
 def collect_answers(session: Session, training: Training, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     federation, pool = session.federation, session.pool
-    size = training.broadcast.expects.size
-    width = session.transport.slab_width(size, federation.slice_width)
+    size = training.broadcast.reply_layout.size
+    width = session.transport.chunk_width(size, federation.slice_width)
     training = replace(training, stripe=width if pool.nodes else 0)
     collected = Collected(session, training, blocks)
     if pool.nodes:
@@ -86,7 +86,7 @@ def collect_answers(session: Session, training: Training, blocks: list[Tensor]) 
         weights=weights,
         rejected={client: reason for report in reports for client, reason in report.rejected.items()},
         failed=failed,
-        rows=collected.rows(width),
+        updates=collected.rows(width),
         sums=collected.sums(None if training.plain else float(weights.sum())),
     )
 
@@ -97,8 +97,8 @@ class Collected:
     def __init__(self, session: Session, training: Training, blocks: list[Tensor]) -> None:
         self._session, self._training, self._blocks = session, training, blocks
         self._tree = TreeSum(len(blocks))
-        self._held: dict[str, dict[Subtree, Held[Tensor] | None]] = defaultdict(dict)
-        self._slabs: list[tuple[Plan, Sequence[Any]]] = []
+        self._held: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)
+        self._chunks: list[tuple[Plan, Sequence[Any]]] = []
         self.results: dict[int, BlockReport | BlockFailure] = {}
 
     def train_block_by_block(self) -> None:
@@ -109,7 +109,7 @@ class Collected:
             result = next(results)
             if not isinstance(result, BlockFailure):
                 self._tree.add(Subtree(0, number), summand(session.federation, self._training, result))
-                self._slabs.append(([number], result.slabs))
+                self._chunks.append(([number], result.chunks))
             self.results[number] = result if isinstance(result, BlockFailure) else result.report
             del result  # frees its sum before the next block is computed
 
@@ -141,16 +141,16 @@ class Collected:
         """The most blocks of a plan. Client state that is not on the nodes takes the coordinator's memory."""
         if not (self._is_small or self._session.pool.remote):
             return 1
-        expects, clients = self._training.broadcast.expects, max(map(len, self._blocks), default=1)
+        reply_layout, clients = self._training.broadcast.reply_layout, max(map(len, self._blocks), default=1)
         state_bytes = clients * self._session.run_state.clients.row_bytes
-        row_bytes = 0 if self._is_small else clients * expects.size * expects.dtype.itemsize
+        row_bytes = 0 if self._is_small else clients * reply_layout.size * reply_layout.dtype.itemsize
         most = PLAN_BYTES // max(1, state_bytes + row_bytes)
         return most if on_nodes else min(most, PIECE_BYTES // max(1, state_bytes))
 
     @property
     def _is_tiny(self) -> bool:
-        expects = self._training.broadcast.expects
-        return expects.size * expects.dtype.itemsize <= TINY_ROW_BYTES
+        reply_layout = self._training.broadcast.reply_layout
+        return reply_layout.size * reply_layout.dtype.itemsize <= TINY_ROW_BYTES
 
     @property
     def _is_small(self) -> bool:
@@ -176,7 +176,7 @@ class Collected:
             training,
             len(self._blocks),
             paging=paging,
-            holds_sum=training.summed and transport.holds_sum(training.broadcast.expects.size),
+            holds_sum=training.summed and transport.holds_sum(training.broadcast.reply_layout.size),
             holds_rows=not self._is_small,
             resident=transport.resident,
         )
@@ -193,10 +193,10 @@ class Collected:
             [sum(len(blocks[number]) for number in plan) for plan in plans],
         )
         shared = self._group_training()
-        stripes = len(columns_of(self._training.broadcast.expects.size, self._training.stripe))
+        stripes = len(columns_of(self._training.broadcast.reply_layout.size, self._training.stripe))
         if shared.holds_rows and self._training.stripe * 4 * items.sizes[0] >= OWN_PAGE_BYTES:
             readers = round_robin(stripes, session.pool.nodes)
-            items.readers = lambda result: zip(result.slabs, readers, strict=True)
+            items.readers = lambda result: zip(result.chunks, readers, strict=True)
         pages = shared.paging.pages * max(map(len, plans)) if shared.paging else 0
         keep = shared.holds_sum + shared.holds_rows * stripes + pages
         return session.transport.broadcast(train_group, items, shared, keep)
@@ -205,25 +205,25 @@ class Collected:
         for number, report in result.reports.items():
             state = join_pages(result.client_state.get(number, ()), self._session.pool.fetch)
             self.results[number] = replace(report, client_state=state) if state else report
-        self._slabs.append((plan, result.slabs))
-        if subtree is not None and isinstance(result.total, Held):
+        self._chunks.append((plan, result.chunks))
+        if subtree is not None and isinstance(result.total, RemoteRef):
             self._held[result.total.node][subtree] = result.total
-        elif subtree is not None and not isinstance(result.total, Held):
+        elif subtree is not None and not isinstance(result.total, RemoteRef):
             self._tree.add(subtree, result.total)
 
     def rows(self, width: int) -> Rows:
-        """The admitted rows in the order of their blocks, from slabs of that width."""
-        expects, slice_width = self._training.broadcast.expects, self._session.federation.slice_width
-        plans = sorted((plan, slabs) for plan, slabs in self._slabs if slabs)
+        """The admitted rows in the order of their blocks, from chunks of that width."""
+        reply_layout, slice_width = self._training.broadcast.reply_layout, self._session.federation.slice_width
+        plans = sorted((plan, chunks) for plan, chunks in self._chunks if chunks)
         if not plans:
-            return LocalRows(torch.empty(0, expects.size, dtype=expects.dtype), slice_width)
+            return LocalRows(torch.empty(0, reply_layout.size, dtype=reply_layout.dtype), slice_width)
         reports = [(number, self.results[number]) for plan, _ in plans for number in plan]
         blocks = [number for number, each in reports if isinstance(each, BlockReport) for _ in range(len(each.clients))]
         order = torch.tensor(blocks, dtype=torch.int64).argsort(stable=True)
-        parts = tuple(zip(*(slabs for _, slabs in plans), strict=True))
-        if not isinstance(parts[0][0], Held):
+        parts = tuple(zip(*(chunks for _, chunks in plans), strict=True))
+        if not isinstance(parts[0][0], RemoteRef):
             return LocalRows(torch.cat([torch.cat(stripe) for stripe in parts], dim=1)[order], slice_width)
-        rows = self._session.transport.transpose(parts, expects.size, slice_width, width)
+        rows = self._session.transport.transpose(parts, reply_layout.size, slice_width, width)
         return rows if blocks == sorted(blocks) else rows.map(Reorder(order))
 
     def sums(self, weight: float | None) -> StripeSums | None:
@@ -231,7 +231,7 @@ class Collected:
         if not self._held:
             total = self._tree.total()
             return None if total is None else StripeSums.of(total, weight)
-        summation = Summation(len(self._blocks), self._training.broadcast.expects.size, weight)
+        summation = Summation(len(self._blocks), self._training.broadcast.reply_layout.size, weight)
         what = f"{round_name(self._training.round)}: the updates could not be added"
         return self._session.transport.sum(self._held, summation, what)
 

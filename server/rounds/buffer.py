@@ -160,7 +160,9 @@ class BufferedRound(ScheduledRound):
 
     def _changing(self) -> Tensors:
         """Return the tensors of the current broadcast that differ between versions."""
-        tensors = {name: value for name, value in self.broadcast.tensors.items() if name not in self.broadcast.lasting}
+        tensors = {
+            name: value for name, value in self.broadcast.tensors.items() if name not in self.broadcast.static_tensors
+        }
         return {START: self.broadcast.start, **tensors}
 
     def schedule(self, outcome: Outcome) -> Tensors:

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.remote import fetch_remote
-from fedgen.contracts import Block, Occasion
+from fedgen.contracts import Block, ReportContext
 from fedgen.evaluation.measure import exhibits_of
-from fedgen.exhibits import KINDS, Exhibit
+from fedgen.exhibits import KINDS, ReportItem
 from fedgen.machine.generator import own_generator
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.loop import Session
@@ -19,13 +19,13 @@ from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.store.checkpoint import flat
 from fedgen.tracking.record import RoundRecord
 
-Ask = Callable[[Occasion], Sequence[Exhibit]]
+Ask = Callable[[ReportContext], Sequence[ReportItem]]
 
 
 def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], None]) -> None:
     """Log the exhibits of the round. A component that fails is reported, and does not end the run."""
     federation, run_state = session.federation, session.run_state
-    occasion = Occasion(
+    context = ReportContext(
         round=record.round,
         last=session.is_last(record.round, record.metrics),
         honest=honest_participants(federation, record.round),
@@ -46,11 +46,11 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         ("attack", _describe_part(session, "attack"), partial(federation.attack.exhibits, attack_memory)),
     ]
     for by, part, ask in parts:
-        for exhibit in _ask_exhibits(part, ask, occasion):
-            if isinstance(exhibit, Exhibit):
-                session.journal.exhibit({"round": occasion.round, "by": by, **exhibit.to_json()})
+        for exhibit in _ask_exhibits(part, ask, context):
+            if isinstance(exhibit, ReportItem):
+                session.journal.exhibit({"round": context.round, "by": by, **exhibit.to_json()})
             else:
-                session.journal.event("exhibits_failed", occasion.round, reason=exhibit)
+                session.journal.event("exhibits_failed", context.round, reason=exhibit)
                 note(exhibit)
 
 
@@ -60,15 +60,15 @@ def _metric_exhibits(session: Session) -> Iterator[tuple[str, str, Ask]]:
         yield "metric", f"model.metrics {name!r}", partial(_tally_exhibits, measures[name], tally)
 
 
-def _tally_exhibits(measure: object, tally: Tensor, occasion: Occasion) -> Sequence[Exhibit]:
+def _tally_exhibits(measure: object, tally: Tensor, context: ReportContext) -> Sequence[ReportItem]:
     return exhibits_of(measure, tally)
 
 
-def _ask_exhibits(part: str, ask: Ask, occasion: Occasion) -> Iterator[Exhibit | str]:
+def _ask_exhibits(part: str, ask: Ask, context: ReportContext) -> Iterator[ReportItem | str]:
     """The exhibits of a part, or a message for each that is invalid."""
     try:
         with own_generator():  # random numbers drawn for a plot must not change those of training
-            exhibits: object = ask(occasion)
+            exhibits: object = ask(context)
     except WorkLost:
         raise
     except Exception as error:
@@ -79,7 +79,7 @@ def _ask_exhibits(part: str, ask: Ask, occasion: Occasion) -> Iterator[Exhibit |
         yield f"{part}: exhibits must return a list of fedgen.exhibits ({kinds}); it returned {type(exhibits).__name__}"
         return
     for place, exhibit in enumerate(exhibits):
-        if isinstance(exhibit, Exhibit) and isinstance(exhibit, tuple(KINDS.values())):
+        if isinstance(exhibit, ReportItem) and isinstance(exhibit, tuple(KINDS.values())):
             yield exhibit
         else:
             yield f"{part}: exhibit {place} is left out, it must be one of {kinds}; got {type(exhibit).__name__}"

@@ -16,7 +16,7 @@ from fedgen.clients.cohort import honest_among
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
-from fedgen.privacy.release import Leaving, Release
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.loop import Session
 
@@ -40,8 +40,8 @@ class RowDerivation:
     limits: Limits
     slice_width: int
     refuse: Callable[[int, str], None]
-    release: Release
-    leaving: Leaving
+    release: PrivacyMechanism
+    mechanism_context: MechanismContext
     honest_among: Callable[[Decision], HonestMean | None]
     noisy: bool = False
     rejected: int = 0
@@ -62,10 +62,10 @@ class RowDerivation:
             memory=self.context.memory if self.last is None else self.last.memory,
             root=derived.root,
         )
-        leaving = replace(self.leaving, layout=derived.layout, derived=True, aggregates=self.calls)
-        if self.release.expects is not None and not len(self.weights):
-            return self._apply_release(Aggregation(torch.zeros_like(derived.reference)), leaving)
-        rows = LocalRows(self.release.sent(derived.rows, leaving), self.slice_width)
+        mechanism_context = replace(self.mechanism_context, layout=derived.layout, derived=True, aggregates=self.calls)
+        if self.release.fixed_divisor is not None and not len(self.weights):
+            return self._apply_release(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
+        rows = LocalRows(self.release.sent(derived.rows, mechanism_context), self.slice_width)
         decision = decide(self.rule, rows, self.weights, context, self.limits, self.rejected)
         assert decision.admission is not None
         reasons = decision.admission.of(self.context.clients)
@@ -78,8 +78,8 @@ class RowDerivation:
                 f"{decision.quorum.rows} of {len(self.weights)} derived updates were admitted, aggregation needs "
                 f"{decision.quorum.needed}" + (f" ({reason})" if reason else "")
             )
-        leaving = replace(leaving, clients=decision.context.clients, weights=decision.weights)
-        made = self._apply_release(decision.aggregation, leaving)
+        mechanism_context = replace(mechanism_context, clients=decision.context.clients, weights=decision.weights)
+        made = self._apply_release(decision.aggregation, mechanism_context)
         self.last = with_all_rows(made, decision.admission.mask) if reasons else made
         return self.last
 
@@ -100,9 +100,9 @@ class RowDerivation:
         )
         return made
 
-    def _apply_release(self, made: Aggregation, leaving: Leaving) -> Aggregation:
+    def _apply_release(self, made: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
         self.calls += 1
-        return replace(made, aggregate=self.release.combined(made.aggregate, leaving))
+        return replace(made, aggregate=self.release.combined(made.aggregate, mechanism_context))
 
     def _refuse(self, reasons: dict[int, str]) -> None:
         for client, reason in reasons.items():
@@ -111,10 +111,12 @@ class RowDerivation:
                 self.refuse(client, reason)
 
 
-def leaving_of(session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor) -> Leaving:
+def context_of(session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor) -> MechanismContext:
     """Describe the rows that these clients sent for the privacy mechanism."""
     round = session.run_state.round
-    return session.federation.leaving(clients, weights, broadcast.expects, round, broadcast.everyone, broadcast.reduce)
+    return session.federation.mechanism_context(
+        clients, weights, broadcast.reply_layout, round, broadcast.everyone, broadcast.reduce
+    )
 
 
 def with_release(
@@ -124,8 +126,8 @@ def with_release(
 
     def used() -> Aggregation:
         made = combine()
-        leaving = leaving_of(session, broadcast, clients, weights)
-        return replace(made, aggregate=session.federation.release.combined(made.aggregate, leaving))
+        mechanism_context = context_of(session, broadcast, clients, weights)
+        return replace(made, aggregate=session.federation.privacy_mechanism.combined(made.aggregate, mechanism_context))
 
     return used
 
@@ -142,8 +144,8 @@ def derivation_of(
         limits=federation.limits(),
         slice_width=federation.slice_width,
         refuse=partial(note_rejected, session),
-        release=federation.release,
-        leaving=leaving_of(session, broadcast, context.clients, weights),
+        release=federation.privacy_mechanism,
+        mechanism_context=context_of(session, broadcast, context.clients, weights),
         honest_among=partial(honest_among, federation),
         noisy=federation.facts.noisy_updates,
         rejected=rejected,
@@ -159,10 +161,10 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
     combine = with_release(session, broadcast, clients, weights, lambda: Aggregation(nothing))
     derivation = None
     if broadcast.reduce == "derive":
-        context = federation.context(broadcast.reference, broadcast.expects, clients, session.run_state.round)
+        context = federation.context(broadcast.reference, broadcast.reply_layout, clients, session.run_state.round)
         derivation = derivation_of(session, broadcast, context, weights)
     rows = LocalRows(nothing.new_zeros(0, len(nothing)), federation.slice_width)
-    return Inbox(clients, weights, rows, combine, 0, derivation, None, federation.release.expects)
+    return Inbox(clients, weights, rows, combine, 0, derivation, None, federation.privacy_mechanism.fixed_divisor)
 
 
 def note_rejected(session: Session, client: int, reason: str) -> None:

@@ -34,22 +34,22 @@ FORWARD_PASS = 1 / 3
 
 def row_bytes(broadcast: Broadcast, model: Layout) -> int:
     """Return the number of bytes that a client sends without compression. `shared` limits only the model's part."""
-    sizes = {name: prod(shape) for name, shape in broadcast.expects.shapes.items() if name not in broadcast.local}
+    sizes = {name: prod(shape) for name, shape in broadcast.reply_layout.shapes.items() if name not in broadcast.local}
     of_model = sum(size for name, size in sizes.items() if name in model.shapes)
     withheld = 0 if broadcast.shared is None else max(0, of_model - broadcast.shared)
-    bits = broadcast.bits or 8 * broadcast.expects.dtype.itemsize
+    bits = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
     return -(-(sum(sizes.values()) - withheld) * bits // 8)
 
 
-def lasting_bytes(broadcast: Broadcast, round: int) -> int:
-    """Return the number of bytes of the lasting tensors that every client receives before this round."""
-    return sum(broadcast.tensors[name].nbytes for name in broadcast.lasting) if round == 0 else 0
+def static_bytes(broadcast: Broadcast, round: int) -> int:
+    """Return the number of bytes of the static tensors that every client receives before this round."""
+    return sum(broadcast.tensors[name].nbytes for name in broadcast.static_tensors) if round == 0 else 0
 
 
 def broadcast_bytes(broadcast: Broadcast) -> int:
     """Return the number of bytes that a client receives in each of its rounds."""
     numbers = broadcast.start.numel() if broadcast.shared is None else broadcast.shared
-    changing = (tensor.nbytes for name, tensor in broadcast.tensors.items() if name not in broadcast.lasting)
+    changing = (tensor.nbytes for name, tensor in broadcast.tensors.items() if name not in broadcast.static_tensors)
     return numbers * broadcast.start.itemsize + sum(changing)
 
 
@@ -113,8 +113,8 @@ class ScheduledRound(Round):
         self.federation = federation = session.federation
         self.devices, self.round = federation.devices, session.run_state.round
         self.now = clock_of(session)
-        lasting = lasting_bytes(broadcast, self.round) + federation.download_bytes(self.round)
-        self.now += lasting * float(self.devices.down_s.max())  # as a setup exchange does, this waits for every client
+        download = static_bytes(broadcast, self.round) + federation.download_bytes(self.round)
+        self.now += download * float(self.devices.down_s.max())  # as a setup exchange does, this waits for every client
         self.deadline_s = federation.experiment.virtual_time.deadline_s or inf
         self.up = self._upload_bytes()
         self.down: float = broadcast_bytes(broadcast)
@@ -131,7 +131,7 @@ class ScheduledRound(Round):
         """Return the expected size of an update. It is exact unless a custom compressor varies the length."""
         if UPLOAD in self.session.run_state.schedule:
             return float(self.session.run_state.schedule[UPLOAD])
-        channel = self.federation.channel(self.broadcast.expects, self.broadcast.local, self.broadcast.phase)
+        channel = self.federation.channel(self.broadcast.reply_layout, self.broadcast.local, self.broadcast.phase)
         return row_bytes(self.broadcast, self.federation.method.layout) if channel is None else channel.typical_bytes()
 
     def _setup(self) -> list[Tensor]:
@@ -147,7 +147,7 @@ class ScheduledRound(Round):
         size = experiment.cohort_size
         if resampled_by(experiment, self.devices):
             present = self.present()
-            needed = max(self.federation.quorum(0).needed, experiment.federation.fewest)
+            needed = max(self.federation.quorum(0).needed, experiment.federation.min_clients)
             self.now = self.devices.when_online(self.now, present, needed)
             flights = self.dispatch(present, ceil(size * (1 + experiment.federation.over_selection) - 1e-9))
         else:
@@ -239,7 +239,9 @@ class ScheduledRound(Round):
             return torch.from_numpy(self._seconds(np.asarray(asked)))
 
         memory = {name.removeprefix(MEMORY): value for name, value in schedule.items() if name.startswith(MEMORY)}
-        return Candidates(clients, federation.division.counts, self.round, federation.streams, memory, seconds, losses)
+        return Candidates(
+            clients, federation.client_split.counts, self.round, federation.streams, memory, seconds, losses
+        )
 
     def _poll(self, clients: Array) -> Array:
         """Account for clients[n] that download the model and evaluate it, and return bool[n] whose answers count.

@@ -78,11 +78,11 @@ class Outcome:
         return derive.last if isinstance(derive, RowDerivation) else self.inbox.outcome
 
     @property
-    def apart(self) -> dict[str, float]:
+    def deviation(self) -> dict[str, float]:
         """The distance and cosine between the aggregate and the honest mean; empty if they are unknown."""
         derive = self.inbox.derive
         honest = derive.honest if isinstance(derive, RowDerivation) else self.honest
-        return {} if self.aggregation is None or honest is None else honest.apart(self.aggregation.aggregate)
+        return {} if self.aggregation is None or honest is None else honest.deviation(self.aggregation.aggregate)
 
     @property
     def decided(self) -> Quorum:
@@ -112,12 +112,12 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     rule.
     """
     federation = session.federation
-    if broadcast.reduce == "gather" and federation.release.linear and session.run_state.round >= 0:
+    if broadcast.reduce == "gather" and federation.privacy_mechanism.linear and session.run_state.round >= 0:
         raise FedgenError(
             "[privacy] adds noise to aggregates, and training.method asks for the updates of individual clients; set "
             "privacy.epsilon with unit = 'sample', or privacy.release = 'local'"
         )
-    if federation.facts.robust and not (broadcast.ruled or broadcast.screened):
+    if federation.facts.robust and not (broadcast.uses_aggregator or broadcast.screened):
         raise FedgenError(
             f"training.method or one of its wrappers uses reduce = {broadcast.reduce!r} in phase {broadcast.phase!r}, "
             'which bypasses aggregation.rule; use reduce = "aggregate", declare screened = True if the method bounds '
@@ -127,7 +127,7 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     summed = not federation.attack.omniscient and (averaged or broadcast.reduce == "sum")
     training = Training(session.run_state.round, broadcast, summed)
     answers = collect_answers(session, training, blocks)
-    if federation.release.expects is not None and not len(answers.clients):
+    if federation.privacy_mechanism.fixed_divisor is not None and not len(answers.clients):
         inbox = empty_inbox(session, broadcast)
         nobody = Quorum(0, 0, 0, len(answers.rejected), 0)
         memory = session.run_state.attack_memory
@@ -146,7 +146,7 @@ def _summed_outcome(session: Session, training: Training, answers: ExchangeResul
 
     combine = with_release(session, training.broadcast, answers.clients, answers.weights, aggregation)
     quorum = _effective_quorum(training, federation.quorum(len(answers.clients), len(answers.rejected)))
-    expected = federation.release.expects
+    expected = federation.privacy_mechanism.fixed_divisor
     inbox = Inbox(answers.clients, answers.weights, None, combine, quorum.f, expected=expected)
     memory = session.run_state.attack_memory
     honest = _honest_of_sums(session, training, answers)
@@ -159,7 +159,7 @@ def _honest_of_sums(session: Session, training: Training, answers: ExchangeResul
     weight = answers.weights[~session.federation.byzantine_among(answers.clients, training.round)].sum()
     if not weight > 0:
         return None
-    return HonestMean(LocalRows(answers.sums.honest[None]), 1 / weight[None], training.broadcast.expects)
+    return HonestMean(LocalRows(answers.sums.honest[None]), 1 / weight[None], training.broadcast.reply_layout)
 
 
 def _rows_outcome(session: Session, training: Training, answers: ExchangeResults) -> Outcome:
@@ -169,11 +169,11 @@ def _rows_outcome(session: Session, training: Training, answers: ExchangeResults
     # Memories are about training updates; setup exchanges neither see nor change them.
     lasts = broadcast.phase == "train"
     memory, rule_memory = (run_state.attack_memory, run_state.rule_memory) if lasts else ({}, {})
-    rows = answers.rows
+    rows = answers.updates
     root = _root(session, training)
     root_row = None if root is None else root.row
     context = federation.context(
-        broadcast.reference, broadcast.expects, answers.clients, run_state.round, memory=rule_memory, root=root_row
+        broadcast.reference, broadcast.reply_layout, answers.clients, run_state.round, memory=rule_memory, root=root_row
     )
     weights = answers.weights
     limits = None
@@ -182,8 +182,8 @@ def _rows_outcome(session: Session, training: Training, answers: ExchangeResults
     view = view_of(federation, replace(context, f=expected.f), weights, memory=memory)
     if federation.attack.omniscient and bool(view.byzantine.any()):
         rows, weights, memory = apply_attack(federation, rows, view)
-        rows = rows.map(AsSent(broadcast.expects.dtype))
-        if federation.channel(broadcast.expects, broadcast.local, broadcast.phase):
+        rows = rows.map(AsSent(broadcast.reply_layout.dtype))
+        if federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
             rows, crafted = _resend(session, broadcast, answers, rows, view.byzantine)
         limits = federation.limits(broadcast.changes)
     lost = federation.participants.lost(answers.clients, run_state.round)
@@ -203,32 +203,32 @@ def _rows_outcome(session: Session, training: Training, answers: ExchangeResults
     rejected = answers.rejected | refused
     quorum = _effective_quorum(training, decision.quorum)
     missing = int(late.sum()), int(lost.sum())
-    honest = honest_among(federation, decision) if broadcast.ruled else None
+    honest = honest_among(federation, decision) if broadcast.uses_aggregator else None
     return Outcome(
         inbox, answers.reports, rejected, answers.failed, attacked, kept_root, *missing, quorum, honest, crafted
     )
 
 
 def _resend(
-    session: Session, broadcast: Broadcast, answers: ExchangeResults, rows: Rows, byzantine: Tensor
+    session: Session, broadcast: Broadcast, answers: ExchangeResults, updates: Rows, byzantine: Tensor
 ) -> tuple[Rows, dict[int, int]]:
     """Compress the rows that an omniscient attack has changed. Return all rows, and the sizes of the new messages."""
     tables, attackers = session.tables, answers.clients[byzantine]
-    honest, crafted = (tables.table(each.map(Select(byzantine)), attackers) for each in (answers.rows, rows))
+    honest, crafted = (tables.table(each.map(Select(byzantine)), attackers) for each in (answers.updates, updates))
     resent = tables.compute(
-        Resend(broadcast.expects, broadcast.local, session.run_state.round), attackers, honest, crafted
+        Resend(broadcast.reply_layout, broadcast.local, session.run_state.round), attackers, honest, crafted
     )
-    return tables.put(rows, byzantine.nonzero().flatten(), resent[ROWS]), resent_sizes(attackers, resent)
+    return tables.put(updates, byzantine.nonzero().flatten(), resent[ROWS]), resent_sizes(attackers, resent)
 
 
 def _effective_quorum(training: Training, quorum: Quorum) -> Quorum:
     """Return the quorum of an exchange. One row is enough if no rule is applied."""
-    return quorum if training.broadcast.ruled else replace(quorum, f=quorum.asked, needed=1)
+    return quorum if training.broadcast.uses_aggregator else replace(quorum, f=quorum.asked, needed=1)
 
 
 def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     federation = session.federation
-    rows, weights, context = decision.rows, decision.weights, decision.context
+    rows, weights, context = decision.updates, decision.weights, decision.context
     derivation = None
     if broadcast.reduce == "derive":
         asked = replace(context, f=decision.quorum.asked)
@@ -238,7 +238,7 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
         return Aggregation(rows.map(total).collect()[0]) if broadcast.reduce == "sum" else decision.aggregation
 
     combine = with_release(session, broadcast, context.clients, weights, aggregation)
-    expected = federation.release.expects
+    expected = federation.privacy_mechanism.fixed_divisor
     lacks_gpu = federation.experiment.training.device == "cuda" and federation.learner.device == HOST
     on_gpu = partial(_on_gpu, session) if lacks_gpu else None
     return Inbox(context.clients, weights, rows, combine, context.f, derivation, context.root, expected, on_gpu=on_gpu)
@@ -257,7 +257,7 @@ def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[
 
 def _root(session: Session, training: Training) -> Root | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
-    if session.federation.root is None or not training.broadcast.ruled:
+    if session.federation.root is None or not training.broadcast.uses_aggregator:
         return None
     server = session.federation.server
     state = session.run_state.clients.take(server) if training.broadcast.reduce == "derive" else {}

@@ -22,8 +22,15 @@ from fedgen.tracking.record import Outcomes, RoundRecord
 class RoundResult:
     """The uncommitted result of a round.
 
-    `state` is the next state of the server or of all peers, and asked int64[n] lists the participants that are charged
-    for privacy. `commit` stores client state, memories and the loop's own state, and must not fail.
+    Attributes:
+        state: The next state of the server, or of all peers.
+        broadcast: The message of the round.
+        inbox: The admitted updates.
+        asked: int64[n], the participants that were asked for an update, and are charged for privacy.
+        reports: The report of each block of clients.
+        counts: The number of clients by outcome: admitted, rejected, failed, late and lost.
+        metrics: The training metrics.
+        commit: Stores client state, memories and the loop's own state in the run state. It must not fail.
     """
 
     state: Tensors
@@ -46,8 +53,13 @@ def finish_round(
 ) -> RoundRecord:
     """Evaluate a round's state and charge its privacy cost. Then commit it, and return its record.
 
-    `evaluate` returns the held-out metrics and {metric: float64[N]} of all peers; None skips the evaluation. `details`
-    are further fields of the record, such as `bytes`.
+    Args:
+        session: The running federation, whose run state advances by one round.
+        result: The uncommitted result of the round.
+        evaluate: Returns the held-out metrics, and {metric: float64[N]} of all peers. None skips the evaluation.
+        clock: The stopwatch of the round's phases.
+        skipped: Whether too few updates were admitted, so that the state is unchanged.
+        **details: Further fields of the record, such as `bytes`.
     """
     run_state, round = session.run_state, session.run_state.round
     held_out, by_peer = evaluate() if evaluate else ({}, {})

@@ -15,7 +15,7 @@ from fedgen.clients.sharded import Sharded, as_sharded, form_of
 from fedgen.contracts import Broadcast
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
@@ -133,7 +133,7 @@ class Gossip(Loop):
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return {name: value if name in federation.common_state else as_sharded(value) for name, value in state.items()}
 
-    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         """Mean model of the peers that are honest in this round."""
         return mean_of(state["model"], honest_participants(federation, round)).to(state["model"].dtype)
 
@@ -247,7 +247,7 @@ def conclude(
         run_state.loop_state, run_state.schedule = loop_state, schedule
 
     inbox, counts = inbox_of_all(sending.trained), sending.counts(merging.refused)
-    size_bytes = sending.sent.models.shape[1] * broadcast.expects.dtype.itemsize
+    size_bytes = sending.sent.models.shape[1] * broadcast.reply_layout.dtype.itemsize
     dense = Traffic(up=size_bytes * messages.sent, down=size_bytes * messages.arrived)
     return finish_round(
         session,
@@ -323,7 +323,7 @@ def flood(
     result = RoundResult(
         state, broadcast, outcome.inbox, torch.cat(blocks), outcome.reports, outcome.counts, metrics, outcome.commit
     )
-    size_bytes = broadcast.expects.size * broadcast.expects.dtype.itemsize
+    size_bytes = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
     sent = outcome.counts["admitted"] + outcome.counts["rejected"]
     messages = sent * session.federation.network.graph(0).in_weights.nnz
     traffic = Traffic(up=size_bytes * messages, down=size_bytes * messages)

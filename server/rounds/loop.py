@@ -20,7 +20,7 @@ from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, sele
 from fedgen.clients.stale import StaleUpdate
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.server.pools.placement import most_common
@@ -214,7 +214,7 @@ class Loop(ABC):
         """Run the next round, or raise FedgenError. `session.run_state` changes atomically at its end, if at all."""
 
     @abstractmethod
-    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         """Return the model [d] that a run writes after that round."""
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
@@ -247,10 +247,10 @@ def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Te
     for number, report in enumerate(reports):
         if report.client_state:
             state = report.client_state
-            lasting = torch.isin(report.clients, report.clients if admitted is None else admitted)
-            if not lasting.all():
-                state = {name: select_rows(value, lasting.nonzero().flatten()) for name, value in state.items()}
-            run_state.clients.commit(report.clients[lasting], state)
+            kept = torch.isin(report.clients, report.clients if admitted is None else admitted)
+            if not kept.all():
+                state = {name: select_rows(value, kept.nonzero().flatten()) for name, value in state.items()}
+            run_state.clients.commit(report.clients[kept], state)
             reports[number] = replace(report, client_state={})  # frees it: two copies of one block, not of all
 
 

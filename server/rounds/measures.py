@@ -20,7 +20,7 @@ from fedgen.contracts import Aggregation, Columns, Diagnostics
 from fedgen.contracts.method import CLIENT
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.notes import byzantine_exposure, is_f_relevant
 from fedgen.federation.samples import with_domain_means
 from fedgen.machine.device import on_host
@@ -48,12 +48,12 @@ class MetricsReport(Protocol):
     def metrics(self) -> Tensors: ...
 
 
-def honest(federation: Agreement, clients: Tensor, round: int) -> Tensor:
+def honest(federation: Components, clients: Tensor, round: int) -> Tensor:
     """bool[n]: the clients that do not belong to the attacker, whether or not this round is attacked."""
     return ~federation.participants.is_compromised(clients, max(round, 0))
 
 
-def honest_participants(federation: Agreement, round: int) -> Tensor:
+def honest_participants(federation: Components, round: int) -> Tensor:
     everyone = torch.arange(federation.experiment.data.clients)
     return everyone[honest(federation, everyone, round)]
 
@@ -170,9 +170,9 @@ def _inside(peers: Tensor, part: slice) -> Tensor:
 
 
 def assess(session: Session, state: Tensors, block_states: Sequence[PendingState]) -> Metrics:
-    """Return the method's assessment of a server's state, given the client state that the round will commit."""
+    """Return the method's evaluation of a server's state, given the client state that the round will commit."""
     federation = session.federation
-    if federation.method.assessment() is None:
+    if federation.method.state_evaluator() is None:
         return {}
     holders = honest_participants(session.federation, session.run_state.round)
     candidates = [_candidate(session, number, holders, block_states) for number in _whole_sets(session)]
@@ -183,8 +183,8 @@ def assess(session: Session, state: Tensors, block_states: Sequence[PendingState
 
 
 def assess_peers(session: Session, state: Tensors, block_states: Sequence[PendingState]) -> Tensors:
-    """Return the method's assessment {metric: float64[N]} of every peer's state {name: [N, ...]}."""
-    if session.federation.method.assessment() is None:
+    """Return the method's evaluation {metric: float64[N]} of every peer's state {name: [N, ...]}."""
+    if session.federation.method.state_evaluator() is None:
         return {}
     peers = session.federation.experiment.data.clients
     candidates = [
@@ -208,7 +208,7 @@ def _whole_sets(session: Session) -> list[int]:
 
 
 def _candidate(session: Session, number: int, holders: Tensor, block_states: Sequence[PendingState]) -> Examinee:
-    needed = session.federation.assessed_state
+    needed = session.federation.evaluated_state
     state = {**state_after(session, holders, block_states, needed), CLIENT: holders} if needed else {}
     return Examinee(number, state)
 
@@ -231,20 +231,20 @@ def summary(session: Session, values_of: Tensors) -> Metrics:
 
 def consensus_distance(tables: LocalTables, models: Tensor, round: int) -> float:
     """Root mean squared distance of the honest peers' models[N, d] from their mean, without statistics."""
-    peers = honest_participants(tables.agreement, round)
-    deviations = Deviations(tables.agreement.method.layout.parameters)
+    peers = honest_participants(tables.components, round)
+    deviations = Deviations(tables.components.method.layout.parameters)
     return float((on_host(tables.rows(models, peers).map(deviations).collect()).sum() / len(peers)) ** 0.5)
 
 
 @dataclass(frozen=True)
 class Deviations:
-    """slab[n, c] -> float64[1, 1]: the squared distances of its rows from their mean, over the columns in `part`."""
+    """chunk[n, c] -> float64[1, 1]: the squared distances of its rows from their mean, over the columns in `part`."""
 
     part: Columns
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        parts = slab[:, inside(self.part, columns)].split(PEERS)
-        centre = torch.stack([part.sum(0, dtype=torch.float64) for part in parts]).sum(0) / len(slab)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        parts = chunk[:, inside(self.part, columns)].split(PEERS)
+        centre = torch.stack([part.sum(0, dtype=torch.float64) for part in parts]).sum(0) / len(chunk)
         return torch.stack([(part - centre).square_().sum() for part in parts]).sum().view(1, 1)
 
 
@@ -259,13 +259,13 @@ def mean_of(models: Tensor, peers: Tensor) -> Tensor:
     return total.div_(len(peers))
 
 
-def mean_row(slab: Tensor, columns: Columns) -> Tensor:
-    """slab[n, c] -> [1, c]: `mean_of` all its rows, in their dtype."""
-    return mean_of(slab, torch.arange(len(slab))).to(slab.dtype)[None]
+def mean_row(chunk: Tensor, columns: Columns) -> Tensor:
+    """chunk[n, c] -> [1, c]: `mean_of` all its rows, in their dtype."""
+    return mean_of(chunk, torch.arange(len(chunk))).to(chunk.dtype)[None]
 
 
-def _variances(agreement: Agreement, peers: Tensor, models: Tensor) -> Tensors:
-    return {VARIANCE: torch.from_numpy(variances(models, agreement.method.layout))}
+def _variances(components: Components, peers: Tensor, models: Tensor) -> Tensors:
+    return {VARIANCE: torch.from_numpy(variances(models, components.method.layout))}
 
 
 @dataclass(frozen=True)
@@ -280,8 +280,8 @@ class HonestMeans:
 
 def honest_means(tables: LocalTables, round: int, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
     """Average the diagnostics, and the variances of models[N, d] if given, over the honest peers."""
-    peers = honest_participants(tables.agreement, round)
-    layout = tables.agreement.method.layout
+    peers = honest_participants(tables.components, round)
+    layout = tables.components.method.layout
     # NaN marks peers that did not merge; a mean over no peers is None.
     by_weight = {
         name: dict(zip(layout.weights, map(_none_if_nan, value[peers].nanmean(0).tolist()), strict=True))

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
-from fedgen.basics.leaves import Held, with_leaves
+from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.clients.cohort import BlockReport, Members, Training, apply_attack, view_of
 from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, Refused, merge_peers
@@ -32,7 +32,7 @@ from fedgen.clients.sharded import Paging, Sharded, columns, place, prune_pages,
 from fedgen.compression.channel import DecodedRows
 from fedgen.contracts import Aggregation, Broadcast, Diagnostics, Inbox
 from fedgen.errors import FedgenError
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result
@@ -133,7 +133,7 @@ def send(
     """
     federation, run_state = session.federation, session.run_state
     tables = session.tables
-    layout = federation.sent_layout(broadcast.expects)
+    layout = federation.sent_layout(broadcast.reply_layout)
     start = tables.adopt(broadcast.start)
     own_models = tables.blank(start, layout.size)
     weights = np.ones(len(own_models))
@@ -236,13 +236,13 @@ def _by_block(
     return results
 
 
-def _neighbours_nodes(session: Session) -> Callable[[list[PagedPeers]], Iterator[tuple[Held[Tensors], str]]]:
+def _neighbours_nodes(session: Session) -> Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors], str]]]:
     """Return a function that yields the nodes that will merge each model of a plan, with one model per page."""
     receivers = session.federation.network.graph(session.run_state.round).in_weights.tocsc()
     assert isinstance(session.tables, NodeTables)
     homes = session.tables.nodes
 
-    def readers(plan: list[PagedPeers]) -> Iterator[tuple[Held[Tensors], str]]:
+    def readers(plan: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
         for paged in plan:
             for peer, page in zip(paged.report.clients.tolist(), paged.sent or paged.own, strict=True):
                 neighbours = receivers.indices[receivers.indptr[peer] : receivers.indptr[peer + 1]].tolist()
@@ -265,16 +265,16 @@ def _widen_rows(tables: LocalTables, models: Tensor, peers: Tensor, size: int, c
     return tables.compute(_side_by_side, peers, rows, select_rows(changed, peers))[MODEL]
 
 
-def _pad_rows(size: int, agreement: Agreement, peers: Tensor, rows: Tensor) -> Tensors:
+def _pad_rows(size: int, components: Components, peers: Tensor, rows: Tensor) -> Tensors:
     return {MODEL: torch.nn.functional.pad(rows, (0, size - rows.shape[1]))}
 
 
-def _side_by_side(agreement: Agreement, peers: Tensor, left: Tensor, right: Tensor) -> Tensors:
+def _side_by_side(components: Components, peers: Tensor, left: Tensor, right: Tensor) -> Tensors:
     return {MODEL: torch.cat([left, right.to(left)], dim=1)}
 
 
-def _observe_rows(agreement: Agreement, peers: Tensor, models: Tensor) -> Tensors:
-    return observe(agreement, models)
+def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:
+    return observe(components, models)
 
 
 class ByPeer:
@@ -353,7 +353,7 @@ def merge(
     """Let the receivers in `blocks` merge their inboxes into own_models[N, d], with the weights received csr[N, m]."""
     federation, run_state = session.federation, session.run_state
     others = {name: value for name, value in run_state.state.items() if name not in federation.common_state | {"model"}}
-    layout = federation.sent_layout(broadcast.expects)
+    layout = federation.sent_layout(broadcast.reply_layout)
     shared = Merge(run_state.round, layout, own_models, others, messages, own_seen if public is None else None, public)
     before = {"model": columns(own_models, 0, broadcast.start.shape[1]), **others}
     everyone = sum(map(len, blocks)) == len(own_models)

@@ -12,14 +12,14 @@ from fedgen.aggregation.admission import admission_of
 from fedgen.clients.cohort import apply_attack, decode_arrivals, view_of
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.tables import LocalTables
 
 
-def returning(federation: Agreement, round: int) -> Array:
+def returning(federation: Components, round: int) -> Array:
     """int64[k]: peers that were absent in the last round and are present in this one."""
     network = federation.network
     return np.flatnonzero(network.gone(round - 1) & ~network.gone(round))
@@ -31,7 +31,7 @@ def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
     A peer without a present neighbour, or whose answer is rejected, keeps its old model. Under a robust rule, it asks
     2 f + 1 neighbours and takes the coordinate-wise median, with its old model in place of every missing answer.
     """
-    federation = tables.agreement
+    federation = tables.components
     network = federation.network
     back = returning(federation, round)
     if not len(back):
@@ -54,7 +54,7 @@ def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
     return {**state, MODEL: replace_rows(models, asking, accepted[MODEL])}
 
 
-def _answers_needed(federation: Agreement, degree: int) -> int:
+def _answers_needed(federation: Components, degree: int) -> int:
     """Return how many neighbours a peer asks. With f = 0, a robust rule is assumed to face a quarter of them."""
     f = federation.experiment.aggregation.f or max(1, (degree - 1) // 4)
     return 2 * f + 1 if federation.facts.robust else 1
@@ -62,7 +62,7 @@ def _answers_needed(federation: Agreement, degree: int) -> int:
 
 def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:
     """[k, d]: what the asked neighbours[k] answer. The attack sees the models[N, d] of all present peers."""
-    federation = tables.agreement
+    federation = tables.components
     if not federation.byzantine_among(neighbours, round).any():
         return select_rows(models, neighbours)
     layout = federation.method.layout
@@ -74,20 +74,26 @@ def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Ten
 
 
 def _median(
-    round: int, agreement: Agreement, peers: Tensor, models: Tensor, neighbours: Tensor, asked: Tensor, *answers: Tensor
+    round: int,
+    components: Components,
+    peers: Tensor,
+    models: Tensor,
+    neighbours: Tensor,
+    asked: Tensor,
+    *answers: Tensor,
 ) -> Tensors:
     """Return the median of an odd number m of answers, each [n, d], from those neighbours[n, m] that were asked."""
     each = zip(answers, neighbours.T, asked.T, strict=True)
-    accepted = torch.stack([_admit_answers(round, agreement, models, *turn) for turn in each])
+    accepted = torch.stack([_admit_answers(round, components, models, *turn) for turn in each])
     return {MODEL: accepted.sort(0).values[len(answers) // 2].clone()}
 
 
 def _admit_answers(
-    round: int, agreement: Agreement, models: Tensor, answers: Tensor, neighbours: Tensor, asked: Tensor
+    round: int, components: Components, models: Tensor, answers: Tensor, neighbours: Tensor, asked: Tensor
 ) -> Tensor:
     """Keep the answers[n, d] that can be decoded and pass admission; use the own models[n, d] for the others."""
-    layout = agreement.method.layout
+    layout = components.method.layout
     equal = torch.ones(len(models), dtype=torch.float64)
-    answers, _, malformed = decode_arrivals(agreement, layout, round, neighbours, answers.to(models.dtype), equal)
-    admission = admission_of(LocalRows(answers - models), equal, models, layout, agreement.limits()).without(malformed)
+    answers, _, malformed = decode_arrivals(components, layout, round, neighbours, answers.to(models.dtype), equal)
+    admission = admission_of(LocalRows(answers - models), equal, models, layout, components.limits()).without(malformed)
     return torch.where((admission.mask & asked).to(models.device)[:, None], answers, models)

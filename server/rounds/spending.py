@@ -11,11 +11,11 @@ from torch import Tensor
 
 from fedgen.basics.own_code import check_return_type
 from fedgen.clients.cohort import BlockReport
-from fedgen.contracts import Broadcast, Inbox, Spent
+from fedgen.contracts import Broadcast, Inbox, PrivacyCost
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.privacy.ledger import Ledger
-from fedgen.privacy.release import Leaving, Release
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.server.rounds.derived import RowDerivation
 from fedgen.server.rounds.exchange import NOBODY
 from fedgen.server.rounds.loop import Session
@@ -46,12 +46,14 @@ def _check_charged(session: Session, inbox: Inbox, reports: Sequence[BlockReport
     if section.epsilon is None or session.run_state.round < 0:
         return
     if section.per_sample:
-        bypassed = not experiment.apart and any(len(report.clients) and not report.noisy_steps for report in reports)
+        bypassed = not experiment.cross_silo and any(
+            len(report.clients) and not report.noisy_steps for report in reports
+        )
         remedy = "train with `self.learner.trainer.train(block)`, which adds it"
     else:
-        skipped = len(inbox.clients) < experiment.fewest_of(experiment.cohort_size)
+        skipped = len(inbox.clients) < experiment.min_clients_of(experiment.cohort_size)
         refused = isinstance(inbox.derive, RowDerivation) and inbox.derive.quorum is not None
-        bypassed = inbox.rows is not None and not (aggregates or skipped or refused)
+        bypassed = inbox.updates is not None and not (aggregates or skipped or refused)
         remedy = "update the model from `inbox.aggregate`, which has it"
     if bypassed:
         raise FedgenError(
@@ -93,21 +95,25 @@ def overspent(session: Session) -> str:
 
 def draws_noise(federation: Federation, round: int) -> bool:
     """Return whether repeating this exchange would draw new noise. Sites repeat their stored answers."""
-    if federation.facts.repeatable_noise or (federation.experiment.apart and not federation.release.linear):
+    if federation.facts.repeatable_noise or (
+        federation.experiment.cross_silo and not federation.privacy_mechanism.linear
+    ):
         return False
-    return type(federation.release) is not Release or bool(federation.method.planned(round))
+    return type(federation.privacy_mechanism) is not PrivacyMechanism or bool(federation.method.planned(round))
 
 
-def _charge_ledger(session: Session, by_method: Sequence[Spent], payers: Tensor, aggregates: int, steps: int) -> Ledger:
+def _charge_ledger(
+    session: Session, by_method: Sequence[PrivacyCost], payers: Tensor, aggregates: int, steps: int
+) -> Ledger:
     """Add the costs of the method's noise and of the privacy mechanism, once for each attempt of the exchange."""
     federation, run_state = session.federation, session.run_state
-    release = federation.release
-    if not by_method and type(release) is Release:
+    release = federation.privacy_mechanism
+    if not by_method and type(release) is PrivacyMechanism:
         return run_state.ledger
     plain = torch.ones(len(payers), dtype=torch.float64)
-    leaving: Leaving = federation.leaving(payers, plain, federation.method.layout, run_state.round)
-    leaving = replace(leaving, aggregates=aggregates, steps=steps if run_state.round >= 0 else 0)
-    spent = [*by_method, *check_return_type(release.spent(leaving), tuple, release, "spent")]
-    if release.expects is not None:  # Poisson sampling is secret, so every client is charged
+    context: MechanismContext = federation.mechanism_context(payers, plain, federation.method.layout, run_state.round)
+    context = replace(context, aggregates=aggregates, steps=steps if run_state.round >= 0 else 0)
+    spent = [*by_method, *check_return_type(release.spent(context), tuple, release, "spent")]
+    if release.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
         payers = torch.arange(federation.facts.clients)
     return run_state.ledger.with_charges([replace(each, times=each.times * session.tries) for each in spent], payers)

@@ -13,13 +13,13 @@ from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Broadcast, Inbox
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import results_of
 from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.derived import TooFewRows
-from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, lasting_bytes, row_bytes
+from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, row_bytes, static_bytes
 from fedgen.server.rounds.exchange import NOBODY, Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
@@ -50,7 +50,7 @@ class StarLoop(Loop):
     def initial_state(self, federation: Federation) -> Tensors:
         return federation.method.initial_state(0)
 
-    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         return fetch_remote(state["model"])
 
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
@@ -65,7 +65,7 @@ class StarLoop(Loop):
         plan = _plan_round(session, broadcast)
         blocks = plan.blocks
         note_redrawn(session, blocks)
-        if broadcast.ruled and blocks:
+        if broadcast.uses_aggregator and blocks:
             note_cohort(session, blocks)
         # 3. Clients train; attacks and admission act on their updates.
         outcome = exchange(plan.exchanging(), broadcast, blocks)
@@ -87,7 +87,7 @@ class StarLoop(Loop):
         if logged[1]:
             session.journal.update(*logged)
         traffic = _traffic(session, broadcast, plan.receivers, outcome, len(logged[1]))
-        trust = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.apart
+        trust = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
         state = _unlearn_if_due(session, state)
         clock.lap("aggregate")
         # 5. Evaluation on test and validation samples, and the commit.
@@ -192,11 +192,11 @@ def _too_few(session: Session, outcome: Outcome) -> str:
     quorum = outcome.quorum
     experiment = session.federation.experiment
     everyone = session.run_state.round < 0
-    fewest = experiment.fewest_of(experiment.data.clients if everyone else experiment.cohort_size)
+    fewest = experiment.min_clients_of(experiment.data.clients if everyone else experiment.cohort_size)
     if quorum.met and (fewest == 1 or quorum.rows >= fewest):  # with noise, a round of nobody counts like any other
         return ""
     if quorum.met:
-        why = "secure aggregation needs" if experiment.federation.fewest < fewest else "federation.fewest ="
+        why = "secure aggregation needs" if experiment.federation.min_clients < fewest else "federation.min_clients ="
         return f"{quorum.rows} updates were admitted, and {why} {fewest}"
     less = f" (aggregation.f = {quorum.asked} less {quorum.rejected} rejected)" if quorum.rejected else ""
     short = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} to tolerate f = {quorum.f}{less}"
@@ -217,4 +217,4 @@ def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Ou
     senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
     up = sum(outcome.sizes.values()) if outcome.sizes else row_bytes(broadcast, federation.method.layout) * senders
     down = logged * clients if federation.declared.traits.replicated else broadcast_bytes(broadcast) * receivers
-    return Traffic(up, down + lasting_bytes(broadcast, session.run_state.round) * clients)
+    return Traffic(up, down + static_bytes(broadcast, session.run_state.round) * clients)

@@ -13,13 +13,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.compressing import Put
 from fedgen.clients.peer_tasks import MODEL, RowFunction, compute_rows, measure_rows
 from fedgen.clients.remote import Page, fetch_remote
 from fedgen.clients.sharded import Paging, Sharded, as_sharded, concat_rows, join_pages, select_rows
-from fedgen.contracts import Columns, Rows, SlabFunction
-from fedgen.federation.agreement import Agreement
+from fedgen.contracts import ChunkFunction, Columns, Rows
+from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.machine.libraries import sparse
 from fedgen.machine.memory import BLOCK_BYTES_MOST
@@ -38,8 +38,8 @@ FAILED = "the models of the peers could not be processed"
 class LocalTables:
     """Ordinary tensors, which local workers may share."""
 
-    def __init__(self, agreement: Agreement, spare: Spare | None = None) -> None:
-        self.agreement = agreement
+    def __init__(self, components: Components, spare: Spare | None = None) -> None:
+        self.components = components
         self._spare = spare or Spare()
 
     def adopt(self, table: Tensor) -> Tensor:
@@ -61,19 +61,19 @@ class LocalTables:
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
         """table[peers[n]] as rows that are computed slice by slice."""
         whole = torch.equal(peers, torch.arange(len(table)))
-        return LocalRows(table if whole else select_rows(table, peers), self.agreement.slice_width)
+        return LocalRows(table if whole else select_rows(table, peers), self.components.slice_width)
 
-    def table(self, rows: Rows, peers: Tensor) -> Tensor:
-        """The inverse of `rows`: [n, d] of peers[n]."""
-        return rows.collect()
+    def table(self, updates: Rows, peers: Tensor) -> Tensor:
+        """The inverse of `updates`: [n, d] of peers[n]."""
+        return updates.collect()
 
-    def put(self, rows: Rows, places: Tensor, table: Tensor) -> Rows:
+    def put(self, updates: Rows, places: Tensor, table: Tensor) -> Rows:
         """The rows with table[k, d] in place of those at places[k]."""
-        return rows.map(Put(places, fetch_remote(table)))
+        return updates.map(Put(places, fetch_remote(table)))
 
     def measured(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         """Apply a function to peers[n] and their rows[n, ...] of tables, block by block; gives {name: [n, ...]}."""
-        return _in_order([function(self.agreement, *item) for item in self._items(peers, tables)])
+        return _in_order([function(self.components, *item) for item in self._items(peers, tables)])
 
     def compute(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         """Apply a function like `measured`, for results that are tables themselves."""
@@ -81,7 +81,7 @@ class LocalTables:
 
     def blocks(self, count: int) -> Sequence[Tensor]:
         """The places 0 .. count in blocks of the experiment's size."""
-        return torch.arange(count).split(int(self.agreement.experiment.training.block)) if count else ()
+        return torch.arange(count).split(int(self.components.experiment.training.block)) if count else ()
 
     def _items(self, peers: Tensor, tables: Sequence[Tensor]) -> Placed[tuple[Tensor, ...]]:
         blocks = self.blocks(len(peers))
@@ -99,8 +99,8 @@ def _in_order(blocks: Sequence[Tensors]) -> Tensors:
 class NodeTables(LocalTables):
     """Sharded tensors. Every peer has a home node, which it shares with as many of its neighbours as possible."""
 
-    def __init__(self, agreement: Agreement, transport: Transport) -> None:
-        super().__init__(agreement)
+    def __init__(self, components: Components, transport: Transport) -> None:
+        super().__init__(components)
         self._transport, self._pool = transport, transport.pool
         self._homes: dict[tuple[str, ...], list[str]] = {}
 
@@ -118,7 +118,7 @@ class NodeTables(LocalTables):
     def nodes(self) -> list[str]:
         workers = tuple(self._pool.nodes)
         if workers not in self._homes:
-            self._homes[workers] = homes(self.agreement, workers)
+            self._homes[workers] = homes(self.components, workers)
         return self._homes[workers]
 
     def plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
@@ -128,16 +128,16 @@ class NodeTables(LocalTables):
         return plans_of(nodes, costs, self._pool.nodes, PLAN_BYTES // max(1, block_bytes))
 
     def rows(self, table: Tensor, peers: Tensor) -> Rows:
-        width = self._transport.slab_width(table.shape[1], self.agreement.slice_width)
+        width = self._transport.chunk_width(table.shape[1], self.components.slice_width)
         return self._cut_stripes(select_rows(as_sharded(table), peers), width, to_host=False)
 
-    def put(self, rows: Rows, places: Tensor, table: Tensor) -> Rows:
-        """The new rows are cut into the same stripes, and follow the old ones in every slab."""
-        if not isinstance(rows, SlicedRows):
-            return super().put(rows, places, table)
-        new = self._cut_stripes(as_sharded(table), rows.slab_width, to_host=not self._transport.resident)
-        parts = tuple(old + more for old, more in zip(rows.parts, new.parts, strict=True))
-        return replace(rows, parts=parts, functions=(Overlay(rows.functions, places, new.functions),))
+    def put(self, updates: Rows, places: Tensor, table: Tensor) -> Rows:
+        """The new rows are cut into the same stripes, and follow the old ones in every chunk."""
+        if not isinstance(updates, SlicedRows):
+            return super().put(updates, places, table)
+        new = self._cut_stripes(as_sharded(table), updates.chunk_width, to_host=not self._transport.resident)
+        parts = tuple(old + more for old, more in zip(updates.parts, new.parts, strict=True))
+        return replace(updates, parts=parts, functions=(Overlay(updates.functions, places, new.functions),))
 
     def _cut_stripes(self, chosen: Tensor, width: int, to_host: bool) -> SlicedRows:
         assert isinstance(chosen, Sharded)
@@ -149,19 +149,21 @@ class NodeTables(LocalTables):
         chunks = [(node, chunk) for node, places in by_node.items() for chunk in torch.tensor(places).split(most)]
         stripes = columns_of(size, width)
         items = Placed(len(chunks), lambda number: select_rows(chosen, chunks[number][1]), [node for node, _ in chunks])
-        slabs = results_of(self._pool.map(cut_into_stripes, items, (stripes, to_host), len(stripes)), FAILED)
-        rows = self._transport.transpose(tuple(zip(*slabs, strict=True)), size, self.agreement.slice_width, width)
+        column_chunks = results_of(self._pool.map(cut_into_stripes, items, (stripes, to_host), len(stripes)), FAILED)
+        rows = self._transport.transpose(
+            tuple(zip(*column_chunks, strict=True)), size, self.components.slice_width, width
+        )
         return rows.map(Reorder(torch.cat([chunk for _, chunk in chunks]).argsort()))
 
-    def table(self, rows: Rows, peers: Tensor) -> Tensor:
+    def table(self, updates: Rows, peers: Tensor) -> Tensor:
         """Each stripe is cut into blocks of rows, which their home nodes put together."""
-        if not isinstance(rows, SlicedRows):
-            return as_sharded(rows.collect())
+        if not isinstance(updates, SlicedRows):
+            return as_sharded(updates.collect())
         blocks = self.blocks(len(peers))
-        shared = Reduction(Tensor.contiguous, rows.functions, rows.slice), len(blocks[0])
-        slabs = results_of(self._pool.map(cut_into_blocks, rows.stripes, shared, len(blocks)), FAILED)
-        items = Placed.of(list(zip(*slabs, strict=True)), [self.node_of(peers[block]) for block in blocks])
-        paging = Paging.of(blocks, 4 * rows.size)
+        shared = Reduction(Tensor.contiguous, updates.functions, updates.slice), len(blocks[0])
+        chunks = results_of(self._pool.map(cut_into_blocks, updates.stripes, shared, len(blocks)), FAILED)
+        items = Placed.of(list(zip(*chunks, strict=True)), [self.node_of(peers[block]) for block in blocks])
+        paging = Paging.of(blocks, 4 * updates.size)
         pages = results_of(self._pool.map(join_stripes, items, paging, paging.pages), FAILED)
         return _in_order([join_pages(block, self._pool.fetch) for block in pages])[MODEL]
 
@@ -184,18 +186,18 @@ class NodeTables(LocalTables):
         return {name: select_rows(table, torch.cat(plans).argsort()) for name, table in by_plan.items()}
 
 
-def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
+def homes(components: Components, workers: Sequence[str]) -> list[str]:
     """The node of each peer: the blocks of the first round's graph, partitioned over the nodes of the workers."""
-    peers = agreement.experiment.data.clients
+    peers = components.experiment.data.clients
     if len(set(workers)) < 2:
         return [workers[0] if workers else ""] * peers
-    if not agreement.facts.gossip:
+    if not components.facts.gossip:
         return [workers[client % len(workers)] for client in range(peers)]
-    blocks = agreement.cohort(0, everyone=True)
+    blocks = components.cohort(0, everyone=True)
     block_of = np.empty(peers, np.int64)
     for number, block in enumerate(blocks):
         block_of[block.numpy()] = number
-    edges = agreement.network.graph(0).in_weights.tocoo()
+    edges = components.network.graph(0).in_weights.tocoo()
     between = sparse.csr_array((np.ones(edges.nnz), (block_of[edges.row], block_of[edges.col])), (len(blocks),) * 2)
     nodes = partition_graph(between, workers)
     return [nodes[number] for number in block_of]
@@ -203,32 +205,34 @@ def homes(agreement: Agreement, workers: Sequence[str]) -> list[str]:
 
 @dataclass(frozen=True)
 class Overlay:
-    """Maps the last k rows of a slab with `new` and the others with `old`, and puts the former at places[k]."""
+    """Maps the last k rows of a chunk with `new` and the others with `old`, and puts the former at places[k]."""
 
-    old: tuple[SlabFunction, ...]
+    old: tuple[ChunkFunction, ...]
     places: Tensor
-    new: tuple[SlabFunction, ...]
+    new: tuple[ChunkFunction, ...]
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         count = len(self.places)
-        rows = apply(self.old, slab[:-count], columns)
-        return rows.index_copy(0, self.places.to(rows.device), apply(self.new, slab[-count:], columns).to(rows))
+        rows = apply(self.old, chunk[:-count], columns)
+        return rows.index_copy(0, self.places.to(rows.device), apply(self.new, chunk[-count:], columns).to(rows))
 
 
 def cut_into_stripes(
-    agreement: Agreement, shared: tuple[list[Columns], bool], rows: Tensor
-) -> tuple[Held[Tensor], ...]:
-    """rows[n, d] as one slab for each stripe, on the host if that is asked for."""
+    components: Components, shared: tuple[list[Columns], bool], rows: Tensor
+) -> tuple[RemoteRef[Tensor], ...]:
+    """rows[n, d] as one chunk for each stripe, on the host if that is asked for."""
     stripes, to_host = shared
     rows = on_host(rows) if to_host else rows
-    return tuple(Held(rows[:, stripe]) for stripe in stripes)
+    return tuple(RemoteRef(rows[:, stripe]) for stripe in stripes)
 
 
-def cut_into_blocks(agreement: Agreement, shared: tuple[Reduction, int], stripe: Stripe) -> tuple[Held[Tensor], ...]:
+def cut_into_blocks(
+    components: Components, shared: tuple[Reduction, int], stripe: Stripe
+) -> tuple[RemoteRef[Tensor], ...]:
     """The mapped rows of a stripe, in blocks of so many rows."""
     reduction, block = shared
-    return tuple(map(Held, torch.cat(reduce_stripe(agreement, reduction, stripe), dim=1).split(block)))
+    return tuple(map(RemoteRef, torch.cat(reduce_stripe(components, reduction, stripe), dim=1).split(block)))
 
 
-def join_stripes(agreement: Agreement, paging: Paging, slabs: Sequence[Held[Tensor]]) -> tuple[Page, ...]:
-    return paging.split({MODEL: torch.cat([slab.value for slab in slabs], dim=1)})
+def join_stripes(components: Components, paging: Paging, chunks: Sequence[RemoteRef[Tensor]]) -> tuple[Page, ...]:
+    return paging.split({MODEL: torch.cat([chunk.value for chunk in chunks], dim=1)})

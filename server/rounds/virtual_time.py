@@ -161,7 +161,7 @@ class VirtualTime(Gossip):
 
 def _initial_ticks(federation: Federation, broadcast: Broadcast) -> TickState:
     peers, size = broadcast.start.shape
-    layout = federation.sent_layout(broadcast.expects)
+    layout = federation.sent_layout(broadcast.reply_layout)
     none = broadcast.start.new_empty(0, layout.size, dtype=layout.dtype)
     nothing = Messages(none, np.empty(0, np.int64), np.empty(0), {})
     changed = _zeros_like(broadcast.start, peers, layout.size - size)

@@ -73,7 +73,7 @@ def coordinator_of(experiment: Experiment) -> Federation:
     federation = Federation(experiment, on_host=True)  # the backend depends on its blocks
     if backend_of(federation).name == "ray":
         return federation
-    return Federation(experiment, federation.data, federation.division, findings=federation.findings, on_host=False)
+    return Federation(experiment, federation.data, federation.client_split, probe=federation.probe, on_host=False)
 
 
 def blocks_a_round(federation: Federation) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 
 from fedgen.clients.evaluate import state_of
-from fedgen.contracts.generators import Learned
+from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.method import CLIENT
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
@@ -26,7 +26,7 @@ from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Best
 
 
-def generators_of(federation: Federation, run_state: RunState) -> Learned | None:
+def generators_of(federation: Federation, run_state: RunState) -> GeneratorState | None:
     """Return the run's generators, or None if the method trains none."""
     generators = list(_generators(federation, run_state))
     if not generators:
@@ -36,20 +36,20 @@ def generators_of(federation: Federation, run_state: RunState) -> Learned | None
     return join_generators(generators)
 
 
-def _generators(federation: Federation, run_state: RunState) -> Iterator[Learned]:
+def _generators(federation: Federation, run_state: RunState) -> Iterator[GeneratorState]:
     """Yield the generators of the server or of every honest peer. Of local generators, only honest clients' count."""
-    assessment = federation.method.assessment()
-    if assessment is None:
+    evaluator = federation.method.state_evaluator()
+    if evaluator is None:
         return
     honest = honest_participants(federation, run_state.round - 1)
     if federation.experiment.federation.mode == "star":
         candidates = [(run_state.state, honest)]
     else:
         candidates = [(state_of(federation, run_state.state, peer), torch.tensor([peer])) for peer in honest.tolist()]
-    names = federation.assessed_state
+    names = federation.evaluated_state
     for state, holders in candidates:
         client_state = {**run_state.clients.take(holders, names), CLIENT: holders} if names else {}
-        generator = assessment.generators(state, client_state)
+        generator = evaluator.generators(state, client_state)
         if generator is None:
             return
         yield generator

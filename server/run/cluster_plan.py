@@ -130,18 +130,18 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
     client_state = ceil(_kept_rows(federation) * model)
     clients = experiment.data.clients
     broadcast = federation.method.broadcast(state, round)
-    row = broadcast.expects.size * broadcast.expects.dtype.itemsize
+    row = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
     away = 1 - 1 / len(nodes)  # the part of a node's rows or sums that other nodes reduce
     share = max(node.workers for node in nodes) / sum(node.workers for node in nodes)
     workers = [node.id for node in nodes for _ in range(node.workers)]
-    stripes = len(columns_of(broadcast.expects.size, stripe_width(broadcast.expects.size, 1, workers)))
+    stripes = len(columns_of(broadcast.reply_layout.size, stripe_width(broadcast.reply_layout.size, 1, workers)))
     striped = max(share, 1 / stripes)  # the part of all columns that the busiest node reduces
     attackers = int(federation.byzantine.sum()) if federation.attack.omniscient and experiment.compresses else 0
     if federation.declared.traits.replicated and round >= 0:
         peers = 2 * clients * model if federation.facts.gossip else 0
         return Needs(on_host * 2 * model, data, peers, clients * row, (1 + len(nodes)) * clients * row)
     if experiment.federation.mode == "gossip" and broadcast.reduce == "aggregate":
-        sent = federation.sent_layout(broadcast.expects).size * layout.dtype.itemsize
+        sent = federation.sent_layout(broadcast.reply_layout).size * layout.dtype.itemsize
         tables = sum(value.nbytes for name, value in state.items() if name not in federation.common_state)
         received = _foreign_neighbours(federation, nodes) * sent
         spread = 2 * (tables + clients * client_state) + clients * sent
@@ -162,7 +162,7 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
     # Without a server optimiser the nodes make the next model from the aggregate, and the coordinator sends less.
     if linear and not federation.attack.omniscient:
         dtype = sum_dtype(federation, broadcast, torch.float64)
-        total = broadcast.expects.size * dtype.itemsize * (2 if experiment.byzantine.clients else 1)
+        total = broadcast.reply_layout.size * dtype.itemsize * (2 if experiment.byzantine.clients else 1)
         groups = min(ceil(cohort / block), GROUPS_PER_WORKER * sum(node.workers for node in nodes))
         link = ceil(arriving + away * total * max(1, len(nodes) / stripes))
         honest = total // 2 if experiment.byzantine.clients else 0
@@ -171,8 +171,8 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
     busiest = (striped * (cohort + attackers) + 2 * ceil(share * attackers)) * row
     up = row if broadcast.reduce in ("aggregate", "sum") else cohort * row
     if broadcast.reduce == "aggregate":
-        gathered = federation.rule.gathered_columns(columns_of(broadcast.expects.size, federation.slice_width))
-        up += cohort * gathered * broadcast.expects.dtype.itemsize
+        gathered = federation.rule.gathered_columns(columns_of(broadcast.reply_layout.size, federation.slice_width))
+        up += cohort * gathered * broadcast.reply_layout.dtype.itemsize
     down_again = row * bool(experiment.byzantine.clients)  # the aggregate, which is compared with the honest mean
     spread = states + waiting + ceil((1 + away) * cohort * row)
     return Needs(training, stored, spread, ceil(arriving + away * busiest), down + down_again + up)
@@ -180,7 +180,7 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
 
 def _broadcast_bytes(broadcast: Broadcast, model: int) -> int:
     """Return the bytes that every node receives in a round."""
-    changing = (value for name, value in broadcast.tensors.items() if name not in broadcast.lasting)
+    changing = (value for name, value in broadcast.tensors.items() if name not in broadcast.static_tensors)
     return model + sum(value.nbytes for value in changing if not isinstance(value, Remote))
 
 

@@ -90,7 +90,9 @@ class Deployment:
         if federation.declared.traits.own_data:
             return
         with atomic_path(folder / file_names.SHARDS) as scratch:
-            scratch.write_bytes(packed_lists(federation.division.whole, federation.owners, federation.dataset.places))
+            scratch.write_bytes(
+                packed_lists(federation.client_split.whole, federation.owners, federation.dataset.places)
+            )
 
     def describe_samples(self, federation: Federation) -> str:
         return f"{len(federation.dataset.y):,} training and {len(federation.dataset.test_y):,} test samples"

@@ -16,7 +16,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import chunks, reads_on_demand
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import sample_hashes
-from fedgen.data.embeddings import EncodedIntake
+from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.preparation import has_unit_norm
 from fedgen.data.texts import Embedded
 from fedgen.errors import SettingError
@@ -198,7 +198,7 @@ def _count(samples: Array, among: Array, but_not: Array) -> int:
 def _is_rescaled(dataset: Dataset) -> bool:
     """Return whether the samples are embeddings times a factor that depends on the training set."""
     has_factor = dataset.scaling is not None and not dataset.scaling.mean.any()
-    return has_factor or isinstance(dataset.intake, Embedded | EncodedIntake)
+    return has_factor or isinstance(dataset.intake, Embedded | EncodedInputReader)
 
 
 def _directions(x: Tensor) -> Tensor:

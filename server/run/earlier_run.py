@@ -20,7 +20,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.archive import weights_file
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.division import divide_dataset
+from fedgen.federation.client_split import divide_dataset
 from fedgen.federation.samples import read_dataset
 from fedgen.federation.standardising import standardise_data
 from fedgen.files.keys import get
@@ -106,10 +106,10 @@ class EarlierRun:
         raw = None if is_same else read_dataset(experiment)
         dataset = federation.dataset if raw is None else standardise_data(experiment, raw)
         skew = registry.build("feature_skew", experiment.data.feature_skew.name, experiment.data.feature_skew.params)
-        dataset, division = divide_dataset(experiment, dataset, skew)
+        dataset, client_split = divide_dataset(experiment, dataset, skew)
         if sha256 not in (None, dataset.sha256):  # a private export has no hash
             raise SettingError("its data have changed since, or were read by an earlier version")
-        return EarlierData(dataset, raw, torch.cat(division.shards))
+        return EarlierData(dataset, raw, torch.cat(client_split.shards))
 
     def _data_experiment(self, new: Experiment) -> Experiment:
         """Return an experiment with the earlier data settings. It runs no custom code that the new one does not."""

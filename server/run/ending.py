@@ -12,7 +12,7 @@ from pathlib import Path
 from fedgen import registry
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
-from fedgen.contracts.method import Exam
+from fedgen.contracts.method import EvalData
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
@@ -168,17 +168,17 @@ def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
 
     For GANs in gossip, they are those of the first honest peer that has any, as an export has the generators of all.
     """
-    assessment = federation.method.assessment()
-    if assessment is None or federation.assessed_state:
+    evaluator = federation.method.state_evaluator()
+    if evaluator is None or federation.evaluated_state:
         return ()
     data = federation.dataset
-    exam = Exam(*federation.real, data.test_x[:], data.test_y)
+    eval_data = EvalData(*federation.real, data.test_x[:], data.test_y)
     if federation.experiment.federation.mode != "gossip":
-        return assessment.notes(state, exam)
+        return evaluator.notes(state, eval_data)
     if not federation.alternates:  # the peers have fitted one generator together
-        return assessment.notes(state_of(federation, state, 0), exam)
+        return evaluator.notes(state_of(federation, state, 0), eval_data)
     for peer in honest_participants(federation, federation.experiment.federation.rounds - 1).tolist():
-        if notes := assessment.notes(state_of(federation, state, peer), exam):
+        if notes := evaluator.notes(state_of(federation, state, peer), eval_data):
             return [f"peer {peer}: {note}" for note in notes]
     return ()
 

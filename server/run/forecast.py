@@ -55,7 +55,7 @@ def _alone_s(federation: Federation, rounds: int, blocks: int) -> float:
         clients = clients[len(clients) // 2 :][:1]
     samples = float(federation.counts[: experiment.data.clients].double().mean())
     steps = trainer.steps or (trainer.epochs or 1) * ceil(samples / trainer.batch_size)
-    trainings = federation.method.trainings * experiment.cohort_size / len(clients)
+    trainings = federation.method.step_multiplier * experiment.cohort_size / len(clients)
     planned = rounds * trainings * steps
     if planned < STEPS_LEAST:
         return 0.0

@@ -17,7 +17,7 @@ from fedgen.settings.experiment import Experiment
 
 def deployment_of(experiment: Experiment, begins: bool = False) -> Deployment:
     """Return the deployment of a run. An experiment that `begins` names its sites only by `runtime.sites`."""
-    cross_silo = experiment.runtime.sites is not None if begins else experiment.apart
+    cross_silo = experiment.runtime.sites is not None if begins else experiment.cross_silo
     deployment: Deployment = registry.plugin("cross_silo")() if cross_silo else Deployment()
     return deployment
 

@@ -49,7 +49,7 @@ def _model_memory(federation: Federation) -> ModelMemory | None:
     if federation.rule.linear and not federation.attack.omniscient:
         return None
     broadcast = method.broadcast(method.initial_state(0), 0)
-    row_bytes = broadcast.expects.size * broadcast.expects.dtype.itemsize
+    row_bytes = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
     if broadcast.reduce != "aggregate" or experiment.federation.rounds == 0:
         return None
     return ModelMemory("federation.cohort", experiment.cohort_size, row_bytes, copies=1, usual=3)

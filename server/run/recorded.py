@@ -25,14 +25,14 @@ from fedgen.clients.worker import processor
 from fedgen.data.targets import reading_of
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.pretrained import named_in, pretrained_record
 from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.machine.device import gpu_model
 from fedgen.privacy.ledger import Ledger
-from fedgen.privacy.release import Release
+from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
 from fedgen.server.directions import directions
 from fedgen.server.run.loops import deployment_of
@@ -44,6 +44,7 @@ from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
+from fedgen.settings.old_keys import new_path
 from fedgen.version import __version__
 
 
@@ -86,7 +87,7 @@ class Recorded:
 
     def publishable_sha256(self, experiment: Experiment, private: bool) -> Json:
         """Return the hash of the data, unless it would confirm a guess of them, or covers only the server's samples."""
-        sha256: Json = None if private or experiment.apart else self.environment["data"]["sha256"]
+        sha256: Json = None if private or experiment.cross_silo else self.environment["data"]["sha256"]
         return sha256
 
     def experiment(self, changes: Mapping[str, object]) -> Experiment:
@@ -94,13 +95,14 @@ class Recorded:
         path = self.folder / file_names.RESOLVED
         tracking = {key: value for key, value in changes.items() if key.partition(".")[0] == "tracking"}
         planned = self._load_planned(path, tracking)
-        if not planned.apart and changes.get("runtime.sites") is not None:
+        if not planned.cross_silo and changes.get("runtime.sites") is not None:
             raise SettingError(f"{self.folder} has simulated clients; leave --sites out")
         if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not data_folder(planned.runtime.data_dir).exists():
             changes = {"runtime.data_dir": moved, **changes}
         experiment = self._load_resolved(changes)
         if experiment.identity != planned.identity:
-            differing = [key for key in changes if get(experiment.decisive, key) != get(planned.decisive, key)]
+            now, before = experiment.decisive, planned.decisive
+            differing = [key for key in changes if get(now, new_path(key)) != get(before, new_path(key))]
             which = "".join(f"{key} = {changes[key]} differs; " for key in differing)
             raise SettingError(
                 f"{path} and --set no longer describe the experiment this run began with; {which}only [runtime], "
@@ -357,11 +359,11 @@ def _covered_models(federation: Federation, ledger: Ledger) -> list[Json]:
     return [COMMON, OWN] if own_models_have_noise(federation) else [COMMON]
 
 
-def own_models_have_noise(agreement: Agreement) -> bool:
+def own_models_have_noise(components: Components) -> bool:
     """Whether what a client keeps has the noise of what it sends: in every step, or as peers keep what they send."""
-    experiment = agreement.experiment
-    added = type(agreement.release) is not Release and not agreement.release.linear
-    as_sent = experiment.federation.mode == "gossip" and not agreement.method.personal
+    experiment = components.experiment
+    added = type(components.privacy_mechanism) is not PrivacyMechanism and not components.privacy_mechanism.linear
+    as_sent = experiment.federation.mode == "gossip" and not components.method.personal
     return added and (experiment.privacy.per_sample or as_sent)
 
 

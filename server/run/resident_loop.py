@@ -19,7 +19,7 @@ from fedgen.clients.remote import Form, Remote, fetch_remote
 from fedgen.clients.sharded import Sharded, as_sharded, form_of
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Pool, WorkLost
 from fedgen.server.pools.ray_group import RayGroup
@@ -79,7 +79,7 @@ class ResidentLoop(Loop):
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return self._inner.adopt(federation, state)
 
-    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         return self._inner.final_model(federation, state, round)
 
     def current_model(self, session: Session, round: int) -> Tensor:

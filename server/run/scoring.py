@@ -45,7 +45,7 @@ INPUT_NUMBERS = 1 << 25
 def is_scored(federation: Federation) -> bool:
     """Return whether the coordinator has a model that predicts the targets of its held-out samples."""
     traits, experiment = federation.declared.traits, federation.experiment
-    stays_at_sites = experiment.apart and experiment.federation.mode == "gossip"
+    stays_at_sites = experiment.cross_silo and experiment.federation.mode == "gossip"
     return traits.predicts and not traits.own_server and not stays_at_sites
 
 

@@ -25,12 +25,12 @@ from fedgen.contracts import Block, Samples
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import RawSamples
 from fedgen.data.preparation import Preparation
-from fedgen.data.texts import TextIntake
+from fedgen.data.texts import TextInputReader
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.federation.learning import is_pretrained, module_with
-from fedgen.federation.probing import Findings
+from fedgen.federation.probing import ProbeResult
 from fedgen.files.folders import data_folder
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.machine.process import process_kept
@@ -52,17 +52,17 @@ ONE_BEST = "only the global model of the best round is kept; leave the client or
 
 @dataclass(frozen=True)
 class StoredModels:
-    """A run at its newest checkpoint, with sample counts int64[N] and dummy samples `alike` in place of its data."""
+    """A run at its newest checkpoint, with sample counts int64[N], and `example_data` in place of its samples."""
 
     folder: Path
     partition: Mapping[str, Any]
     counts: Tensor
-    alike: Dataset
-    agreement: Agreement
+    example_data: Dataset
+    components: Components
     run_state: RunState
 
     @classmethod
-    def of(cls, folder: Path, experiment: Experiment, alike: Dataset) -> StoredModels:
+    def of(cls, folder: Path, experiment: Experiment, example_data: Dataset) -> StoredModels:
         """Load the newest checkpoint. Raises SettingError if there is none."""
         partition = read_object(folder / file_names.PARTITION)
         counts = torch.tensor(partition.get("samples") or [sum(each) for each in partition["counts"]])
@@ -72,9 +72,9 @@ class StoredModels:
                 f"{folder} has no checkpoint yet; runtime.checkpoint_every sets after how many rounds it is written"
             )
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
-        findings = Findings.of_pretrained(experiment.training.engine) if is_pretrained(experiment.model) else None
-        agreement = Agreement(experiment.replace(training={"device": "cpu"}), alike, counts, None, findings)
-        return cls(folder, partition, counts, alike, agreement, loaded[0])
+        probe = ProbeResult.of_pretrained(experiment.training.engine) if is_pretrained(experiment.model) else None
+        components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
+        return cls(folder, partition, counts, example_data, components, loaded[0])
 
     def row(self, client: str | int | None = None, best: bool = False) -> Tensor:
         """Return row[d] of the global model, of a client's own one, or of the best round."""
@@ -86,35 +86,35 @@ class StoredModels:
             raise SettingError(f"{self.folder} has no best round, as it has no validation samples; set data.validation")
         if best:
             return self.run_state.best["model"]
-        agreement = self.agreement
-        if loop_of(agreement.experiment).end_to_end_encrypted:
+        components = self.components
+        if loop_of(components.experiment).end_to_end_encrypted:
             raise SettingError(f"{self.folder}: in gossip {WITH_THEM}")
-        state = agreement.for_evaluation(self.run_state.state)
-        return loop_of(agreement.experiment).final_model(agreement, state, self.run_state.round - 1)
+        state = components.for_evaluation(self.run_state.state)
+        return loop_of(components.experiment).final_model(components, state, self.run_state.round - 1)
 
     def own_model(self, client: str | int) -> Tensors:
         """Return {name: tensor} of a client's own model, given its name or number."""
-        return self.agreement.to_state_dict(self._own_row(client))
+        return self.components.to_state_dict(self._own_row(client))
 
     def _own_row(self, client: str | int) -> Tensor:
-        agreement, run_state = self.agreement, self.run_state
-        gossip = agreement.experiment.federation.mode == "gossip"
-        if not (gossip or agreement.method.personal):
+        components, run_state = self.components, self.run_state
+        gossip = components.experiment.federation.mode == "gossip"
+        if not (gossip or components.method.personal):
             raise SettingError(
-                f"{self.folder}: with training.method = {agreement.experiment.training.method.name!r} all clients use "
+                f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
                 "one model; leave the client out"
             )
         number = self._number(str(client))
-        if agreement.experiment.apart:
+        if components.experiment.cross_silo:
             raise SettingError(f"{self.folder}: {WITH_THEM}")
         chosen = torch.tensor([number])
-        state = state_of(agreement, run_state.state, number) if gossip else run_state.state
-        start = agreement.for_evaluation(state)["model"][None]
-        samples = Samples.of(self.alike.x[:1, None], self.alike.y[:1, None])
+        state = state_of(components, run_state.state, number) if gossip else run_state.state
+        start = components.for_evaluation(state)["model"][None]
+        samples = Samples.of(self.example_data.x[:1, None], self.example_data.y[:1, None])
         kept = run_state.clients.take(chosen)
         of_server = {} if gossip else state
-        block = Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, agreement.streams, of_server)
-        return agreement.method.own_models(block)[0]
+        block = Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
+        return components.method.personalised_models(block)[0]
 
     def _number(self, client: str) -> int:
         """Look up a client by name, or else by number."""
@@ -160,7 +160,7 @@ class TrainedModel:
 
     def _is_text(self, data: str | Path) -> bool:
         """Return whether a string is a sample rather than a path, even of a missing file."""
-        takes_texts = isinstance(self.preparation.intake, TextIntake) or self.preparation.targets.kind == "tokens"
+        takes_texts = isinstance(self.preparation.intake, TextInputReader) or self.preparation.targets.kind == "tokens"
         if not takes_texts or not isinstance(data, str):
             return False
         with_texts = Path(data).suffix.lower() in TEXT_FILES
@@ -256,33 +256,33 @@ def trained_model(folder: Path, client: str | int | None = None, best: bool = Fa
             f"{folder} has no best round, as aggregation.unlearning_samples cleans only the last model; use that one"
         )
     if client is not None:
-        tensors = StoredModels.of(folder, experiment, preparation.alike).own_model(client)
+        tensors = StoredModels.of(folder, experiment, preparation.example_data).own_model(client)
     elif best and not (folder / file_names.BEST).exists() and (so_far := _best_so_far(folder, experiment, preparation)):
         tensors = so_far
     elif best or (folder / file_names.MODEL).exists():
-        tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.apart)
+        tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
     else:  # the run is in progress, or was killed
-        stored = StoredModels.of(folder, experiment, preparation.alike)
-        tensors = stored.agreement.to_state_dict(stored.row())
+        stored = StoredModels.of(folder, experiment, preparation.example_data)
+        tensors = stored.components.to_state_dict(stored.row())
     return _model_with(folder, experiment, preparation, tensors)
 
 
 def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> TrainedModel:
     """Load what `trained_model` does from the files of a run that has ended, given its experiment."""
-    tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.apart)
+    tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
     return _model_with(folder, experiment, _read_preparation(folder, experiment), tensors)
 
 
 def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
-    module = module_with(experiment, preparation.alike, tensors, str(folder))
+    module = module_with(experiment, preparation.example_data, tensors, str(folder))
     return TrainedModel(module, preparation, data_folder(experiment.runtime.data_dir))
 
 
 def _best_so_far(folder: Path, experiment: Experiment, preparation: Preparation) -> Tensors:
     with suppress(SettingError):
-        stored = StoredModels.of(folder, experiment, preparation.alike)
+        stored = StoredModels.of(folder, experiment, preparation.example_data)
         if stored.run_state.best:
-            return stored.agreement.to_state_dict(stored.run_state.best["model"])
+            return stored.components.to_state_dict(stored.run_state.best["model"])
     return {}
 
 

@@ -47,8 +47,10 @@ class Generator:
     def labels(self, n: int, labels: str | Sequence[str] | None = None, seed: int = 0) -> Tensor:
         """int64[n]; see `sample`."""
         if labels is None:
-            law = torch.tensor(self.card["label_law"]).double()
-            return torch.multinomial(law, n, replacement=True, generator=torch.Generator().manual_seed(seed))
+            label_distribution = torch.tensor(self.card["label_law"]).double()
+            return torch.multinomial(
+                label_distribution, n, replacement=True, generator=torch.Generator().manual_seed(seed)
+            )
         if not self.card["conditional"]:
             raise ValueError("no class can be asked for, because the generator has an unconditional objective")
         if labels == "balanced":

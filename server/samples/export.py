@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import save
 
 from fedgen.basics.json_types import Json
-from fedgen.contracts.generators import Ready
+from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
@@ -194,7 +194,7 @@ def export(
     return folder
 
 
-def _verify(folder: Path, original: Ready, classes: int, has_programs: bool) -> None:
+def _verify(folder: Path, original: StandaloneGenerator, classes: int, has_programs: bool) -> None:
     """Compare a few samples of the exported folder with the run's. Raises SettingError."""
     loaded = load_generator(folder, own_code=True).sampler
     y = torch.arange(8) % classes
@@ -213,7 +213,7 @@ def _verify(folder: Path, original: Ready, classes: int, has_programs: bool) -> 
         compare(f"the samples of {CODE}", program.draw(y, 0), expected)
 
 
-def _alone(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json] | None]:
+def _alone(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[str, bytes], dict[str, Json] | None]:
     """(files for which torch is enough, what the card says of them); none for rows of tables, which need fedgen."""
     programs = programs_of(sampler) if isinstance(sampler, Sampler) and source.trained.schema is None else None
     if programs is None:
@@ -222,7 +222,7 @@ def _alone(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dic
     return {**files, CODE: Path(__file__).with_name("alone.py").read_bytes()}, described
 
 
-def _parts(source: RunGenerators, sampler: Ready) -> tuple[dict[str, bytes], dict[str, Json]]:
+def _parts(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[str, bytes], dict[str, Json]]:
     """(files, what the card says of them) of either form of generators."""
     generators = source.generators
     if described := generators.describe_counts():
@@ -246,7 +246,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         "notice": _notice(source, bool(privacy)),
         "classes": list(trained.classes),
         "table": table,
-        "label_law": valid_distribution(trained.law).tolist(),
+        "label_law": valid_distribution(trained.label_distribution).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,
             "sha256": source.recorded.publishable_sha256(experiment, bool(privacy)),

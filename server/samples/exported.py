@@ -83,8 +83,8 @@ def load_generator(folder: str | Path, own_code: bool = False) -> TrainedGenerat
     many = "the generator" if card.generators == 1 else f"{card.generators} generators"
     standardised = whole["format"] == 1 and get(whole, "training.experiment.data.standardise") is True
     origin = f"{many} in {folder}{', in standardised units' if standardised else ''}"
-    law, schema = torch.tensor(card.label_law), schema_of(folder, card, prod(card.shape))
-    return TrainedGenerator(sampler, law, card.classes, origin, whole, card.range, schema)
+    label_distribution, schema = torch.tensor(card.label_law), schema_of(folder, card, prod(card.shape))
+    return TrainedGenerator(sampler, label_distribution, card.classes, origin, whole, card.range, schema)
 
 
 def is_exported(folder: Path) -> bool:
@@ -187,10 +187,10 @@ def load_rows(folder: Path, whole: Mapping[str, Json]) -> TrainedGenerator:
         sampler = registry.tables().load_sampler(schema, tensors, features, card.format > FIRST_OF_ROWS)
     except (KeyError, ValueError, IndexError, RuntimeError) as error:
         raise SettingError(f"{folder / GENERATOR} does not fit its card ({error}); export the run again") from error
-    law = torch.tensor(card.label_law)
+    label_distribution = torch.tensor(card.label_law)
     notice = notice_of_rows(whole.get("privacy"))
     origin = f"the generator in {folder}"
-    return TrainedGenerator(sampler, law, card.classes, origin, whole, schema=schema, notice=notice)
+    return TrainedGenerator(sampler, label_distribution, card.classes, origin, whole, schema=schema, notice=notice)
 
 
 DISCRIMINATOR = "discriminator.safetensors"

@@ -10,7 +10,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.basics.lazy_samples import memory_bytes
 from fedgen.basics.leaves import extract_leaves
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.generators import Ready
+from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.generative.sampling import Sampler
@@ -49,7 +49,9 @@ def _shared_classes(generator: TrainedGenerator, dataset: Dataset) -> list[str]:
         raise SettingError(f"its samples have the shape {shapes}; train the generator on such samples")
     if generator.schema and dataset.schema and generator.schema.features != dataset.schema.features:
         raise SettingError(f"its columns or categories differ from those of {dataset.name!r}; give both one schema")
-    learned = {name for name, count in zip(generator.classes, generator.law.tolist(), strict=True) if count > 0}
+    learned = {
+        name for name, count in zip(generator.classes, generator.label_distribution.tolist(), strict=True) if count > 0
+    }
     names = [name for name in dataset.targets.names if name in learned]
     if not names:
         ours, theirs = (", ".join(map(repr, each[:5])) for each in (dataset.targets.names, generator.classes))
@@ -57,7 +59,7 @@ def _shared_classes(generator: TrainedGenerator, dataset: Dataset) -> list[str]:
     return names
 
 
-def _size_bytes(sampler: Ready) -> int:
+def _size_bytes(sampler: StandaloneGenerator) -> int:
     """Return the size of the generators, and of the discriminators that filter their samples."""
     parts: object = sampler
     if isinstance(sampler, Sampler):

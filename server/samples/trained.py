@@ -18,13 +18,14 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts.generators import Learned, Ready
+from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import RowCondition, TableSchema, Where
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.generative.gan import is_image, range_of
 from fedgen.generative.sampling import LIKE_DATA, Labels, asked_labels, drawn_labels
 from fedgen.machine.process import one_thread, process_kept
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Tensors
 from fedgen.server.run.best_round import generators_of
 from fedgen.server.run.recorded import Recorded
@@ -125,16 +126,18 @@ class Samples(NamedTuple):
     y: NDArray[np.int64]
 
 
+@with_old_members
 @dataclass(frozen=True, eq=False, repr=False)
 class TrainedGenerator:
     """The generators of a federation, which are sampled as one.
 
-    law[classes] has the label frequencies of the training data, in any unit. `shown` has the values of black and white
-    in images (None: the samples' range). `schema` describes a table, and `notice` what samples may reveal.
+    label_distribution[classes] has the label frequencies of the training data, in any unit. `shown` has the values of
+    black and white in images (None: the samples' range). `schema` describes a table, and `notice` what samples may
+    reveal.
     """
 
-    sampler: Ready
-    law: Tensor
+    sampler: StandaloneGenerator
+    label_distribution: Tensor
     classes: tuple[str, ...]
     origin: str
     card: Mapping[str, Json] = field(default_factory=dict)
@@ -148,7 +151,7 @@ class TrainedGenerator:
     @property
     def has_labels(self) -> bool:
         """Whether a sample belongs to the class of its label."""
-        return self.sampler.conditional or int((self.law > 0).sum()) <= 1
+        return self.sampler.conditional or int((self.label_distribution > 0).sum()) <= 1
 
     def sample(self, n: int, labels: Labels = None, seed: int = 0, where: Where = None) -> Samples:
         """Draw n samples, the same for the same seed. Rows also obey the rules of the table's schema.
@@ -168,10 +171,10 @@ class TrainedGenerator:
             raise SettingError(f"no class can be asked for: {UNLABELLED}; train it with another model.objective")
         conditions = registry.tables().conditions_of(where, self._columns) if where else ()
         sampler = self.sampler.condition_on(conditions) if conditions else self.sampler
-        law = self._label_distribution(sampler, conditions)
-        y = asked_labels(labels, n, seed, law, self.classes, sampler.even)
-        if conditions and bool((law[y] <= 0).any()):
-            named = self.classes[int(y[law[y] <= 0][0])]
+        label_distribution = self._label_distribution(sampler, conditions)
+        y = asked_labels(labels, n, seed, label_distribution, self.classes, sampler.even)
+        if conditions and bool((label_distribution[y] <= 0).any()):
+            named = self.classes[int(y[label_distribution[y] <= 0][0])]
             raise SettingError(f"no row with the label {named!r} satisfies `where`; leave one of them out")
 
         def fits(x: Tensor, y: Tensor) -> NDArray[np.bool_]:
@@ -183,21 +186,25 @@ class TrainedGenerator:
                 good &= condition.holds(table)[0]
             return good
 
-        free = partial(drawn_labels, law) if like_data else None
+        free = partial(drawn_labels, label_distribution) if like_data else None
         with one_thread():
             return rejection_sample(sampler.draw_values, fits, y, seed, free)
 
-    def _label_distribution(self, sampler: Ready, conditions: Sequence[RowCondition]) -> Tensor:
+    def _label_distribution(self, sampler: StandaloneGenerator, conditions: Sequence[RowCondition]) -> Tensor:
         """Return the label frequencies among the rows that satisfy the conditions."""
-        law = self.law if sampler.law is None or not conditions else sampler.law
+        label_distribution = (
+            self.label_distribution
+            if sampler.label_distribution is None or not conditions
+            else sampler.label_distribution
+        )
         targets = [column.name for column in self._columns.columns if column.role == "target"] if conditions else []
         for condition in conditions:
             if [*condition.columns] == targets:
                 holds, _ = condition.holds({condition.column: np.array(self.classes, np.str_)})
-                law = law * torch.from_numpy(holds)
-        if not bool((law > 0).any()):
+                label_distribution = label_distribution * torch.from_numpy(holds)
+        if not bool((label_distribution > 0).any()):
             raise SettingError(f"no row of {self.origin} satisfies `where`; leave a condition out")
-        return law
+        return label_distribution
 
     @property
     def _columns(self) -> TableSchema:
@@ -231,7 +238,7 @@ class RunGenerators:
     recorded: Recorded
     federation: Federation
     run_state: RunState
-    generators: Learned
+    generators: GeneratorState
     best: bool = False
 
     @lazy_property
@@ -247,8 +254,10 @@ class RunGenerators:
         notice = REVEALING
         if self.generators.describe_counts():
             notice = notice_of_rows(model_guarantee(StoredRun(self.recorded.folder).privacy))
-        law = self.generators.law
-        return TrainedGenerator(sampler, law, names, self.origin, shown=shown, schema=schema, notice=notice)
+        label_distribution = self.generators.label_distribution
+        return TrainedGenerator(
+            sampler, label_distribution, names, self.origin, shown=shown, schema=schema, notice=notice
+        )
 
     @property
     def rounds(self) -> int:
@@ -271,7 +280,7 @@ def generators_of_run(folder: Path, best: bool = False) -> RunGenerators:
     recorded, federation, run_state = newest_state(folder)
     experiment = federation.experiment
     generators = generators_of(federation, run_state)
-    if generators is None and federation.declared.traits.once:
+    if generators is None and federation.declared.traits.one_shot:
         raise SettingError(
             f"{folder} has no generator yet: the run ended before it was made; `fedgen resume` continues it"
         )

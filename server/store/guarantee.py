@@ -12,7 +12,7 @@ from fedgen.basics.json_types import Json, Table
 from fedgen.evaluation.metric_names import MetricName
 
 if TYPE_CHECKING:
-    from fedgen.privacy.ledger import Spent
+    from fedgen.privacy.ledger import PrivacyCost
 
 COMMON, OWN = "model", "own models"
 """The values of a record's `covers`: the global model with all that derives from it, and the clients' models."""
@@ -87,7 +87,7 @@ def total_epsilon(records: Sequence[Record], delta: float, units: Iterable[str])
     return {unit: epsilon if isfinite(epsilon) else None for unit, epsilon in epsilons.items()}
 
 
-def spent_in(*records: Record) -> list[Spent]:
+def spent_in(*records: Record) -> list[PrivacyCost]:
     """Return the releases of these records, merged by kind."""
     from fedgen.privacy.ledger import spent_of  # needs torch
 

@@ -7,28 +7,28 @@ from pathlib import Path
 
 from torch import Tensor
 
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.saved import SavedModel
 from fedgen.server.store.tensor_file import Pieces, save_tensors
 
 
-def write_model(path: Path, agreement: Agreement, row: Tensor, metadata: dict[str, str]) -> None:
+def write_model(path: Path, components: Components, row: Tensor, metadata: dict[str, str]) -> None:
     """Write the merged model of row[d] one tensor at a time, or only the row with `model.save_trained_only`."""
-    model = agreement.learner.model
-    if agreement.method.layout != model.layout:
-        save_tensors(path, agreement.to_state_dict(row), metadata)
-    elif agreement.experiment.model.save_trained_only and _has_frozen_weights(model):
+    model = components.learner.model
+    if components.method.layout != model.layout:
+        save_tensors(path, components.to_state_dict(row), metadata)
+    elif components.experiment.model.save_trained_only and _has_frozen_weights(model):
         save_tensors(path, model.layout.view(row), metadata)
     else:
         state = model.deferred_state(row)
         save_tensors(path, {name: Pieces(t.shape, t.dtype, _compute_lazily(t)) for name, t in state.items()}, metadata)
 
 
-def needs_frozen_weights(agreement: Agreement) -> bool:
+def needs_frozen_weights(components: Components) -> bool:
     """Whether `write_model` reads the frozen weights of a pretrained model from their files."""
-    model = agreement.learner.model
-    is_merged = not agreement.experiment.model.save_trained_only
+    model = components.learner.model
+    is_merged = not components.experiment.model.save_trained_only
     return isinstance(model, SavedModel) and is_merged and _has_frozen_weights(model)
 
 

@@ -17,7 +17,8 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.published_names import is_pretrained
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.files.keys import get
+from fedgen.files.keys import drop, get, put
+from fedgen.old_names import RENAMED_KEYS
 from fedgen.server.store.guarantee import COMMON, OWN, total_epsilon
 
 FORMAT = 2
@@ -62,7 +63,32 @@ def environment(contents: Contents) -> Table:
 
 
 def tables(contents: Contents) -> Table:
-    """Migrate resolved.toml of format 0: move gossip's keys, drop unused ones, and give "features" a test fraction."""
+    """Migrate resolved.toml of any format."""
+    migrated = _tables_of_format_0(contents)
+    for old, new in RENAMED_KEYS.items():
+        if get(migrated, old) is not None and get(migrated, new) is None:
+            migrated = put(drop(migrated, old), new, get(migrated, old))
+    return migrated
+
+
+def study(contents: Any) -> Any:
+    """Migrate study.json, which names settings by their dotted keys in its tables and lists.
+
+    >>> study({"axes": [["gossip.keep"]], "labels": {"gossip.keep.values.0": "none"}})
+    {'axes': [['gossip.self_weight']], 'labels': {'gossip.self_weight.values.0': 'none'}}
+    """
+    if isinstance(contents, Mapping):
+        return {study(key): study(value) for key, value in contents.items()}
+    if isinstance(contents, list):
+        return list(map(study, contents))
+    for old, new in RENAMED_KEYS.items():
+        if isinstance(contents, str) and f"{contents}.".startswith(f"{old}."):
+            return new + contents.removeprefix(old)
+    return contents
+
+
+def _tables_of_format_0(contents: Contents) -> Table:
+    """Move gossip's keys, drop unused ones, and give "features" a test fraction."""
     federation = contents.get("federation")
     if not isinstance(federation, Mapping) or "topology" not in federation:
         return dict(contents)
@@ -235,7 +261,7 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
     import numpy as np  # nothing else of a report needs these two
     import torch
 
-    from fedgen.contracts import Occasion
+    from fedgen.contracts import ReportContext
     from fedgen.geometry.changes import Changes
     from fedgen.ggeur.exhibits import Uploads, exhibits_of
 
@@ -253,5 +279,5 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
     )
     sent = Uploads(*(record[name] for name in ("clients", "upload_bytes", "dense_bytes", "left_out", "privacy")))
     data = SimpleNamespace(classes=tuple(classes), domains=tuple(record["domains"]))
-    occasion = cast(Occasion, SimpleNamespace(dataset=data, members=members))
-    return [{"round": -1, "by": "method", **each.to_json()} for each in exhibits_of(changes, sent, occasion)]
+    context = cast(ReportContext, SimpleNamespace(dataset=data, members=members))
+    return [{"round": -1, "by": "method", **each.to_json()} for each in exhibits_of(changes, sent, context)]

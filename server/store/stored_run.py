@@ -215,7 +215,7 @@ class Index:
 
     @classmethod
     def read(cls, folder: Path) -> Index:
-        contents = read_object(folder / STUDY)
+        contents = old_formats.study(read_object(folder / STUDY))
         if isinstance(contents.get("version"), int) and contents["version"] > VERSION:
             raise SettingError(
                 f"{folder / STUDY} has version {contents['version']}, from a later version of fedgen; this one reads "

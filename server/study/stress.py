@@ -193,7 +193,7 @@ def _check(experiment: Experiment, request: StressRequest) -> None:
         raise SettingError(f"metric: expected NAME, NAME:min or NAME:max, got {request.metric!r}")
     if request.split == "validation" and not experiment.data.validation:
         raise SettingError("scoring on validation data needs a validation set; set data.validation = 0.1")
-    if experiment.apart or not experiment.federation.rounds:
+    if experiment.cross_silo or not experiment.federation.rounds:
         raise SettingError("a stress test needs simulated clients that train for at least one round")
 
 

@@ -19,7 +19,7 @@ from fedgen.attacks.forged import Forged
 from fedgen.attacks.garbage import NUMBERS, WEIGHTS, Garbage
 from fedgen.basics.wire import METADATA, unpack_message
 from fedgen.clients.cohort import Members, Training, train_block
-from fedgen.contracts import Broadcast, Columns, Rows, Update, View
+from fedgen.contracts import AttackContext, Broadcast, Columns, Rows, Update
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -39,12 +39,12 @@ from fedgen.settings.experiment import Experiment
 
 @dataclass(frozen=True)
 class Constant:
-    """slab -> a slab full of one number."""
+    """chunk -> a chunk full of one number."""
 
     value: float
 
-    def __call__(self, slab: Tensor, columns: Columns) -> Tensor:
-        return torch.full_like(slab, self.value)
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return torch.full_like(chunk, self.value)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,9 +54,9 @@ class Rubbish(BaseAttack):
     value: float = nan
     weight: float = 1.0
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         weights = torch.where(view.byzantine, self.weight, view.weights)
-        return rows.map(Replace(view.byzantine, Constant(self.value))), weights, view.memory
+        return updates.map(Replace(view.byzantine, Constant(self.value))), weights, view.memory
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,12 +77,12 @@ GARBAGE = [
 class EveryGarbage(BaseAttack):
     """Client k < 16 sends the k-th kind of GARBAGE."""
 
-    def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         weights = view.weights
         for kind in [*NUMBERS, *WEIGHTS]:
             mine = view.context.clients == GARBAGE.index({"name": "garbage", "kind": kind})
-            rows, weights, _ = Garbage(kind=kind).corrupt(rows, replace(view, byzantine=mine, weights=weights))
-        return rows, weights, view.memory
+            updates, weights, _ = Garbage(kind=kind).corrupt(updates, replace(view, byzantine=mine, weights=weights))
+        return updates, weights, view.memory
 
     def forger(self) -> Callable[[bytes], bytes]:
         return self.forge
@@ -271,8 +271,8 @@ def one_block(experiment: Experiment, *, summed: bool = False, federation: Feder
     method = federation.method
     training = Training(0, Broadcast(method.initial_state(0)["model"], federation.method.layout), summed)
     trained = train_block(federation, training, Members(torch.arange(experiment.data.clients), {}))
-    slabs = [slab.value for slab in trained.slabs]
-    return trained.report, torch.cat(slabs, dim=1) if slabs else trained.total
+    chunks = [chunk.value for chunk in trained.chunks]
+    return trained.report, torch.cat(chunks, dim=1) if chunks else trained.total
 
 
 FORGED = [

@@ -85,8 +85,8 @@ class RowsAlone(Rule):
     def minimum(self, f: int) -> int:
         return 1
 
-    def aggregate(self, rows: Rows, weights: torch.Tensor, context: Context) -> Aggregation:
-        return Aggregation((weights @ rows.collect().double() / weights.sum()).float())
+    def aggregate(self, updates: Rows, weights: torch.Tensor, context: Context) -> Aggregation:
+        return Aggregation((weights @ updates.collect().double() / weights.sum()).float())
 
 
 UPDATES = np.random.default_rng(0).normal(size=(6, 4)).astype(np.float32)

@@ -34,7 +34,7 @@ BASE: dict[str, dict[str, Any]] = {
     "model": {"hidden": [8]},
     "training": {"steps": 1, "batch_size": 8, "block": 5},
     "federation": {"mode": "gossip", "rounds": 4},
-    "gossip": {"keep": 0.25, "topology": {"name": "k_regular", "degree": 4}},
+    "gossip": {"self_weight": 0.25, "topology": {"name": "k_regular", "degree": 4}},
     "runtime": {"backend": "serial", "checkpoint_every": 2},
     "tracking": {"report": False},
 }

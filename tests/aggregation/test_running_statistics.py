@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from fedgen import aggregate, registry
 from fedgen.aggregation.admission import Limits, admission_of
 from fedgen.aggregation.running_statistics import apply_rule, merge_statistics
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.contracts import Context, Rule
 from fedgen.federation import Federation
 from fedgen.parameters import Layout, Tensors
@@ -38,7 +38,7 @@ LAYOUT = Layout(
 
 def rows_of(n: int, seed: int = 0) -> Tensor:
     rows = torch.randn(n, LAYOUT.size, generator=torch.Generator().manual_seed(seed))
-    rows[:, LAYOUT.measured] = rows[:, LAYOUT.measured].abs()
+    rows[:, LAYOUT.statistics_slice] = rows[:, LAYOUT.statistics_slice].abs()
     return rows
 
 
@@ -59,14 +59,14 @@ def rule(request: pytest.FixtureRequest, federation: Federation) -> Rule:
 def test_a_rule_decides_by_parameters_and_keeps_statistics_among_those_sent(rule: Rule) -> None:
     n = rule.minimum(1) + 3
     rows, others, weights = rows_of(n), rows_of(n), torch.ones(n, dtype=torch.float64)
-    others[:, LAYOUT.measured] = 50 * torch.rand(n, 8, generator=torch.Generator().manual_seed(3))
+    others[:, LAYOUT.statistics_slice] = 50 * torch.rand(n, 8, generator=torch.Generator().manual_seed(3))
     one, other = (apply_rule(rule, LocalRows(each, 64), weights, context_of(n, 1, each[0])) for each in (rows, others))
     outside = torch.ones(LAYOUT.size, dtype=torch.bool)
-    outside[LAYOUT.measured] = False
+    outside[LAYOUT.statistics_slice] = False
     assert torch.equal(one.aggregate[outside], other.aggregate[outside])
     assert not torch.equal(one.aggregate, other.aggregate)
     for sent, result in ((rows, one), (others, other)):
-        part, held = result.aggregate[LAYOUT.measured], sent[:, LAYOUT.measured]
+        part, held = result.aggregate[LAYOUT.statistics_slice], sent[:, LAYOUT.statistics_slice]
         assert (part >= held.amin(0) - 1e-5).all()
         between = held[:, :4].var(0, correction=0) if isinstance(rule.linear, bool) else 0  # the law of total variance
         assert (part[:4] <= held[:, :4].amax(0) + 1e-5).all()
@@ -80,13 +80,13 @@ def test_statistics_get_the_median_unless_they_follow_the_coefficients(rule: Rul
     result = apply_rule(rule, LocalRows(rows, 64), weights, replace(context_of(n, 1, rows[0]), robust=robust))
     if getattr(rule, "merges_statistics", False):
         return
-    sent = rows[:, LAYOUT.measured]
+    sent = rows[:, LAYOUT.statistics_slice]
     if result.coefficients is None or (robust and not rule.linear):
         expected = torch.from_numpy(np.median(sent.numpy(), axis=0))
     else:
         shares = result.coefficients.clamp_min(0)
         expected = (shares / shares.sum() @ sent.double()).float()
-    torch.testing.assert_close(result.aggregate[LAYOUT.measured], expected)
+    torch.testing.assert_close(result.aggregate[LAYOUT.statistics_slice], expected)
 
 
 def test_statistics_in_slices_at_the_workers_give_the_bits_of_local_rows(
@@ -94,7 +94,7 @@ def test_statistics_in_slices_at_the_workers_give_the_bits_of_local_rows(
 ) -> None:
     n = rule.minimum(1) + 3
     rows, weights = rows_of(n), torch.ones(n, dtype=torch.float64)
-    parts = tuple((Held(rows[:, columns].contiguous()),) for columns in columns_of(LAYOUT.size, 64))
+    parts = tuple((RemoteRef(rows[:, columns].contiguous()),) for columns in columns_of(LAYOUT.size, 64))
     sliced = SlicedRows(SerialPool(federation, Interrupt()), parts, LAYOUT.size, 64)
     here, there = (apply_rule(rule, each, weights, context_of(n, 1, rows[0])) for each in (LocalRows(rows, 64), sliced))
     assert fingerprint(here) == fingerprint(there)
@@ -125,7 +125,7 @@ SOUND = [0.0, 0.0, 0.0, 0.0, 1.0, 1.0, 1.0, 1.0]
 def test_statistics_are_judged_by_themselves(place: int, value: float, reason: str) -> None:
     """As the module would hold them, not as differences; the length of a row is of the rest."""
     reference = torch.zeros(LAYOUT.size)
-    reference[LAYOUT.measured] = torch.tensor(SOUND)
+    reference[LAYOUT.statistics_slice] = torch.tensor(SOUND)
     rows = torch.zeros(3, LAYOUT.size)
     rows[1, place] = value
     admission = admission_of(LocalRows(rows, 64), torch.ones(3).double(), reference, LAYOUT, Limits(1.0, 1e3))
@@ -135,7 +135,7 @@ def test_statistics_are_judged_by_themselves(place: int, value: float, reason: s
 
 def test_statistics_within_their_limit_are_no_part_of_the_length() -> None:
     rows = torch.zeros(1, LAYOUT.size)
-    rows[0, LAYOUT.measured] = 900.0
+    rows[0, LAYOUT.statistics_slice] = 900.0
     assert admission_of(
         LocalRows(rows), torch.ones(1).double(), torch.zeros(LAYOUT.size), LAYOUT, Limits(1.0, 1e3)
     ).mask.all()
@@ -369,10 +369,10 @@ def test_what_training_changes_stays_with_its_client_through_checkpoints(run_in:
 def test_a_layout_says_what_is_a_statistic() -> None:
     layout = replace(LAYOUT)
     assert layout.statistics == {"running_mean", "running_var"}
-    assert (layout.parameters, layout.measured) == (slice(0, 60), slice(60, 68))
+    assert (layout.parameters, layout.statistics_slice) == (slice(0, 60), slice(60, 68))
     assert layout.variances == ["running_var"]
     assert layout.weights == ["weight"]
-    assert Layout({"weight": (2,)}).measured == slice(2, 2)
+    assert Layout({"weight": (2,)}).statistics_slice == slice(2, 2)
 
 
 @pytest.mark.parametrize("rule", ["krum", "median", "flag", "mean"])

@@ -23,7 +23,7 @@ from fedgen.attacks.mimic import Mimic
 from fedgen.attacks.noise import Gaussian, Uniform
 from fedgen.attacks.omniscient import LEAST, MOST, POINTS, maximum
 from fedgen.attacks.veiled import Veiled
-from fedgen.contracts import Block, Context, Rule, SlabFunction, View
+from fedgen.contracts import AttackContext, Block, ChunkFunction, Context, Rule
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
@@ -33,7 +33,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
 
-def view_of(n: int, d: int, attackers: list[int], rule: Rule | None = None, round: int = 0) -> View:
+def view_of(n: int, d: int, attackers: list[int], rule: Rule | None = None, round: int = 0) -> AttackContext:
     byzantine = torch.zeros(n, dtype=torch.bool)
     byzantine[attackers] = True
     context = Context(
@@ -45,7 +45,7 @@ def view_of(n: int, d: int, attackers: list[int], rule: Rule | None = None, roun
         streams=Streams(0),
         root=torch.ones(d),
     )
-    return View(byzantine, torch.ones(n, dtype=torch.float64), context, rule or Mean())
+    return AttackContext(byzantine, torch.ones(n, dtype=torch.float64), context, rule or Mean())
 
 
 def rows_of(n: int, d: int, seed: int = 0) -> Tensor:
@@ -319,7 +319,7 @@ def test_a_search_reads_the_rows_once_where_inner_products_decide(federation: Fe
             reads.append("collect")
             return super().collect()
 
-        def map(self, function: SlabFunction) -> LocalRows:
+        def map(self, function: ChunkFunction) -> LocalRows:
             return Counted(self.data, self.slice, (*self.functions, function))
 
     view = view_of(9, 50, [1, 2], wrapped("mean", federation))

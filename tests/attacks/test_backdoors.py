@@ -19,7 +19,7 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.constrained_backdoor import ConstrainedBackdoor
 from fedgen.attacks.poisoned_fl import PoisonedFL
 from fedgen.attacks.projected_backdoor import Neurotoxin, ProjectedBackdoor
-from fedgen.contracts import Context, View
+from fedgen.contracts import AttackContext, Context
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
@@ -36,7 +36,9 @@ def rows_of(d=400, seed=0):
 
 
 def view_of(rows, rule=None, **context):
-    return View(BYZANTINE, torch.ones(10, dtype=torch.float64), Context.of_rows(rows, 3, **context), rule or Mean())
+    return AttackContext(
+        BYZANTINE, torch.ones(10, dtype=torch.float64), Context.of_rows(rows, 3, **context), rule or Mean()
+    )
 
 
 def sent(attack, rows, view=None):

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen import Experiment, Result, registry, resume, run
 from fedgen.clients.merging import Delivery, Memories, Merge, Receivers, attacked_inboxes, merge_peers
 from fedgen.clients.peers import Mail, Messages, observe
-from fedgen.contracts import Context, View
+from fedgen.contracts import AttackContext, Context
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
@@ -50,13 +50,15 @@ def models(federation: Federation) -> tuple[Tensor, Tensor]:
     return own, torch.linspace(1, 2, PEERS, dtype=torch.float64)
 
 
-def inbox_of(federation: Federation, receiver: int, own: Tensor, weights: Tensor) -> tuple[Tensor, Tensor, View]:
+def inbox_of(
+    federation: Federation, receiver: int, own: Tensor, weights: Tensor
+) -> tuple[Tensor, Tensor, AttackContext]:
     """(senders, rows, view) of one attacked inbox, straight from the definition."""
     senders = torch.from_numpy(federation.network.graph(0).inbox(receiver))
     layout = federation.method.layout
     context = Context(own[receiver], layout, senders, 1, streams=federation.streams, share=0.5)
     byzantine = torch.isin(senders, torch.tensor(ATTACKERS))
-    view = View(byzantine, weights[senders], context, federation.rule, receiver=receiver)
+    view = AttackContext(byzantine, weights[senders], context, federation.rule, receiver=receiver)
     return senders, own[senders] - own[receiver], view
 
 

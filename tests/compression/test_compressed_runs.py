@@ -90,9 +90,9 @@ class Watching(Mean):
     def batched(self) -> None:
         return None
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        self.seen.append((context, rows.collect().clone()))
-        return super().aggregate(rows, weights, context)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        self.seen.append((context, updates.collect().clone()))
+        return super().aggregate(updates, weights, context)
 
 
 @pytest.fixture

@@ -147,7 +147,7 @@ def test_a_channel_sends_statistics_whole_and_hides_no_overflow(name: str) -> No
     rows = vector(3 * sent.size).view(3, -1)
     rows[1, 7], rows[2] = torch.nan, 3e38
     received = channel.send(rows, torch.arange(3), 0)
-    assert torch.equal(received.rows[0, model.measured], rows[0, model.measured])
+    assert torch.equal(received.rows[0, model.statistics_slice], rows[0, model.statistics_slice])
     assert received.rows[1].isnan().all()
     assert not received.rows[2].norm() < 1e30
     length = 4 + 12 + 4 + 2 * passed(compressor, vector())[1]

@@ -23,10 +23,10 @@ from fedgen import registry
 from fedgen.aggregation.admission import WEIGHT_LIMIT, AsSent, check_update
 from fedgen.aggregation.mean import Mean
 from fedgen.attacks.garbage import Garbage
-from fedgen.basics.leaves import Held
-from fedgen.contracts import Aggregation, Attack, Block, Context, Derived, Inbox, Method, Rule, Samples, View
+from fedgen.basics.leaves import RemoteRef
+from fedgen.contracts import Aggregation, Attack, AttackContext, Block, Context, Derived, Inbox, Method, Rule, Samples
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.method import Exam
+from fedgen.contracts.method import EvalData
 from fedgen.contracts.targets import IGNORED, KINDS, Targets
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
@@ -69,9 +69,9 @@ LAYERED = ("fedbn", "fedrep")
 
 def home_of(method: str, request: pytest.FixtureRequest) -> Federation:
     """A federation whose model is of the kind that the method trains."""
-    if registry.find("method", method).traits.once:
+    if registry.find("method", method).traits.one_shot:
         return request.getfixturevalue("table_federation")  # type: ignore[no-any-return]
-    if registry.find("method", method).traits.in_turns:
+    if registry.find("method", method).traits.alternating:
         return request.getfixturevalue("gan_federation")  # type: ignore[no-any-return]
     return request.getfixturevalue("layered_federation" if method in LAYERED else "federation")  # type: ignore[no-any-return]
 
@@ -327,7 +327,7 @@ def test_rows_in_slices_at_the_workers_give_the_bits_of_local_rows(
         n = rule.minimum(1) + 5
         rows, weights, context = rows_of(n), weights_of(n), context_of(n, 1)
         parts = tuple(
-            tuple(map(Held, rows[:, columns].contiguous().split([*blocks, n - sum(blocks)])))
+            tuple(map(RemoteRef, rows[:, columns].contiguous().split([*blocks, n - sum(blocks)])))
             for columns in columns_of(COLUMNS, 64)
         )
         sliced = SlicedRows(SerialPool(federation, Interrupt()), parts, COLUMNS, 64)
@@ -464,14 +464,14 @@ def masked(clients: list[int], n: int = 6) -> Tensor:
     return mask
 
 
-def view_of(byzantine: Tensor, dtype: torch.dtype = torch.float32) -> View:
+def view_of(byzantine: Tensor, dtype: torch.dtype = torch.float32) -> AttackContext:
     n = len(byzantine)
     layout, clients = context_of(n, 1, dtype).layout, torch.arange(10, 10 + n)
     context = Context(torch.ones(COLUMNS), layout, clients, f=1, round=2, streams=Streams(0))
-    return View(byzantine, weights_of(n), context, Mean())
+    return AttackContext(byzantine, weights_of(n), context, Mean())
 
 
-def sub_view(view: View, positions: Tensor) -> View:
+def sub_view(view: AttackContext, positions: Tensor) -> AttackContext:
     """What the same attack knows in a block of some of the clients."""
     context = replace(view.context, clients=view.context.clients[positions])
     return replace(view, byzantine=view.byzantine[positions], weights=view.weights[positions], context=context)
@@ -638,9 +638,9 @@ def method_name(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     if name.split()[-1].startswith("flower"):
         pytest.skip("it needs an app; tests/methods/test_flower_clients.py has some")
-    if registry.find("method", name.split()[-1]).traits.once:
+    if registry.find("method", name.split()[-1]).traits.one_shot:
         pytest.skip("it has no rounds; tests/tables/synthetic/test_marginals.py plays its exchanges")
-    if name.startswith("ggeur ") and registry.find("method", name.split()[-1]).traits.in_turns:
+    if name.startswith("ggeur ") and registry.find("method", name.split()[-1]).traits.alternating:
         pytest.skip("ggeur begins with a linear head; test_fedsyn.py augments features that a generator learns")
     if name.startswith("worker_momentum ") and not registry.declared_class("method", name.split()[-1]).traits.gradients:
         pytest.skip("it averages changes of weights, and refuses methods that send none")
@@ -703,7 +703,7 @@ def test_client_updates_are_what_the_broadcast_expects(
         broadcast = method.broadcast(state, round)
         sent = fingerprint(broadcast)
         update = method.client_update(broadcast, block)
-        check_update(update, broadcast.expects, 3)
+        check_update(update, broadcast.reply_layout, 3)
         assert update.weights.dtype == torch.float64
         assert update.rows.isfinite().all()
         assert all(len(value) == 3 for value in (*update.client_state.values(), *update.metrics.values()))
@@ -727,8 +727,8 @@ def test_server_updates_keep_the_form_of_the_state_and_change_nothing(
     method: Method, home: Federation, fingerprint: Fingerprint
 ) -> None:
     state, clients, weights = method.initial_state(0), torch.tensor([1, 4, 7]), weights_of(3)
-    expects = method.broadcast(state, 0).expects
-    row = torch.randn(expects.size, generator=torch.Generator().manual_seed(0)).to(expects.dtype)
+    reply_layout = method.broadcast(state, 0).reply_layout
+    row = torch.randn(reply_layout.size, generator=torch.Generator().manual_seed(0)).to(reply_layout.dtype)
     inbox = inbox_of(clients, weights, row)
     before = fingerprint([state, row])
     updated = method.server_update(state, inbox, 0)
@@ -747,7 +747,7 @@ def test_one_server_and_many_holders_run_the_same_code(method: Method, fingerpri
     clients, weights, generator = torch.tensor([1, 4, 7]), weights_of(3), torch.Generator().manual_seed(0)
     states = [method.initial_state(replica) for replica in range(3)]
     stacked = {name: torch.stack([state[name] for state in states]) for name in states[0]}
-    rows = torch.randn(3, method.broadcast(states[0], 0).expects.size, generator=generator)
+    rows = torch.randn(3, method.broadcast(states[0], 0).reply_layout.size, generator=generator)
     for round in (0, 1):
         pairs = zip(states, rows, strict=True)
         states = [method.server_update(state, inbox_of(clients, weights, row), round) for state, row in pairs]
@@ -761,7 +761,7 @@ def test_a_state_is_evaluated_by_loss_and_metrics(method: Method, home: Federati
     state, x, y = method.initial_state(0), home.dataset.test_x[:20], home.dataset.test_y[:20]
     before = fingerprint([state, x, y])
     measured = method.evaluate(state, x, y)
-    assert set(measured) >= ({"loss", *home.learner.model.metrics} if method.assessment() is None else set())
+    assert set(measured) >= ({"loss", *home.learner.model.metrics} if method.state_evaluator() is None else set())
     assert all(value.shape == (20,) and value.isfinite().all() for value in measured.values())
     assert fingerprint(method.evaluate(state, x, y)) == fingerprint(measured)
     assert fingerprint([state, x, y]) == before
@@ -771,18 +771,18 @@ def test_a_state_is_evaluated_by_loss_and_metrics(method: Method, home: Federati
 def test_a_state_that_is_no_mean_over_samples_is_assessed(
     method: Method, home: Federation, fingerprint: Fingerprint
 ) -> None:
-    assessment = method.assessment()
-    if assessment is None:
+    evaluator = method.state_evaluator()
+    if evaluator is None:
         pytest.skip("it evaluates means over samples")
     state = method.initial_state(0)
     x, y = home.dataset.test_x[:40], home.dataset.test_y[:40]
-    exam = Exam(home.dataset.x[:200], home.dataset.y[:200], x, y)
-    before = fingerprint([state, exam])
-    judged = assessment.judge(state, exam)
-    assert judged.keys() >= assessment.lower_is_better.keys()
+    eval_data = EvalData(home.dataset.x[:200], home.dataset.y[:200], x, y)
+    before = fingerprint([state, eval_data])
+    judged = evaluator.judge(state, eval_data)
+    assert judged.keys() >= evaluator.lower_is_better.keys()
     assert all(isinstance(value, float) for value in judged.values())
-    assert dict(assessment.judge(state, exam)) == pytest.approx(dict(judged), rel=0, abs=0, nan_ok=True)
-    assert fingerprint([state, exam]) == before
+    assert dict(evaluator.judge(state, eval_data)) == pytest.approx(dict(judged), rel=0, abs=0, nan_ok=True)
+    assert fingerprint([state, eval_data]) == before
 
 
 # Optimisers and engines; tests/training/test_training.py compares engines over random shapes.
@@ -888,7 +888,7 @@ def test_a_model_begins_from_the_seed_and_is_evaluated_row_by_row(
 
 def outputs_and_targets(part: Any, samples: int) -> tuple[Tensor, Tensor]:
     """Four outputs a sample, of tokens for each of three places, and targets of the kind that the part is made for."""
-    kind, generator = part.takes[0], torch.Generator().manual_seed(1)
+    kind, generator = part.target_types[0], torch.Generator().manual_seed(1)
     numbers = torch.randn(samples, 4, generator=generator)
     if kind == "tokens":
         tokens = torch.arange(3 * samples).view(samples, 3) % 4
@@ -910,17 +910,17 @@ def test_losses_and_metrics_say_what_they_take_and_which_way_is_better(kind: str
     part = measure_of(kind, name)
     outputs, targets = outputs_and_targets(part, 5)
     best = targets.clone()
-    if part.takes[0] in ("classes", "tokens"):
+    if part.target_types[0] in ("classes", "tokens"):
         best = torch.nn.functional.one_hot(targets.clamp_min(0), 4).float()
-    if part.takes[0] != "numbers":
+    if part.target_types[0] != "numbers":
         best = 20 * (best - 0.5)
-    if part.takes[0] == "labels" and kind == "loss":
+    if part.target_types[0] == "labels" and kind == "loss":
         assert part(best, targets).max() < 1e-3
     sign = 1 if part.lower_is_better else -1
     assert sign * finish_metric(part, part(best, targets).double()) < sign * finish_metric(
         part, part(outputs, targets).double()
     )
-    assert set(part.takes) <= set(KINDS)
+    assert set(part.target_types) <= set(KINDS)
     assert part.lower_is_better or kind == "metric"
 
 

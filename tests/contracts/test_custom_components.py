@@ -519,7 +519,7 @@ class Cut:
         return Dataset("cut", x, y, x, y, classes=("a", "b"))
 
 class Numbered:
-    takes = ("numbers",)
+    target_types = ("numbers",)
     def split(self, labels, clients, generator): ...
 
 class Wide:
@@ -535,7 +535,7 @@ made = Wide()
 
 def function(outputs, targets):
     return (outputs.argmax(-1) == targets).double()
-function.takes = ("labels",)
+function.target_types = ("labels",)
 """
 
 

@@ -56,7 +56,7 @@ def tables_of(method):
         return {"model": {"name": "logistic"}, "training": {"wrappers": [{"name": "ggeur", "target": 20}]}}
     if method in registry.members("wrapper"):
         return {"model": BATCH_NORM, "training": {"wrappers": [method]}}
-    if registry.declared_class("method", method).traits.in_turns:
+    if registry.declared_class("method", method).traits.alternating:
         return {"model": GAN, "training": {"method": {"name": method, "classifiers": [], "judged": 20}}}
     if method == "flower":
         training = {"method": {"name": method, "app": "flower_client:app"}, "steps": None, "batch_size": 32}
@@ -68,8 +68,10 @@ def fields_of(federation):
     """Return the weight, the first tensor of each kind in a round's message, and every tensor of a setup message."""
     method = federation.method
     state = method.initial_state(0)
-    layout = federation.sent_layout(method.broadcast(state, 0).expects)
-    setup = [name for round in range(-method.setup_rounds, 0) for name in method.broadcast(state, round).expects.shapes]
+    layout = federation.sent_layout(method.broadcast(state, 0).reply_layout)
+    setup = [
+        name for round in range(-method.setup_rounds, 0) for name in method.broadcast(state, round).reply_layout.shapes
+    ]
     return list(
         dict.fromkeys([WEIGHT, next(iter(layout.shapes)), *sorted(layout.statistics), *layout.appended, *setup])
     )
@@ -201,7 +203,7 @@ def test_the_robust_form_of_a_method_equals_the_published_one_under_the_mean(met
 def test_the_rules_error_does_not_accumulate_in_the_control_variate(tiny):
     method = Federation(tiny(training={"method": "scaffold"}, aggregation={"rule": "median"})).method
     state = method.initial_state(0)
-    everyone, biased = torch.arange(12), torch.ones(method.broadcast(state, 0).expects.size)
+    everyone, biased = torch.arange(12), torch.ones(method.broadcast(state, 0).reply_layout.size)
     for round in range(5):
         aggregation = Median()(biased[None])
         inbox = Inbox(everyone, torch.ones(12).double(), None, lambda aggregation=aggregation: aggregation)

@@ -18,7 +18,7 @@ from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.mean import Mean
 from fedgen.attacks.base import Distort, Scaled
 from fedgen.attacks.sign_flip import SignFlip
-from fedgen.contracts import Aggregation, Context, Facts, View
+from fedgen.contracts import Aggregation, AttackContext, Context, RunInfo
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.server.run.start import Result, run
@@ -153,25 +153,25 @@ def test_a_view_can_be_made_and_changed_as_it_was() -> None:
     byzantine, weights, clients = torch.tensor([True, False]), torch.ones(2), torch.arange(2)
     layout = Layout({"row": (3,)})
     context = Context(torch.zeros(3), layout, clients, 1, {"seen": weights}, 4, streams)
-    with pytest.warns(FutureWarning, match=r"View with its old arguments is now View\(byzantine, "):
-        view = View(
+    with pytest.warns(FutureWarning, match=r"AttackContext with its old arguments is now AttackContext\(byzantine, "):
+        view = AttackContext(
             byzantine, clients, weights, 4, streams, context.reference, Mean(), 1, rule_memory={"seen": weights},
             layout=layout,
         )  # fmt: skip
-    assert vars(view).keys() == vars(View(byzantine, weights, context, view.rule)).keys()
+    assert vars(view).keys() == vars(AttackContext(byzantine, weights, context, view.rule)).keys()
     assert (view.byzantine is byzantine, view.weights is weights) == (True, True)
     assert all(getattr(view.context, name) is value for name, value in vars(context).items() if name != "memory")
     assert view.context.memory["seen"] is weights
-    with pytest.warns(FutureWarning, match=r"View with its old arguments is now View\(byzantine, "):
+    with pytest.warns(FutureWarning, match=r"AttackContext with its old arguments is now AttackContext\(byzantine, "):
         assert replace(view, f=2).context.f == 2
-    with pytest.warns(FutureWarning, match=r"View\.f is now context\.f"):
+    with pytest.warns(FutureWarning, match=r"AttackContext\.f is now context\.f"):
         assert view.f == 1
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
 def test_facts_can_be_made_as_they_were(federation: Federation) -> None:
     learner = federation.learner
-    facts = Facts(12, (64,), 10, learner.model, learner.trainer, learner.server_optimizer, federation.streams)
+    facts = RunInfo(12, (64,), 10, learner.model, learner.trainer, learner.server_optimizer, federation.streams)
     assert (facts.classes, facts.targets.classes, facts.clients) == (10, 10, 12)
     assert facts.model.layout == learner.model.layout
     row = learner.model.initial(federation.streams, 0)

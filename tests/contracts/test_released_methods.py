@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from fedgen import registry
-from fedgen.contracts import Assessment, Method, Traits
+from fedgen.contracts import Evaluator, Method, Traits
 from fedgen.federation import Federation
 from fedgen.fedsyn.method import FedSyn
 from fedgen.generative.sampling import Generators
@@ -47,8 +47,8 @@ class Early(LocalSgd):
         yield from super().replayed(state, log, last)
         yield len(log), state
 
-    def assessment(self) -> Assessment:
-        return Assessment(lambda state, exam: {"own": 1.0}, {"own": True})
+    def assessment(self) -> Evaluator:
+        return Evaluator(lambda state, exam: {"own": 1.0}, {"own": True})
 
     def generators(self, state: Tensors, client_state: Tensors) -> Generators | None:
         return GENERATORS
@@ -65,6 +65,7 @@ def own(name: str) -> str:
     return f"{__name__}:{name}"
 
 
+@pytest.mark.filterwarnings("ignore:Traits:FutureWarning")
 def test_what_a_method_declared_are_its_traits() -> None:
     expected = Traits(replicated=True, running_mean="average", suggested={"steps": 3})
     assert registry.declared_class("method", own("Early")).traits == expected
@@ -98,7 +99,7 @@ def test_the_old_names_can_be_called(tiny: Callable[..., Experiment]) -> None:
         assert list(method.replayed({}, b"", None)) == []
     with pytest.warns(FutureWarning, match=r"Method\.generators is now"):
         assert method.generators({}, {}) is None
-    with pytest.warns(FutureWarning, match=r"LocalSgd\.unused is now idle"):
+    with pytest.warns(FutureWarning, match=r"LocalSgd\.unused is now ignored_settings"):
         assert method.unused == {}
 
 

@@ -1,4 +1,4 @@
-"""An extra loss term, aggregation per group and the server's state in own_models, with the examples that use them."""
+"""An extra loss term, aggregation per group and the server's state in personalised models, with their examples."""
 
 from dataclasses import replace
 

@@ -21,7 +21,7 @@ from hypothesis.extra import numpy as arrays
 from paths import ROOT
 
 from fedgen import Experiment, load_experiment, resume, run
-from fedgen.exhibits import KINDS, Curve, Curves, Exhibit, Heatmap, Images, Points, Table, Text, read
+from fedgen.exhibits import KINDS, Curve, Curves, Heatmap, Images, Points, ReportItem, Table, Text, read
 from fedgen.server.drawing.page import TEMPLATES
 from fedgen.server.report.exhibits import Shown, draw_exhibit, sections
 from fedgen.server.report.page import write_report
@@ -30,7 +30,7 @@ from fedgen.server.store.journal import read_lines
 
 UserModule = Callable[[str, str], Path]
 
-SAMPLES: list[Exhibit] = [
+SAMPLES: list[ReportItem] = [
     Text("words", "Words", "One.\n\nTwo."),
     Table("table", "Cells", ("name", "amount"), (("a", 1), ("b", 2.5), ("c", None)), folded=True, section="Own"),
     Curves("curves", "Lines", (Curve("a", [0, 1, 2], [3, float("nan"), 5]), Curve("a", [0, 2], [1, 1], True))),  # type: ignore[arg-type]
@@ -43,13 +43,13 @@ SAMPLES: list[Exhibit] = [
 ]
 
 
-def values(exhibit: Exhibit) -> dict[str, Any]:
+def values(exhibit: ReportItem) -> dict[str, Any]:
     """Fields as plain lists, NaN as a word, so that they compare."""
     return {each.name: repr(exhibit.to_json()[each.name]) for each in fields(exhibit)}
 
 
 @pytest.mark.parametrize("exhibit", SAMPLES, ids=lambda exhibit: exhibit.name)
-def test_an_exhibit_comes_back_from_strict_json(exhibit: Exhibit) -> None:
+def test_an_exhibit_comes_back_from_strict_json(exhibit: ReportItem) -> None:
     text = json.dumps(exhibit.to_json(), allow_nan=False)
     again = read(json.loads(text))
     assert type(again) is type(exhibit)
@@ -81,7 +81,7 @@ def test_any_pixels_survive(images: Any) -> None:
     assert np.array_equal(again.images, images)
 
 
-WRONG: list[tuple[Callable[[], Exhibit], str]] = [
+WRONG: list[tuple[Callable[[], ReportItem], str]] = [
     (lambda: Text("", "T", "x"), "name must not be empty"),
     (lambda: Text("t", "T", 3), "text must be a text"),  # type: ignore[arg-type]
     (lambda: Table("t", "T", ("a",), (("x", "y"),)), "every row must have 1 cells"),
@@ -103,7 +103,7 @@ WRONG: list[tuple[Callable[[], Exhibit], str]] = [
 
 
 @pytest.mark.parametrize(("make", "told"), WRONG, ids=[told for _, told in WRONG])
-def test_data_of_another_form_are_named(make: Callable[[], Exhibit], told: str) -> None:
+def test_data_of_another_form_are_named(make: Callable[[], ReportItem], told: str) -> None:
     with pytest.raises(ValueError, match=told):
         make()
 
@@ -130,7 +130,7 @@ DRAWN = [exhibit for exhibit in SAMPLES if not isinstance(exhibit, Text | Table)
 
 
 @pytest.mark.parametrize("exhibit", DRAWN, ids=lambda exhibit: exhibit.name)
-def test_a_picture_is_svg_and_the_same_again(exhibit: Exhibit) -> None:
+def test_a_picture_is_svg_and_the_same_again(exhibit: ReportItem) -> None:
     drawn, again = (draw_exhibit(each) for each in (exhibit, read(exhibit.to_json())))
     assert drawn
     assert again
@@ -162,34 +162,34 @@ from fedgen.methods.sgd import LocalSgd
 
 @dataclass(frozen=True, kw_only=True)
 class Shown(LocalSgd):
-    def exhibits(self, state, occasion):
-        held = occasion.block(torch.tensor([1]))
+    def exhibits(self, state, context):
+        held = context.block(torch.tensor([1]))
         return [
             Images("looks", "What it looks for", torch.rand(3, 8, 8)),
-            Text("words", "Words", f"{occasion.members} {occasion.round} {occasion.last} {int(held.counts)} <b>"),
+            Text("words", "Words", f"{context.members} {context.round} {context.last} {int(held.counts)} <b>"),
             Table("digits", "Digits", ["digit", "count"], [["zero", 3], ["one", None]]),
         ]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rule(Mean):
-    def exhibits(self, memory, occasion):
-        return (Heatmap("accuracy", "A map", {"": [[occasion.round, 2.0]]}),)
+    def exhibits(self, memory, context):
+        return (Heatmap("accuracy", "A map", {"": [[context.round, 2.0]]}),)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Attack(BaseAttack):
-    def exhibits(self, memory, occasion):
+    def exhibits(self, memory, context):
         return [Curves("c", "Lines", [Curve("a", [0, 1], [1, 2])]), "no exhibit", Text("t", "T", "fine")]
 
 
 class Raising(LocalSgd):
-    def exhibits(self, state, occasion):
+    def exhibits(self, state, context):
         raise KeyError("weights")
 
 
 class Nothing(LocalSgd):
-    def exhibits(self, state, occasion):
+    def exhibits(self, state, context):
         return {"a": 1}
 
 
@@ -203,7 +203,7 @@ class Plain:
     linear = True
     def minimum(self, f): return 1
     def aggregate(self, rows, weights, context): return Mean().aggregate(rows, weights, context)
-    def exhibits(self, memory, occasion): return [Text("plain", "P", "derived from nothing")]
+    def exhibits(self, memory, context): return [Text("plain", "P", "derived from nothing")]
 '''
 RUN = {"federation": {"rounds": 4, "evaluate_every": 2}, "tracking": {"report": True}}
 
@@ -274,7 +274,7 @@ def test_exhibits_that_cannot_be_called_are_named_before_the_run(own: None, tiny
     from fedgen.errors import SettingError
     from fedgen.federation import Federation
 
-    with pytest.raises(SettingError, match=r"has 'exhibits' that does not take \(state, occasion\)"):
+    with pytest.raises(SettingError, match=r"has 'exhibits' that does not take \(state, context\)"):
         Federation(tiny(training={"method": "own:Misspelt"}))
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from fedgen.basics.leaves import Held, Leaf, extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.leaves import Leaf, RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 
@@ -67,7 +67,7 @@ def test_classes_and_other_objects_are_left_alone() -> None:
     assert with_leaves(record, int, lambda leaf: -leaf) is record
 
 
-def double(federation: Federation, shared: Outer, item: Held[Tensor]) -> Tensor:
+def double(federation: Federation, shared: Outer, item: RemoteRef[Tensor]) -> Tensor:
     return shared.several[0] * item.value
 
 
@@ -120,4 +120,4 @@ def plain(federation: Federation, shared: Outer, item: int) -> Outer:
 
 
 def kept(federation: Federation, shared: Outer, item: int) -> Outer:
-    return Outer(shared.inner, [Held(shared.several[0] * item)], item)
+    return Outer(shared.inner, [RemoteRef(shared.several[0] * item)], item)

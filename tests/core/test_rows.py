@@ -13,8 +13,8 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.aggregation.mean import Mean
-from fedgen.basics.leaves import Held
-from fedgen.contracts import Columns, Context, Rows, View
+from fedgen.basics.leaves import RemoteRef
+from fedgen.contracts import AttackContext, Columns, Context, Rows
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.rows import AddedRows, Combine, LocalRows, Select, columns_of, total
@@ -35,9 +35,9 @@ def matrix(n: int, d: int, dtype: torch.dtype = torch.float32, seed: int = 0) ->
 def sliced(federation: Federation, data: Tensor, width: int, blocks: list[int]) -> SlicedRows:
     """The rows as workers hold them after a round, `blocks` rows a block."""
     columns = columns_of(data.shape[1], width)
-    slabs = [[Held(part[:, each].contiguous()) for part in data.split(blocks)] for each in columns]
+    chunks = [[RemoteRef(part[:, each].contiguous()) for part in data.split(blocks)] for each in columns]
     pool = SerialPool(federation, Interrupt())
-    return SlicedRows(pool, tuple(map(tuple, slabs)), data.shape[1], width)
+    return SlicedRows(pool, tuple(map(tuple, chunks)), data.shape[1], width)
 
 
 def cut(n: int, data: st.DataObject) -> list[int]:
@@ -46,9 +46,9 @@ def cut(n: int, data: st.DataObject) -> list[int]:
     return [after - before for before, after in zip([0, *edges], [*edges, n], strict=True)]
 
 
-def weighted(slab: Tensor, columns: Columns) -> Tensor:
+def weighted(chunk: Tensor, columns: Columns) -> Tensor:
     """A function that needs its columns: column j times j + 1."""
-    return slab * torch.arange(columns.start + 1, columns.stop + 1, dtype=slab.dtype)
+    return chunk * torch.arange(columns.start + 1, columns.stop + 1, dtype=chunk.dtype)
 
 
 def same_bits(first: Tensor, second: Tensor) -> bool:
@@ -98,7 +98,7 @@ def test_maps_are_what_plain_torch_says(n: int, d: int, width: int, dtype: torch
 
 def test_a_map_waits_until_its_result_is_asked_for() -> None:
     calls = []
-    rows = LocalRows(torch.ones(2, 100), 64).map(lambda slab, columns: calls.append(columns) or slab)
+    rows = LocalRows(torch.ones(2, 100), 64).map(lambda chunk, columns: calls.append(columns) or chunk)
     assert calls == []
     rows.collect()
     assert calls == [slice(0, 64), slice(64, 100)]
@@ -170,7 +170,7 @@ def test_every_omniscient_attack_gives_the_same_bits_in_slices(
     data, byzantine = matrix(7, 200), torch.zeros(7, dtype=torch.bool)
     byzantine[attackers] = True
     context = Context(torch.zeros(200), Layout({"row": (200,)}), torch.arange(7), 1, streams=Streams(0))
-    view = View(byzantine, torch.ones(7, dtype=torch.float64), context, Mean())
+    view = AttackContext(byzantine, torch.ones(7, dtype=torch.float64), context, Mean())
 
     def sent(rows: Rows) -> tuple[Tensor, Tensor, Any]:
         lies, weights, memory = attack.corrupt(rows, view)

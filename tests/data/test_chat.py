@@ -273,7 +273,7 @@ def test_dp_sgd_gets_the_gradient_of_each_samples_mean_loss(name: str, folder: P
     federation = Federation(private)
     model, x, y = federation.learner.model, federation.dataset.x, federation.dataset.y
     row = model.row_of(model.module).requires_grad_()
-    found, _ = of_samples(model, model.goals[0])(row.detach()[None], x[None], y[None], torch.empty(1, len(x), 0))
+    found, _ = of_samples(model, model.objectives[0])(row.detach()[None], x[None], y[None], torch.empty(1, len(x), 0))
     for gradient, logits, targets in zip(found[0], model.forward(model.layout.view(row), x), y, strict=True):
         (expected,) = torch.autograd.grad(torch.nn.functional.cross_entropy(logits, targets), row, retain_graph=True)
         torch.testing.assert_close(gradient, expected, atol=1e-4, rtol=1e-3)

@@ -121,7 +121,7 @@ def test_a_worker_takes_the_coordinators_scan_and_checks_what_it_reads(
     opened.clear()
     worker = Worker()
     try:
-        assert worker.start(setup_of(there, (), True, federation.findings)).introduction == expected
+        assert worker.start(setup_of(there, (), True, federation.probe)).introduction == expected
     finally:
         measurements.GIVEN.clear()
     assert len(opened) < IMAGES / 2

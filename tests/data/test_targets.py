@@ -23,7 +23,7 @@ from fedgen.data.partition import Partition, Quantiles
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure
 from fedgen.federation import Federation
-from fedgen.federation.division import Holdings
+from fedgen.federation.client_split import Holdings
 from fedgen.federation.notes import notes
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.start import Result
@@ -98,7 +98,9 @@ def test_every_kind_of_target_is_learned(
     assert result.history["loss"][-1] < result.history["loss"][0]
 
 
-@pytest.mark.parametrize("loss", [name for name, part in registry.members("loss").items() if "numbers" in part.takes])
+@pytest.mark.parametrize(
+    "loss", [name for name, part in registry.members("loss").items() if "numbers" in part.target_types]
+)
 def test_engines_agree_on_losses_of_numbers(
     loss: str, made: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
@@ -382,5 +384,5 @@ def test_targets_of_another_sort_are_not(kind: Any, y: Tensor) -> None:
 def test_parts_that_name_no_kinds_take_those_that_they_were_made_for() -> None:
     """A kind that is new is in no default: each part says that it takes it."""
     for part in (Method, Attack, Partition, Measure):
-        assert part.takes == ("classes", "numbers", "labels", "tokens")
-        assert part.takes is not KINDS
+        assert part.target_types == ("classes", "numbers", "labels", "tokens")
+        assert part.target_types is not KINDS

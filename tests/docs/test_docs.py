@@ -22,7 +22,7 @@ import fedgen
 from fedgen import registry
 from fedgen.contracts.targets import ORDINARY
 from fedgen.errors import SettingError
-from fedgen.federation.checks import takes
+from fedgen.federation.checks import target_types
 from fedgen.old_names import OLD
 from fedgen.server.cli import parser
 from fedgen.server.reference import key_table, listing
@@ -186,10 +186,12 @@ def combination_tables() -> str:
     lines += ["## Declared by components", "", "| component | needs | refuses |", "| --- | --- | --- |"]
     for kind in ("partition", "method", "wrapper", "release", "attack", "loss", "metric"):
         for name, member in registry.members(kind).items():
-            kinds = ORDINARY if kind == "release" else takes(kind, name, member)
+            kinds = ORDINARY if kind == "release" else target_types(kind, name, member)
             needs = [] if set(kinds) >= set(ORDINARY) else [f"{' or '.join(kinds)} as targets"]
             needs += ["a server"] if getattr(member, "modes", None) == {"star"} else []
-            keys = [f"`{key}`" for idle in getattr(member, "idle", ()) if idle.refused for key in idle.settings]
+            keys = [
+                f"`{key}`" for idle in getattr(member, "ignored_settings", ()) if idle.refused for key in idle.settings
+            ]
             if needs or keys:
                 lines.append(f"| {kind} `{name}` | {', '.join(needs)} | {', '.join(keys)} |")
     return "\n".join(lines) + "\n"
@@ -283,7 +285,7 @@ def test_every_document_is_reached_from_the_readme() -> None:
 
 
 def test_upgrading_has_the_table_of_moved_keys() -> None:
-    rows = re.findall(r"^\| `(federation\.\w+)` \| `([\w.]+)` \|$", UPGRADING.read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `((?:federation|gossip)\.\w+)` \| `([\w.]+)` \|$", UPGRADING.read_text(), re.MULTILINE)
     assert dict(rows) == MOVED
     assert len(rows) == len(MOVED)
 

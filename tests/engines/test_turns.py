@@ -20,12 +20,12 @@ from fedgen.evaluation.losses import cross_entropy
 from fedgen.generative.base import Judged, Objective
 from fedgen.generative.gan import Gan
 from fedgen.generative.networks.mlp import MlpGenerator
-from fedgen.models.goals import Goal, TurnDraws, goals_of
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective, TurnDraws, objectives_of
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd, fuse_optimizer
-from fedgen.training.trainer import Task, Trained, Trainer, turns_of
+from fedgen.training.trainer import Task, Trained, Trainer, optimizer_steps_of
 
 SHAPE, CLASSES = (1, 4, 4), 3
 GAN: Mapping[str, object] = {"networks": {"name": "mlp", "hidden": (6,)}, "latent": 5, "augment": ["translate"]}
@@ -92,7 +92,7 @@ def block_of(counts: list[int], model: Model, seed: int = 0) -> Block:
 
 def task_of(model: Model, counts: list[int], optimizer: Optimizer, seed: int, adjusted: bool = False) -> Task:
     block = block_of(counts, model, seed)
-    turns = turns_of(model, optimizer)
+    turns = optimizer_steps_of(model, optimizer)
     state = {name: value for turn in turns for name, value in turn.state(block.start).items()}
     control = 0.1 * torch.randn(block.start.shape, generator=torch.Generator().manual_seed(seed))
     adjustment = Adjustment(proximal=0.1, clip_norm=1.0, control=control) if adjusted else Adjustment()
@@ -138,12 +138,12 @@ def test_engines_agree_over_turns(
 @pytest.mark.parametrize("turn", ["discriminator", "generator"])
 def test_a_turn_changes_its_own_columns_alone(engine: str, turn: str) -> None:
     task = task_of(gan(), [5, 3], Sgd(lr=0.1), 1)
-    (own,) = [each for each in task.turns if each.goal.name == turn]
-    trained = registry.build("engine", engine, {}).train(replace(task, turns=(own,)))
+    (own,) = [each for each in task.optimizer_steps if each.objective.name == turn]
+    trained = registry.build("engine", engine, {}).train(replace(task, optimizer_steps=(own,)))
     changed = (trained.rows != task.start).any(0).nonzero()[:, 0]
     assert len(changed) > 0
-    assert own.goal.columns.start <= int(changed.min())
-    assert int(changed.max()) < own.goal.columns.stop
+    assert own.objective.columns.start <= int(changed.min())
+    assert int(changed.max()) < own.objective.columns.stop
 
 
 @pytest.mark.extra_cases
@@ -173,14 +173,14 @@ def test_slopes_are_gradients_and_train_nothing(engine: str) -> None:
     trainer = Trainer(model, registry.build("engine", engine, {}), Sgd(lr=0.1), batch_size=4)
     seeds = torch.tensor([3, 4])
     gradients = trainer.gradients("generator", block.start, block.samples, seeds)
-    goal = next(each for each in model.goals if each.name == "generator")
+    objective = next(each for each in model.objectives if each.name == "generator")
     for client in range(2):
-        drawn = TurnDraws([int(seeds[client])]).take(goal, [4], 4)[0]
+        drawn = TurnDraws([int(seeds[client])]).take(objective, [4], 4)[0]
         row = block.start[client].clone().requires_grad_()
         x, y = block.samples.take(block.samples.index[client])
-        losses = goal.losses(lambda *inputs, row=row: model.forward(model.layout.view(row), *inputs), x, y, drawn)
+        losses = objective.losses(lambda *inputs, row=row: model.forward(model.layout.view(row), *inputs), x, y, drawn)
         (expected,) = torch.autograd.grad(losses.mean(), row)
-        torch.testing.assert_close(gradients[client], expected[goal.columns], rtol=1e-4, atol=1e-6)
+        torch.testing.assert_close(gradients[client], expected[objective.columns], rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.extra
@@ -300,18 +300,18 @@ def test_stacked_trains_an_objective_on_features() -> None:
 def test_parameters_of_a_turn_lie_side_by_side() -> None:
     model = Model(Apart, cross_entropy, {})
     with pytest.raises(SettingError, match="turn 'right' trains must lie side by side"):
-        goals_of(Apart(), model.parameters)
+        objectives_of(Apart(), model.parameters)
     with pytest.raises(SettingError, match="turn 'right' trains no parameter"):
-        goals_of(Apart(), Model(lambda: nn.Linear(2, 2), cross_entropy, {}).parameters)
+        objectives_of(Apart(), Model(lambda: nn.Linear(2, 2), cross_entropy, {}).parameters)
 
 
 def test_numbers_are_drawn_client_by_client() -> None:
-    goal = Goal("g", slice(0, 1), lambda call, x, y, drawn: drawn[:, 0], normals=2, uniforms=3)
+    objective = TrainingObjective("g", slice(0, 1), lambda call, x, y, drawn: drawn[:, 0], normals=2, uniforms=3)
     both = TurnDraws([7, 8])
-    first = both.take(goal, [2, 4], 4)
+    first = both.take(objective, [2, 4], 4)
     assert first.shape == (2, 4, 5)
     assert (first[0, 2:] == 0).all()
     alone = TurnDraws([8])
-    assert torch.equal(alone.take(goal, [4], 4)[0], first[1])
-    assert torch.equal(both.take(goal, [2, 3], 4)[1, :3], alone.take(goal, [3], 3)[0])
+    assert torch.equal(alone.take(objective, [4], 4)[0], first[1])
+    assert torch.equal(both.take(objective, [2, 3], 4)[1, :3], alone.take(objective, [3], 3)[0])
     assert ((first[..., 2:] >= 0) & (first[..., 2:] < 1)).all()

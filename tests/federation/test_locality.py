@@ -18,7 +18,7 @@ from fedgen.clients.peers import Mail
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.division import Division
+from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
@@ -55,7 +55,7 @@ def cases() -> Iterator[Any]:
 
 def experiment(training: dict[str, Any], mode: str) -> Experiment:
     declared = registry.declared_class("method", training["method"])
-    if declared.traits.once:
+    if declared.traits.one_shot:
         return Experiment(
             data={"clients": CLIENTS, "dataset": {"name": "table", "path": str(PATIENTS)}, "validation": 0.2},
             training={"block": 1, "method": {"name": training["method"], "epsilon": "none"}},
@@ -65,7 +65,7 @@ def experiment(training: dict[str, Any], mode: str) -> Experiment:
             tracking={"report": False},
         )
     model: dict[str, Any] = {"name": "mlp", "hidden": [8], "norm": "layer"}
-    if declared.in_turns:
+    if declared.alternating:
         model = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
     elif "wrappers" in training:
         model = {"name": "logistic"}
@@ -93,13 +93,13 @@ def apart(whole: Federation, client: int | None) -> Federation:
     y = dataset.y[numbers]
     tests = {"test_x": x, "test_y": y} if client is not None else {}
     own = replace(dataset, x=x, y=y, places=None, **tests)
-    counts, held = whole.division.counts, whole.division.class_counts
+    counts, held = whole.client_split.counts, whole.client_split.class_counts
     here = torch.arange(len(numbers))
     if client is None:
-        division = Division.of_server(here, counts, torch.zeros_like(counts), held)
+        client_split = ClientSplit.of_server(here, counts, torch.zeros_like(counts), held)
     else:
-        division = Division.of_client(client, here, here[:0], counts, held)
-    return Federation(whole.experiment, Loaded.of(own), division)
+        client_split = ClientSplit.of_client(client, here, here[:0], counts, held)
+    return Federation(whole.experiment, Loaded.of(own), client_split)
 
 
 def alone(rows: Tensor, clients: Tensor) -> Tensor:
@@ -147,7 +147,7 @@ def played(federation: Federation, pool: SerialPool, folder: Path) -> Played:
     session = Session(federation, pool, run_state, Journal(folder))
     metrics = []
     while run_state.round < federation.experiment.federation.rounds:
-        metrics.append(dict(loop.run_round(session, evaluate=federation.method.assessment() is None).metrics))
+        metrics.append(dict(loop.run_round(session, evaluate=federation.method.state_evaluator() is None).metrics))
     session.journal.close()
     return run_state.tensors(), metrics
 
@@ -170,7 +170,7 @@ def test_participants_with_their_own_samples_come_to_the_same_model(
     for name, value in expected.items():
         assert torch.equal(value, found[name]), name
     assert said == told
-    assert (whole.method.assessment() is not None) == (training["method"] in JUDGED_BY_ALL)
+    assert (whole.method.state_evaluator() is not None) == (training["method"] in JUDGED_BY_ALL)
 
 
 def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[..., Any], tmp_path: Path) -> None:
@@ -189,4 +189,4 @@ def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[
 
 def test_a_client_with_other_samples_than_it_told_of_is_refused() -> None:
     with pytest.raises(SettingError, match="client 1 has 7 training samples, and 6 were agreed on; give it"):
-        Division.of_client(1, torch.arange(7), torch.arange(0), torch.tensor([5, 6]), None)
+        ClientSplit.of_client(1, torch.arange(7), torch.arange(0), torch.tensor([5, 6]), None)

@@ -28,7 +28,7 @@ from fedgen.fedsyn.method import FedSyn
 from fedgen.fedsyn.servergen import ServerGen
 from fedgen.generative.sampling import Generators, valid_distribution
 from fedgen.parameters import Layout, Tensors
-from fedgen.privacy.release import Leaving, Release
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.derived import RowDerivation, TooFewRows
 from fedgen.server.run.result import RunFailed
@@ -62,8 +62,10 @@ def derives(
     rule: Any, weights: Tensor, context: Context, limits: Limits, refuse: Callable[[int, str], None]
 ) -> RowDerivation:
     """What aggregates derived rows, without a release."""
-    leaving = Leaving(context.clients, weights, context.layout, 0, len(weights), 1, Streams(0))
-    return RowDerivation(rule, weights, context, limits, 64, refuse, Release(), leaving, lambda decision: None)
+    mechanism_context = MechanismContext(context.clients, weights, context.layout, 0, len(weights), 1, Streams(0))
+    return RowDerivation(
+        rule, weights, context, limits, 64, refuse, PrivacyMechanism(), mechanism_context, lambda decision: None
+    )
 
 
 def inbox_of(method: ServerGen, rows: Tensor, weights: Tensor) -> Inbox:
@@ -93,12 +95,14 @@ def test_the_servers_step_is_autograds_on_the_mixture_of_the_clients_losses() ->
     generator = state["model"].clone().requires_grad_()
     total = torch.zeros(())
     for client in range(3):
-        judge, law = rows[client].split([method.sent.size - 10, 10])
-        labels = torch.tensor([int((law.double().cumsum(0) <= u).sum()) for u in uniform[client].double()])
+        judge, label_distribution = rows[client].split([method.sent.size - 10, 10])
+        labels = torch.tensor(
+            [int((label_distribution.double().cumsum(0) <= u).sum()) for u in uniform[client].double()]
+        )
         draws = torch.Generator().manual_seed(seeds[client])
-        goal = method.goal(GENERATOR)
-        numbers = torch.randn(len(labels), goal.normals, generator=draws)
-        drawn = torch.cat([numbers, torch.rand(len(labels), goal.uniforms, generator=draws)], 1)
+        objective = method.objective(GENERATOR)
+        numbers = torch.randn(len(labels), objective.normals, generator=draws)
+        drawn = torch.cat([numbers, torch.rand(len(labels), objective.uniforms, generator=draws)], 1)
         tensors = model.layout.view(torch.cat([generator, judge]))
         losses = model.forward(tensors, torch.zeros(len(labels), 1, 8, 8), labels, drawn, GENERATOR)
         total = total + weights[client] / weights.sum() * losses.mean()
@@ -117,7 +121,7 @@ def test_a_discriminator_goes_on_where_it_was_and_labels_are_the_clients_own() -
     clients = torch.arange(3)
     first = method.client_update(broadcast, federation.block(clients, broadcast.start, {}, 0))
     again = method.client_update(broadcast, federation.block(clients, broadcast.start, first.client_state, 1))
-    begun = federation.learner.model.initial(federation.streams, 0)[method.goal("discriminator").columns]
+    begun = federation.learner.model.initial(federation.streams, 0)[method.objective("discriminator").columns]
     assert ((first.rows[:, :-10] - begun).norm(dim=1) > 0).all()
     distance = (again.rows[:, :-10] - first.rows[:, :-10]).norm(dim=1)
     assert (distance > 0).all()
@@ -157,10 +161,10 @@ def test_the_label_law_is_that_of_all_clients(method: str, mode: str) -> None:
     federation = Federation(experiment(method, data={"clients": 10, "partition": partition}, federation={"mode": mode}))
     state = federation.method.initial_state(0)
     heard = {name: torch.full_like(value, 7.0) for name, value in state.items()}
-    generators = federation.method.assessment().generators(heard, {})
+    generators = federation.method.state_evaluator().generators(heard, {})
     assert generators is not None
     held = torch.cat([federation.dataset.y[shard] for shard in federation.shards])
-    assert generators.law.tolist() == np.bincount(held.numpy(), minlength=10).tolist()
+    assert generators.label_distribution.tolist() == np.bincount(held.numpy(), minlength=10).tolist()
 
 
 def test_noise_is_laplaces(tmp_path: Path) -> None:
@@ -180,9 +184,9 @@ def test_noise_is_laplaces(tmp_path: Path) -> None:
 class Counting(BaseRule):
     """Its aggregate is how often it was asked."""
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         calls = context.memory.get("calls", torch.zeros(())) + 1
-        return Aggregation(calls.expand(rows.size), memory={"calls": calls})
+        return Aggregation(calls.expand(updates.size), memory={"calls": calls})
 
 
 def derivation(rule: Any, rows: int, f: int = 0) -> tuple[RowDerivation, list[tuple[int, str]]]:
@@ -226,15 +230,17 @@ def test_generators_draw_the_labels_that_are_asked_for() -> None:
     federation = Federation(experiment())
     method = federation.method
     assert isinstance(method, ServerGen)
-    generators = method.assessment().generators(method.initial_state(0), {})
+    generators = method.state_evaluator().generators(method.initial_state(0), {})
     labels = torch.tensor([3, 3, 1, 9] * 200)
     x = generators.draw(federation.learner.model, labels, seed=4)
     assert x.shape == (800, 1, 8, 8)
     assert torch.equal(generators.draw(federation.learner.model, labels, seed=4), x)
     assert not torch.equal(generators.draw(federation.learner.model, labels, seed=5), x)
-    both = Generators(torch.cat([generators.rows, 2 * generators.rows]), generators.layout, generators.law)
+    both = Generators(
+        torch.cat([generators.rows, 2 * generators.rows]), generators.layout, generators.label_distribution
+    )
     mixed = both.draw(federation.learner.model, labels, seed=4)
-    doubled = Generators(2 * generators.rows, generators.layout, generators.law)
+    doubled = Generators(2 * generators.rows, generators.layout, generators.label_distribution)
     same = (mixed == both_of(generators, doubled, federation, labels, mixed)).flatten(1).all(1)
     assert same.all()
 
@@ -261,7 +267,7 @@ def test_the_jury_chooses_the_likeliest_of_each_label() -> None:
     """Against a plain loop; a discriminator of NaN has no say, and one alone moves a likeness by its share at most."""
     federation, method, state, rows, weights = served(keep=0.25, generator_steps=1)
     state = method.server_update(state, inbox_of(method, rows, weights), 0)
-    generators = method.assessment().generators(state, {})
+    generators = method.state_evaluator().generators(state, {})
     jury = generators.jury
     assert jury is not None
     model = federation.learner.model
@@ -323,11 +329,13 @@ def test_generators_compose_with_the_other_methods(method: str, tables: dict[str
 
 
 def test_label_laws_of_liars_are_laws() -> None:
-    laws = valid_distribution(torch.tensor([[-1.0, -2.0, 0.0], [float("nan"), float("inf"), 1.0], [2.0, 2.0, 4.0]]))
-    torch.testing.assert_close(laws.sum(1), torch.ones(3, dtype=torch.float64))
-    assert laws[0].tolist() == pytest.approx([1 / 3] * 3)
-    assert laws[1].tolist() == [0, 0, 1]
-    assert laws[2].tolist() == [0.25, 0.25, 0.5]
+    distributions = valid_distribution(
+        torch.tensor([[-1.0, -2.0, 0.0], [float("nan"), float("inf"), 1.0], [2.0, 2.0, 4.0]])
+    )
+    torch.testing.assert_close(distributions.sum(1), torch.ones(3, dtype=torch.float64))
+    assert distributions[0].tolist() == pytest.approx([1 / 3] * 3)
+    assert distributions[1].tolist() == [0, 0, 1]
+    assert distributions[2].tolist() == [0.25, 0.25, 0.5]
 
 
 # Runs.

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from fedgen import Experiment, run
-from fedgen.contracts import Occasion
+from fedgen.contracts import ReportContext
 from fedgen.exhibits import Images, Table, Text, read
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
@@ -118,10 +118,10 @@ def test_pictures_of_standardised_images_look_as_the_images_do() -> None:
     tables = {"data": {"clients": 4, "standardise": True}}
     federation = Federation(experiment("servergen", **tables, model={"name": "gan", "latent": 8, "output": "linear"}))
     plain = Federation(experiment("servergen")).dataset
-    occasion = Occasion(
+    context = ReportContext(
         0, False, torch.arange(4), "clients", federation.dataset, 100, lambda clients: pytest.fail("unused")
     )
-    picture = federation.method.exhibits(federation.method.initial_state(0), occasion)[1]
+    picture = federation.method.exhibits(federation.method.initial_state(0), context)[1]
     assert isinstance(picture, Images)
     for label in range(10):
         real = (255 * plain.x[plain.y == label][:3, 0]).numpy()

@@ -74,7 +74,9 @@ class Rows(nn.Module):
 def test_the_frechet_distance_is_that_of_the_encoders_features(federation, standardise):
     data = federation.dataset
     real, fake = (data.x[:300], data.y[:300]), (data.x[300:600] ** 2, data.y[300:600])
-    found = fedgen.judge(fake, real, (data.test_x, data.test_y), ["knn"], standardise, encoder=f"{__name__}:Rows")
+    found = fedgen.evaluate_samples(
+        fake, real, (data.test_x, data.test_y), ["knn"], standardise, encoder=f"{__name__}:Rows"
+    )
     one, other = (Rows()(x).double().numpy() for x, _ in (real, fake))
     first, second = np.cov(one.T), np.cov(other.T)
     frechet = ((one.mean(0) - other.mean(0)) ** 2).sum() + np.trace(first + second - 2 * sqrtm(first @ second).real)
@@ -84,7 +86,7 @@ def test_the_frechet_distance_is_that_of_the_encoders_features(federation, stand
 def test_an_encoder_needs_images():
     pair = torch.rand(20, 5), torch.arange(20) % 2
     with pytest.raises(SettingError, match="embeds images"):
-        fedgen.judge(pair, pair, pair, encoder="patches")
+        fedgen.evaluate_samples(pair, pair, pair, encoder="patches")
 
 
 @pytest.mark.transformers

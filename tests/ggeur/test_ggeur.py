@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedgen import Experiment, registry, resume, run
 from fedgen.attacks.base import BaseAttack
-from fedgen.contracts import Rows, Samples, View
+from fedgen.contracts import AttackContext, Rows, Samples
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.geometry.heads import ridge
@@ -289,9 +289,9 @@ def test_bytes_of_the_setup_exchange_are_counted(tmp_path: Path) -> None:
     result = run(experiment({"upload": "second_moment", "precision": "float16"}), tmp_path / "run")
     first, second, third, _ = read_lines(result.folder / "metrics.jsonl")
     assert first["round"] == -1
-    lasting = 4 * (10 + 10 * 64 + 64 * 64 + 1)
+    static = 4 * (10 + 10 * 64 + 64 * 64 + 1)
     model = 4 * 650
-    assert (second["bytes"]["down"], third["bytes"]["down"]) == (8 * lasting + 4 * model, 4 * model)
+    assert (second["bytes"]["down"], third["bytes"]["down"]) == (8 * static + 4 * model, 4 * model)
     assert first["clients"]["admitted"] == 8
     columns = 2 * 10 + 10 + 10 * 64 + 1 + 64 * 65 // 2
     assert first["bytes"]["up"] == 8 * 2 * columns
@@ -513,7 +513,7 @@ def test_what_is_no_model_has_a_reference_of_zeros(registered: Callable[..., Any
     class Curious(BaseAttack):
         """Looks at the reference."""
 
-        def corrupt(self, rows: Rows, view: View) -> tuple[Rows, Tensor, dict[str, Tensor]]:
+        def corrupt(self, rows: Rows, view: AttackContext) -> tuple[Rows, Tensor, dict[str, Tensor]]:
             seen.append(
                 (view.context.round, len(view.context.reference) - rows.size, bool(view.context.reference.any()))
             )

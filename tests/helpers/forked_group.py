@@ -52,8 +52,8 @@ class ForkedGroup:
         self.is_intact = False
         self._numbers, self._pids = count(), []
         self._worker = Worker()
-        data = federation.data, federation.division
-        self._worker.federation = Federation(federation.experiment, *data, findings=federation.findings, on_host=False)
+        data = federation.data, federation.client_split
+        self._worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
 
     def has_newcomers(self):
         return False

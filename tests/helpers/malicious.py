@@ -144,7 +144,7 @@ class Run:
 
     def row(self, round: int, **state: torch.Tensor) -> torch.Tensor:
         message = given(self.ask(self.request(round, **state))).message
-        return decode(message, self.broadcast(round, **state).expects, round, self.number)[0]
+        return decode(message, self.broadcast(round, **state).reply_layout, round, self.number)[0]
 
     def input(self, round: int) -> torch.Tensor:
         """What the site has added to a secure sum, which no server has."""
@@ -163,7 +163,7 @@ class Sum:
         request = runs[0].request(round)
         self.request = hashlib.sha256(request).hexdigest()
         members = runs[0].gate.members(round)
-        fewest = runs[0].gate.federation.experiment.fewest_of(len(members))
+        fewest = runs[0].gate.federation.experiment.min_clients_of(len(members))
         self.terms = sum_parameters(runs[0].manifest, round, name, members, fewest)
         keys = {str(member): self.step(member, ADVERTISE_KEYS)["keys"] for member in self.runs}
         self.begun = {m: {**keys[str(m)], **self.step(m, SHARE_KEYS, keys=keys)["begun"]} for m in self.runs}

@@ -99,8 +99,8 @@ UNPAIRED_KEYS = {
     "data": "dataset clients validation split_seed standardise standardise_images augment_dataset synthetic",
     "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
     "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
-    "federation": "rounds cohort fewest concurrency staleness_exponent max_staleness evaluate_every",
-    "gossip": "keep consensus_step seed_agreement hops signatures",
+    "federation": "rounds cohort min_clients concurrency staleness_exponent max_staleness evaluate_every",
+    "gossip": "self_weight consensus_step seed_agreement hops signatures",
     "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
     "delay inbox age_decay",
     "faults": "churn_rounds newcomers",
@@ -200,7 +200,9 @@ def components() -> Iterable[tuple[str, Feature]]:
                 continue
             choice = {"name": name, **PARAMETERS.get(label, {})}
             keys = {key: [choice] if isinstance(default, tuple) else choice, **needs, **NEEDS.get(label, {})}
-            trains = kind != "method" or (member.traits.gradients and not member.traits.in_turns and name != "flower")
+            trains = kind != "method" or (
+                member.traits.gradients and not member.traits.alternating and name != "flower"
+            )
             yield label, Feature(keys, learns=trains and kind not in ("attack", "partition", "feature_skew"))
 
 
@@ -216,11 +218,13 @@ def keys_of(names: Iterable[str], rounds: int) -> Keys | None:
             return None
     keys = {"data.clients": CLIENTS, "federation.rounds": rounds, "federation.evaluate_every": rounds}
     method = registry.declared_class("method", asked.get("training.method", {"name": "sgd"})["name"])
-    if "model.name" not in asked and not method.traits.once:
+    if "model.name" not in asked and not method.traits.one_shot:
         keys["model.hidden"] = [16]
-    if method.traits.in_turns or ("model.name" in asked and method.traits.gradients and "training.method" not in asked):
+    if method.traits.alternating or (
+        "model.name" in asked and method.traits.gradients and "training.method" not in asked
+    ):
         keys["training.steps"] = 2
-    if method.traits.gradients and not method.traits.in_turns and not hasattr(method, "app"):
+    if method.traits.gradients and not method.traits.alternating and not hasattr(method, "app"):
         keys["training.optimizer"] = {"lr": 0.3}
     if not hasattr(method, "app"):
         keys["data.partition"] = {"name": "dirichlet", "alpha": 1.0, "minimum": 8}

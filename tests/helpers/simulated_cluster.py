@@ -7,7 +7,7 @@ from itertools import count
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from fedgen.basics.leaves import Held, extract_leaves, with_leaves
+from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
@@ -55,8 +55,8 @@ class SimulatedCluster:
         federation = self._federation
         worker.federation = copy(federation)
         if federation.experiment.training.device == "cuda":
-            data = federation.data, federation.division
-            worker.federation = Federation(federation.experiment, *data, findings=federation.findings, on_host=False)
+            data = federation.data, federation.client_split
+            worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
         return worker
 
     def map(self, task, items, shared, keep=0):
@@ -76,20 +76,20 @@ class SimulatedCluster:
 
     def _computed(self, node, task, shared, item, keep):
         self.sent_by_coordinator += size_of(item)
-        inputs = with_leaves(copied((shared, item)), Held, lambda held: Held(self._pulled(node, held)))
+        inputs = with_leaves(copied((shared, item)), RemoteRef, lambda held: RemoteRef(self._pulled(node, held)))
         before = copied(inputs)
         result = self._workers[node].run(task, *inputs)
         for now, then in zip(extract_leaves(inputs, Tensor)[1], extract_leaves(before, Tensor)[1], strict=True):
             assert held_bytes(now) == held_bytes(then), "a task has changed its inputs"
-        assert len(extract_leaves(result, Held)[1]) <= keep
-        result = with_leaves(copied(result), Held, lambda held: self._stored(node, held.value))
+        assert len(extract_leaves(result, RemoteRef)[1]) <= keep
+        result = with_leaves(copied(result), RemoteRef, lambda held: self._stored(node, held.value))
         self.received[COORDINATOR] += size_of(result)
         return with_leaves(result, Tensor, on_host)
 
     def _stored(self, node, value):
         number = next(self._numbers)
         self._stores[node][number] = value
-        return Held(number, node)
+        return RemoteRef(number, node)
 
     def _pulled(self, node, held):
         if held.value not in self._stores[held.node]:

@@ -28,7 +28,7 @@ def trained_on(path: Path, missing: Missing = "refuse", categorical: tuple[str, 
 def exported(trained: TrainedModel) -> Path:
     origin: dict[str, Json] = {"client": None, "notice": "", "privacy": "none", "metrics": {}, "training": TRAINING}
     assert isinstance(trained.module, nn.Sequential)
-    network: dict[str, Json] = {"layers": layers_of(trained.module, trained.preparation.alike.x)}
+    network: dict[str, Json] = {"layers": layers_of(trained.module, trained.preparation.example_data.x)}
     files = {WEIGHTS: save(trained.module.state_dict())}
     return write_model(trained.folder / "model", trained, (files, network), {**origin, "data": DATA}, {})
 

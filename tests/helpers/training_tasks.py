@@ -15,7 +15,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adjustment, Optimizer
-from fedgen.training.trainer import Task, Trained, turns_of
+from fedgen.training.trainer import Task, Trained, optimizer_steps_of
 
 TOLERANCE = 1e-4
 """Most that an engine's rows may be off the reference engine's, relative to how far the client has moved (float32)."""
@@ -78,7 +78,7 @@ def task_of(
     adjustment = Adjustment(proximal=0.1, clip_norm=1.0, control=control) if adjusted else Adjustment()
     batches = draw_batches(block, batch_size, *length)
     seeds = 100 * seed + torch.arange(len(counts))
-    return Task(model, start, block.samples, batches, turns_of(model, optimizer), state, adjustment, seeds)
+    return Task(model, start, block.samples, batches, optimizer_steps_of(model, optimizer), state, adjustment, seeds)
 
 
 def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:

@@ -455,7 +455,7 @@ def test_a_reference_has_the_settings_of_a_judge_by_default() -> None:
 def test_arrays_are_judged_by_one_call() -> None:
     real, test, fake = clusters(1, 30), clusters(2, 12), clusters(3, 30)
     arrays = [(x.numpy(), y.numpy()) for x, y in (fake, real, test)]
-    found = fedgen.judge(*arrays, classifiers=["knn"])
+    found = fedgen.evaluate_samples(*arrays, classifiers=["knn"])
     assert found == SampleEvaluator(classifiers=("knn",)).judge(*real, *test, *fake, 3).metrics
     assert found["tstr_knn_accuracy"] == 1
 
@@ -473,4 +473,4 @@ def test_arrays_are_judged_by_one_call() -> None:
 )
 def test_samples_that_do_not_fit_are_refused(change: Callable[..., tuple[Tensor, Tensor]], words: str) -> None:
     with pytest.raises(SettingError, match=words):
-        fedgen.judge(change(*clusters(3, 12)), clusters(1, 12), clusters(2, 12))
+        fedgen.evaluate_samples(change(*clusters(3, 12)), clusters(1, 12), clusters(2, 12))

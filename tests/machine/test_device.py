@@ -71,7 +71,7 @@ def test_engines_and_optimizers_train_on_the_gpu(engine: str, optimizer: str, on
 def test_methods_run_on_the_gpu(method: str, on_both: Both) -> None:
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "augment": ["affine", "cutout"]}
     declared = registry.declared_class("method", method)
-    model = gan if declared.traits.in_turns else {"name": "mlp", "hidden": [8], "norm": "layer"}
+    model = gan if declared.traits.alternating else {"name": "mlp", "hidden": [8], "norm": "layer"}
     local = {"wrappers": ["worker_momentum"]} if declared.traits.gradients else {"steps": None}
     on_both(model=model, training={"method": method, **local})
 
@@ -104,9 +104,9 @@ class WithNumpy(BaseRule):
 
     host: bool = True
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         last = context.memory.get("last", context.reference * 0)
-        mean = torch.from_numpy(rows.collect().numpy().mean(0)) + 0 * last
+        mean = torch.from_numpy(updates.collect().numpy().mean(0)) + 0 * last
         return Aggregation(mean, memory={"last": mean})
 
 

@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from fedgen import registry
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.variance_correction import variances
-from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, Mixed, Rows
+from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.rounds.gossip import Gossip
@@ -122,8 +122,8 @@ class WithNumpy(BaseRule):
 
     host: bool = True
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        mean = torch.from_numpy(rows.collect().numpy().mean(0))
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        mean = torch.from_numpy(updates.collect().numpy().mean(0))
         last = torch.from_numpy(context.memory.get("last", mean).numpy())
         return Aggregation((mean + last) / 2, memory={"last": mean})
 
@@ -138,11 +138,11 @@ class ManyWithNumpy(WithNumpy):
     def _observe(self, models: Tensor, layout: Layout) -> Tensors:
         return {"first": torch.from_numpy(models.numpy()[:, :1].copy())}
 
-    def _merge(self, inboxes: Inboxes) -> Mixed:
+    def _merge(self, inboxes: Inboxes) -> MergeResult:
         last = inboxes.memory.get("last", inboxes.own).numpy()
         mean = torch.from_numpy((inboxes.weights @ inboxes.sent.numpy() + last).astype(np.float32) / 2)
         assert inboxes.seen["first"].device == HOST
-        return Mixed(mean, memory={"last": mean.clone()})
+        return MergeResult(mean, memory={"last": mean.clone()})
 
 
 RESUMED: dict[str, dict[str, Any]] = {

@@ -26,20 +26,20 @@ def test_every_size_is_drawn_as_often_as_the_law_says(deviation: float) -> None:
     random = np.random.default_rng(0)
     cells = np.repeat(np.arange(len(weights)), 5)
     sizes = cells * 2.0**bits + random.integers(0, 1 << bits, len(cells))
-    law = np.exp(-0.5 * (sizes / deviation) ** 2)
-    kept = law / np.exp(-0.5 * (cells * 2.0**bits / deviation) ** 2) * factors[cells] / 2.0**63
+    distribution = np.exp(-0.5 * (sizes / deviation) ** 2)
+    kept = distribution / np.exp(-0.5 * (cells * 2.0**bits / deviation) ** 2) * factors[cells] / 2.0**63
     assert kept.max() <= 1 + 1e-12
     chances = weights[cells].astype(np.float64) * kept
-    sure = law > 1e-25
-    np.testing.assert_allclose(chances[sure] / chances[0], law[sure] / law[0], rtol=1e-12)
+    sure = distribution > 1e-25
+    np.testing.assert_allclose(chances[sure] / chances[0], distribution[sure] / distribution[0], rtol=1e-12)
 
 
 @pytest.mark.parametrize("deviation", [0.4, 1.0, 5.5])
 def test_whole_numbers_come_as_the_discrete_normal_law_has_them(deviation: float) -> None:
     found = discrete_normal(deviation, 200_000)
     numbers = np.arange(-200, 201)
-    law = np.exp(-0.5 * (numbers / deviation) ** 2)
-    expected = law / law.sum() * len(found)
+    distribution = np.exp(-0.5 * (numbers / deviation) ** 2)
+    expected = distribution / distribution.sum() * len(found)
     counts = np.bincount(found.astype(np.int64) + 200, minlength=401)
     often = expected > 10
     rest = len(found) - expected[often].sum()

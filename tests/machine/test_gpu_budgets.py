@@ -12,7 +12,7 @@ from torch import Tensor
 from tracer import Counts, Tracer
 
 from fedgen import Experiment, resume, run
-from fedgen.basics.leaves import Held, with_leaves
+from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
@@ -47,7 +47,7 @@ class GpuCluster:
         self._store: list[Any] = []
         self._workers = {node: Worker() for node in self.nodes}
         for tracer.role, worker in self._workers.items():
-            worker.federation = Federation(federation.experiment, findings=federation.findings, on_host=False)
+            worker.federation = Federation(federation.experiment, probe=federation.probe, on_host=False)
         tracer.role = "coordinator"
 
     def map(self, task: Any, items: Any, shared: Any, keep: int = 0) -> Iterator[Any]:
@@ -56,8 +56,8 @@ class GpuCluster:
         places = items.nodes if isinstance(items, Placed) and items.nodes else [""] * len(items)
         for number, place in enumerate(places):
             node = self._tracer.role = place or self.nodes[number % len(self.nodes)]
-            inputs = with_leaves((copies[node], portable(items[number])), Held, self._pulled)
-            result = with_leaves(self._workers[node].run(task, *inputs), (Held, Tensor), self._stored)
+            inputs = with_leaves((copies[node], portable(items[number])), RemoteRef, self._pulled)
+            result = with_leaves(self._workers[node].run(task, *inputs), (RemoteRef, Tensor), self._stored)
             self._tracer.role = "coordinator"
             yield result
 
@@ -65,12 +65,12 @@ class GpuCluster:
         if isinstance(leaf, Tensor):
             return on_host(leaf).clone()
         self._store.append(with_leaves(leaf.value, Tensor, Sent))
-        return Held(len(self._store) - 1, self._tracer.role)
+        return RemoteRef(len(self._store) - 1, self._tracer.role)
 
-    def _pulled(self, held: Held[int]) -> Held[Any]:
-        return Held(with_leaves(self._store[held.value], Sent, lambda sent: sent.values.to(sent.device)))
+    def _pulled(self, held: RemoteRef[int]) -> RemoteRef[Any]:
+        return RemoteRef(with_leaves(self._store[held.value], Sent, lambda sent: sent.values.to(sent.device)))
 
-    def fetch(self, held: Held[int]) -> Any:
+    def fetch(self, held: RemoteRef[int]) -> Any:
         return with_leaves(self._store[held.value], Sent, lambda sent: sent.values)
 
     def close(self) -> None:

@@ -148,7 +148,7 @@ def test_a_gpu_trains_with_dropout_and_batch_statistics(folder: Path, gpu: torch
     federation = Federation(experiment(folder, "digits", {"name": "resnet"}, device="cuda"))
     start = federation.method.initial_state(0)["model"]
     (row,) = federation.learner.trainer.train(federation.block(torch.arange(1), start, {}, 0)).rows
-    statistics = federation.learner.model.layout.measured
+    statistics = federation.learner.model.layout.statistics_slice
     assert (row[statistics] != start[statistics]).all()
 
 
@@ -163,12 +163,12 @@ def test_the_model_is_loaded_once_and_probed_in_two_passes(
 @pytest.mark.parametrize("trained", ["head", LORA])
 def test_a_worker_takes_the_findings_of_the_coordinator(trained: Any, folder: Path, passes: list[bool]) -> None:
     coordinator = Federation(classifier(folder, trained=trained))
-    findings = pickle.loads(pickle.dumps(coordinator.findings))
+    probe = pickle.loads(pickle.dumps(coordinator.probe))
     passes.clear()
     worker = Worker()
-    assert not worker.start(WorkerSetup(coordinator.experiment, OwnModules(), findings=findings)).failure
-    assert bool(findings.frozen.calls) == (trained == "head")
-    assert len(passes) <= 3 * bool(findings.frozen.calls), "two samples name the file of cached outputs"
+    assert not worker.start(WorkerSetup(coordinator.experiment, OwnModules(), probe=probe)).failure
+    assert bool(probe.frozen.calls) == (trained == "head")
+    assert len(passes) <= 3 * bool(probe.frozen.calls), "two samples name the file of cached outputs"
     rows = [
         each.learner.trainer.train(each.block(torch.arange(2), each.method.initial_state(0)["model"], {}, 0)).rows
         for each in (coordinator, worker.federation)

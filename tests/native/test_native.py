@@ -30,7 +30,7 @@ from fedgen.native import library, perceptron
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
-from fedgen.training.trainer import Task, Trained, turns_of
+from fedgen.training.trainer import Task, Trained, optimizer_steps_of
 
 CLASSES = 3
 TOLERANCE = 1e-4
@@ -89,7 +89,7 @@ def task_of(
         start=start,
         samples=block.samples,
         batches=draw_batches(block, batch_size, 2, None),
-        turns=turns_of(model, optimizer),
+        optimizer_steps=optimizer_steps_of(model, optimizer),
         optimizer_state=state,
         adjustment=replace(adjustment or Adjustment(), control=added),
         seeds=torch.arange(n),

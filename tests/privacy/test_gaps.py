@@ -15,7 +15,7 @@ from torch import Tensor, nn
 import fedgen
 from fedgen import Experiment, Result, SettingError, registry
 from fedgen.attacks.base import BaseAttack
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.machine.exact_noise import MORE, clipping_factors
@@ -98,7 +98,7 @@ GAPS: list[tuple[str, dict[str, Any]]] = [
     ("its scale is fitted", encoded(dataset={"name": "encoded", "dataset": IMAGES, "encoder": f"{__name__}:Fixed"})),
     ("the class '2'", data({"name": "features", "path": "rare.npz"})),
     ("vocabulary", tokens("./rows.csv")),
-    ("federation.fewest", {"federation": {"fewest": 2}}),
+    ("federation.min_clients", {"federation": {"min_clients": 2}}),
     ("amplify", attack("ipm")),
     ("amplify", attack(f"{__name__}:Peeking")),
 ]
@@ -136,7 +136,7 @@ def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny
     [
         {**encoded(), "privacy": SAMPLES},
         {**tokens("other.csv"), "privacy": CLIENTS},
-        {**attack("ipm"), "federation": {"fewest": 2}, "privacy": SAMPLES},
+        {**attack("ipm"), "federation": {"min_clients": 2}, "privacy": SAMPLES},
         {**attack(f"{__name__}:Peeking"), "privacy": LOCAL},
         {**attack("sign_flip"), "privacy": CLIENTS},
         {"model": {"name": "gan", "networks": "mlp"}, "training": {"method": "fedsyn"}, "privacy": SAMPLES},
@@ -221,5 +221,5 @@ def test_clipping_is_accurate_for_millions_of_values() -> None:
 
 
 def test_an_exchange_without_clients_charges_nothing() -> None:
-    ledger = Ledger().with_charges([Spent("updates", 1.0, "participant")], torch.empty(0, dtype=torch.int64))
+    ledger = Ledger().with_charges([PrivacyCost("updates", 1.0, "participant")], torch.empty(0, dtype=torch.int64))
     assert ledger.record(1e-5)["releases"] == []

@@ -15,7 +15,7 @@ from scipy.special import ndtr
 
 import fedgen
 from fedgen import Experiment, Result
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.privacy.accountant import compose_epsilon, epsilon
 from fedgen.server.report.page import write_report
 from fedgen.server.run.start import resume
@@ -109,7 +109,7 @@ def test_a_choice_among_runs_costs_what_all_of_them_cost(search: Study, tmp_path
     (chosen,) = search.selected
     stored = json.loads((chosen.folder / "privacy.json").read_text())
     (release,) = stored["releases"]
-    together = compose_epsilon((Spent("", release["multiplier"], "participant", release["rate"], 6),), 1e-5)
+    together = compose_epsilon((PrivacyCost("", release["multiplier"], "participant", release["rate"], 6),), 1e-5)
     assert stored["epsilon"]["participant"] == pytest.approx(2, rel=2e-3)
     assert stored["search"]["runs"] == 3
     assert stored["search"]["epsilon"]["participant"] == pytest.approx(together)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from fedgen.federation import Federation
 from fedgen.privacy.accountant import epsilon
-from fedgen.privacy.ledger import Ledger, Spent, epsilon_of
+from fedgen.privacy.ledger import Ledger, PrivacyCost, epsilon_of
 from fedgen.privacy.release import clip_rows
 from fedgen.server.store import checkpoint
 from fedgen.settings.experiment import Experiment
@@ -26,13 +26,13 @@ DELTA = 1e-5
 @given(st.lists(st.floats(0.5, 50), min_size=1, max_size=5), st.integers(1, 9))
 @settings(max_examples=30, deadline=None)
 def test_gaussian_releases_are_together_one(multipliers: list[float], times: int) -> None:
-    entries = [Spent("a mean", each, times=times) for each in multipliers]
+    entries = [PrivacyCost("a mean", each, times=times) for each in multipliers]
     one = 1 / sqrt(times * sum(each**-2 for each in multipliers))
     assert epsilon_of(entries, DELTA) == pytest.approx(epsilon(one, DELTA), rel=1e-9)
 
 
 def test_noise_for_samples_promises_nothing_to_a_participant() -> None:
-    entries = [Spent("counts", 2.0), Spent("updates", 4.0, "participant")]
+    entries = [PrivacyCost("counts", 2.0), PrivacyCost("updates", 4.0, "participant")]
     assert epsilon_of(entries, DELTA, "participant") == inf
     assert epsilon_of(entries[1:], DELTA, "participant") == epsilon(4.0, DELTA)
     assert epsilon_of(entries, DELTA, "sample") == pytest.approx(epsilon(sqrt(2), DELTA)), "another one: twice as far"
@@ -43,19 +43,19 @@ def test_noise_for_samples_promises_nothing_to_a_participant() -> None:
 @pytest.mark.parametrize("name", ["central", "local"])
 def test_a_release_is_charged_for_how_far_another_update_moves_it(name: str, tiny: Callable[..., Experiment]) -> None:
     """Of one participant of 12, whose update points the other way."""
-    release = Federation(tiny(privacy={"release": {"name": name, "clip": 3.0, "multiplier": 0.5}})).release
+    release = Federation(tiny(privacy={"release": {"name": name, "clip": 3.0, "multiplier": 0.5}})).privacy_mechanism
     rows = torch.full((12, 4), 9.0)
     other = rows.clone()
     other[0] *= -1
     moved = float((clip_rows(rows, 3.0) - clip_rows(other, 3.0)).norm())
     federation = Federation(tiny())
-    leaving = federation.leaving(torch.arange(12), torch.ones(12), federation.method.layout, 0, reduce="mean")
+    context = federation.mechanism_context(torch.arange(12), torch.ones(12), federation.method.layout, 0, reduce="mean")
     if name == "central":
-        moved *= leaving.largest
-        sent = torch.stack([release.combined(torch.zeros(4), leaving) for _ in range(4000)])
+        moved *= context.largest
+        sent = torch.stack([release.combined(torch.zeros(4), context) for _ in range(4000)])
     else:
-        sent = release.sent(torch.zeros(4000, 4), leaving)
-    (charged,) = release.spent(replace(leaving, aggregates=1))
+        sent = release.sent(torch.zeros(4000, 4), context)
+    (charged,) = release.spent(replace(context, aggregates=1))
     assert charged.multiplier == pytest.approx(float(sent.std()) / moved, rel=0.05)
     assert epsilon_of([charged], DELTA, "participant") == epsilon_of([charged], DELTA, "sample")
 
@@ -72,17 +72,17 @@ def test_a_ledger_of_an_earlier_format_is_charged_anew() -> None:
 
 
 def test_a_release_without_noise_is_no_privacy() -> None:
-    assert epsilon_of([Spent("counts", 2.0), Spent("names", 0.0)], DELTA) == inf
+    assert epsilon_of([PrivacyCost("counts", 2.0), PrivacyCost("names", 0.0)], DELTA) == inf
 
 
 def test_who_has_paid_most_counts() -> None:
-    update = Spent("updates", 10.0, "participant")
+    update = PrivacyCost("updates", 10.0, "participant")
     ledger = Ledger()
     for clients in ([0, 1], [1, 2], [3, 1]):
         ledger = ledger.with_charges([update], torch.tensor(clients))
     assert ledger.accounts() == [(replace(update, times=3),)]
     assert ledger.epsilon(DELTA, "participant") == pytest.approx(epsilon(10 / sqrt(3), DELTA))
-    both = ledger.with_charges([Spent("counts", 1.0)], torch.tensor([2]))
+    both = ledger.with_charges([PrivacyCost("counts", 1.0)], torch.tensor([2]))
     assert len(both.accounts()) == 2, "neither has paid all that the other one has"
     assert Ledger.restore(both.tensors()).accounts() == both.accounts()
 

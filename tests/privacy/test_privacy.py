@@ -94,7 +94,9 @@ def test_the_parts_of_all_participants_add_up_to_the_noise() -> None:
 
 def test_what_a_participant_sends_could_come_of_other_samples() -> None:
     """Somebody knows all samples but one: each number that is sent can be sent without it, too."""
-    noise = NoisySums(SumsUpload(3, 4, shared=True), epsilon=1.0, delta=1e-5, clip=2.0, participants=5, apart=True)
+    noise = NoisySums(
+        SumsUpload(3, 4, shared=True), epsilon=1.0, delta=1e-5, clip=2.0, participants=5, full_noise_each=True
+    )
     x, y = torch.randn(30, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0)), torch.arange(30) % 3
     rows = torch.stack([noise.sums.encode(statistics_of(noise.clip_samples(x[:n]), y[:n], 3)) for n in (30, 29)])
     finest = 2.0 ** (noise.deviations.log2().floor() - GRID_BITS)

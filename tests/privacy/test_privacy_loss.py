@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.privacy.accountant import Sampled, compose_epsilon, epsilon, epsilon_of_losses, multiplier_for
-from fedgen.privacy.ledger import Spent
+from fedgen.privacy.ledger import PrivacyCost
 
 OF_DP_ACCOUNTING = {
     (0.5, 0.01, 10, 1e-05): 4.3606, (0.5, 0.01, 10, 1e-09): 8.75829, (0.5, 0.1, 100, 1e-05): 31.371,
@@ -41,13 +41,17 @@ accountant.get_epsilon(delta)
 @pytest.mark.parametrize("case", OF_DP_ACCOUNTING, ids=str)
 def test_sampling_amplifies_as_dp_accounting_has_it(case: tuple[float, float, int, float]) -> None:
     multiplier, rate, times, delta = case
-    found = compose_epsilon((Spent("steps", multiplier, rate=rate, times=times),), delta)
+    found = compose_epsilon((PrivacyCost("steps", multiplier, rate=rate, times=times),), delta)
     assert found == pytest.approx(OF_DP_ACCOUNTING[case], rel=2e-3)
 
 
 def test_unlike_releases_add_up_as_in_dp_accounting() -> None:
     """1,000 of (1.0, 0.01), one of (2.0, 1) and 7 of (4.0, 0.3)."""
-    entries = (Spent("a", 1.0, rate=0.01, times=1000), Spent("b", 2.0), Spent("c", 4.0, rate=0.3, times=7))
+    entries = (
+        PrivacyCost("a", 1.0, rate=0.01, times=1000),
+        PrivacyCost("b", 2.0),
+        PrivacyCost("c", 4.0, rate=0.3, times=7),
+    )
     assert compose_epsilon(entries, 1e-5) == pytest.approx(2.905117, rel=2e-3)
 
 
@@ -57,7 +61,7 @@ def test_a_share_costs_less_than_the_whole_and_more_is_never_cheaper(
     multiplier: float, rate: float, times: int, delta: float
 ) -> None:
     def cost(share: float, count: int) -> float:
-        return compose_epsilon((Spent("steps", multiplier, rate=share, times=count),), delta)
+        return compose_epsilon((PrivacyCost("steps", multiplier, rate=share, times=count),), delta)
 
     found = cost(rate, times)
     assert found <= epsilon(multiplier / sqrt(times), delta) * 1.001 + 1e-9
@@ -68,15 +72,15 @@ def test_a_share_costs_less_than_the_whole_and_more_is_never_cheaper(
 def test_one_release_of_a_share_has_a_closed_form() -> None:
     """epsilon' = log(1 + q (e^epsilon - 1)) at delta q (Balle, Barthe and Gaboardi 2018, theorem 8)."""
     spent = epsilon(1.0, 1e-5)
-    found = compose_epsilon((Spent("a mean", 1.0, rate=0.1),), 1e-6)
+    found = compose_epsilon((PrivacyCost("a mean", 1.0, rate=0.1),), 1e-6)
     assert found == pytest.approx(log1p(0.1 * (2.718281828459045**spent - 1)), rel=1e-3)
 
 
 @pytest.mark.parametrize(("wanted", "rate", "times"), [(1.0, 0.01, 500), (8.0, 0.2, 30), (300.0, 0.5, 10)])
 def test_the_multiplier_of_many_releases_keeps_the_promise(wanted: float, rate: float, times: int) -> None:
     multiplier = multiplier_for(wanted, 1e-5, rate, times)
-    assert compose_epsilon((Spent("steps", multiplier, rate=rate, times=times),), 1e-5) <= wanted
-    assert compose_epsilon((Spent("steps", multiplier * 0.99, rate=rate, times=times),), 1e-5) > wanted
+    assert compose_epsilon((PrivacyCost("steps", multiplier, rate=rate, times=times),), 1e-5) <= wanted
+    assert compose_epsilon((PrivacyCost("steps", multiplier * 0.99, rate=rate, times=times),), 1e-5) > wanted
 
 
 @pytest.mark.extra
@@ -103,18 +107,18 @@ def _plainly(releases: Sequence[tuple[float, float, int]], delta: float, step: f
     """Every loss is rounded to a multiple of the step, and their laws are convolved."""
     found = []
     for leaves in (True, False):
-        laws = []
+        distributions = []
         for deviation, rate, times in releases:
             part = Sampled(deviation, rate, times, leaves)
             edges = np.linspace(-7 * deviation, 1 + 7 * deviation, 20_001)
             masses = np.exp(part.log_density((edges[1:] + edges[:-1]) / 2)) * (edges[1] - edges[0])
             losses = np.sort(np.stack([part.losses(edges[1:]), part.losses(edges[:-1])]), 0) / step
             places = (np.ceil(losses[1]) if up else np.floor(losses[0])).astype(int)
-            laws += [(places.min(), np.bincount(places - places.min(), masses))] * times
-        size = sum(len(law) for _, law in laws)
-        together = np.prod([np.fft.rfft(law, size) for _, law in laws], 0)
+            distributions += [(places.min(), np.bincount(places - places.min(), masses))] * times
+        size = sum(len(distribution) for _, distribution in distributions)
+        together = np.prod([np.fft.rfft(distribution, size) for _, distribution in distributions], 0)
         summed = np.fft.irfft(together, size).clip(0)
-        losses = step * (sum(first for first, _ in laws) + np.arange(size))
+        losses = step * (sum(first for first, _ in distributions) + np.arange(size))
         low, high = 0.0, max(step, losses[-1])
         for _ in range(20):
             middle = (low + high) / 2

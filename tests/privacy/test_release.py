@@ -44,7 +44,7 @@ def of(method: str) -> dict[str, Any]:
     declared = registry.declared_class("method", method)
     model: dict[str, Any] = {"name": "mlp", "hidden": [8], "norm": "layer"}
     training: dict[str, Any] = {"method": method, "steps": 2, "epochs": None, "batch_size": 4}
-    if declared.traits.in_turns:
+    if declared.traits.alternating:
         model = GAN
         training |= {"optimizer": {"name": "adam"}}
     return {"model": model, "training": training}
@@ -141,9 +141,9 @@ def test_rows_that_the_server_derives_are_shortened(tiny: Callable[..., Experime
     """It alone sees what they are derived of."""
     federation = Federation(tiny(**of("servergen"), privacy={"epsilon": 8.0, "clip": 0.5}))
     rows = torch.full((2, 9), 3.0)
-    sent = federation.leaving(torch.arange(2), torch.ones(2), federation.method.layout, 0, reduce="derive")
-    assert torch.equal(federation.release.sent(rows, sent), rows)
-    derived = federation.release.sent(rows, replace(sent, derived=True))
+    sent = federation.mechanism_context(torch.arange(2), torch.ones(2), federation.method.layout, 0, reduce="derive")
+    assert torch.equal(federation.privacy_mechanism.sent(rows, sent), rows)
+    derived = federation.privacy_mechanism.sent(rows, replace(sent, derived=True))
     torch.testing.assert_close(derived.norm(dim=1), torch.full((2,), 0.5))
 
 

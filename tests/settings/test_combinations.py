@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import pytest
 
 from fedgen import Experiment
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -114,8 +114,8 @@ class Subclass(FedDyn):
 @dataclass(frozen=True, kw_only=True)
 class Declaring(LocalSgd):
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
-    takes: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
-    idle: ClassVar[tuple[Idle, ...]] = (refuse_beside("it clips by itself", "training.clip_norm"),)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("numbers",)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (refuse_beside("it clips by itself", "training.clip_norm"),)
 
 
 @pytest.fixture

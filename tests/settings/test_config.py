@@ -20,7 +20,7 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.mean import Mean
-from fedgen.contracts import Aggregation, Context, Facts, Rows, Rule
+from fedgen.contracts import Aggregation, Context, Rows, Rule, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.rows import SLICE
@@ -86,8 +86,8 @@ class Halved(RuleWrapper):
     inner: Rule
     share: float = 0.5
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Aggregation(self.share * self.inner.aggregate(rows, weights, context).aggregate)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Aggregation(self.share * self.inner.aggregate(updates, weights, context).aggregate)
 
     def minimum(self, f: int) -> int:
         return self.inner.minimum(f)
@@ -105,7 +105,7 @@ class Careful(Mean):
 class Informed(Mean):
     """A rule that is built from the facts."""
 
-    facts: Facts
+    facts: RunInfo
 
     def minimum(self, f: int) -> int:
         return 1
@@ -128,14 +128,14 @@ def test_wrappers_are_a_list_of_choices_innermost_first(form: str, registered: C
 class Plain(Rule):
     """The same, as a class that is no dataclass, with a parameter."""
 
-    def __init__(self, facts: Facts, share: float = 0.5) -> None:
+    def __init__(self, facts: RunInfo, share: float = 0.5) -> None:
         self.facts, self.share = facts, share
 
     def minimum(self, f: int) -> int:
         return 1
 
-    def aggregate(self, rows: Rows, weights: Tensor, context: Context) -> Aggregation:
-        return Mean().aggregate(rows, weights, context)
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        return Mean().aggregate(updates, weights, context)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,7 +29,7 @@ VALUES: dict[str, Any] = {
     "gossip.clock": "events",
     "gossip.topology": {"degree": 6},
     "gossip.mixing": "metropolis_hastings",
-    "gossip.keep": 0.3,
+    "gossip.self_weight": 0.3,
     "gossip.consensus_step": 0.5,
     "gossip.protocol": "pull",
     "faults.loss": 0.1,

@@ -40,6 +40,7 @@ VALUES: dict[str, Any] = {
     "federation.churn_rounds": [1, 2],
     "federation.away": 3,
 }
+RENAMED = {"federation.fewest": ("star", 2), "gossip.keep": ("gossip", 0.25)}
 
 
 def toml(value: Any) -> str:
@@ -53,7 +54,7 @@ def modes_of(old: str) -> dict[str, dict[str, Any]]:
 
 
 def test_every_key_that_has_moved_is_known_at_its_new_place_alone() -> None:
-    assert set(VALUES) == set(MOVED)
+    assert {*VALUES, *RENAMED} == set(MOVED)
     sections = Experiment().model_dump()
     for new in MOVED.values():
         table, key = new.split(".")
@@ -66,8 +67,8 @@ def test_an_old_key_says_the_same_as_the_new_one(old: str) -> None:
     """From Python, in `replace`, in a file and on the command line; a note gives the new key."""
     base = Experiment(**modes_of(old))
     _, key = old.split(".")
-    table, _ = MOVED[old].split(".")
-    new = base.replace(**{table: {key: VALUES[old]}})
+    table, new_key = MOVED[old].split(".")
+    new = base.replace(**{table: {new_key: VALUES[old]}})
     tables = modes_of(old)
     tables["federation"][key] = VALUES[old]
     lines = [f"{name} = {toml(value)}" for name, value in tables["federation"].items()]
@@ -95,21 +96,37 @@ def test_parameters_of_a_part_may_be_set_below_either_key() -> None:
 def test_different_values_at_both_keys_are_an_error_that_names_both(old: str) -> None:
     other = {"ring": "line", "metropolis_hastings": "uniform", "pull": "push", "events": "rounds", True: False}
     _, key = old.split(".")
-    table, _ = MOVED[old].split(".")
+    table, new_key = MOVED[old].split(".")
     value = VALUES[old]
     another = other[value] if isinstance(value, str | bool) else [5, 9] if isinstance(value, list) else value + 0.25
     both = ".*".join(map(re.escape, (f"{old} = {value!r}", f"{MOVED[old]} = {another!r}", "new name")))
     with pytest.raises(SettingError, match=both):
-        Experiment(**{"federation": {"mode": "gossip", key: value}, table: {key: another}})
+        Experiment(**{"federation": {"mode": "gossip", key: value}, table: {new_key: another}})
     with pytest.raises(SettingError, match=both):
         parse_experiment("", overrides={old: value, MOVED[old]: another})
 
 
-def test_a_setting_replaces_that_of_the_file_under_either_name() -> None:
-    for written in ("federation", "gossip"):
-        for set_at in ("federation", "gossip"):
-            text = f'[federation]\nmode = "gossip"\n[{written}]\nkeep = 0.25'.replace("[federation]\nkeep", "keep")
-            assert parse_experiment(text, overrides={f"{set_at}.keep": 0.75}).gossip.keep == 0.75
+def test_a_setting_replaces_that_of_the_file_under_any_name() -> None:
+    names = ("federation.keep", "gossip.keep", "gossip.self_weight")
+    for written in names:
+        for set_at in names:
+            text = f'federation.mode = "gossip"\n{written} = 0.25'
+            assert parse_experiment(text, overrides={set_at: 0.75}).gossip.self_weight == 0.75
+    with pytest.raises(SettingError, match="another old name"):
+        parse_experiment("", overrides={"federation.keep": 0.25, "gossip.keep": 0.5})
+
+
+@pytest.mark.parametrize("old", RENAMED)
+def test_a_renamed_key_can_be_written_and_read_by_its_old_name(old: str) -> None:
+    mode, value = RENAMED[old]
+    base, (table, key) = Experiment(federation={"mode": mode}), old.split(".")
+    text = f'federation.mode = "{mode}"\n'
+    new = parse_experiment(f"{text}{MOVED[old]} = {value}")
+    for written in (parse_experiment(f"{text}{old} = {value}"), base.replace(**{table: {key: value}})):
+        assert written == new != base
+        assert list(written.old.notes()) == [f"{old} is now {MOVED[old]}; write it there"]
+    with pytest.warns(FutureWarning, match=f"{old} is now {MOVED[old]}"):
+        assert getattr(getattr(new, table), key) == value
 
 
 def test_an_old_key_of_another_mode_is_passed_over_until_the_mode_changes() -> None:
@@ -155,10 +172,10 @@ def test_notes_tell_of_old_keys_when_a_run_begins(tmp_path: Path, capsys: pytest
 
 
 def test_a_folder_with_old_keys_can_be_resumed(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
-    folder = run_in(tiny(federation={"mode": "gossip"}, gossip={"keep": 0.25})).folder
+    folder = run_in(tiny(federation={"mode": "gossip"}, gossip={"self_weight": 0.25})).folder
     resolved = folder / "resolved.toml"
     text = resolved.read_text()
-    resolved.write_text(text.replace("keep = 0.25\n", "").replace("[federation]", "[federation]\nkeep = 0.25"))
+    resolved.write_text(text.replace("self_weight = 0.25\n", "").replace("[federation]", "[federation]\nkeep = 0.25"))
     assert resume(folder, rounds=3).rounds == 3
     assert resolved.read_text() == text.replace("rounds = 2", "rounds = 3")
     with pytest.raises(SettingError, match="no longer describe the experiment this run began with"):
@@ -204,7 +221,7 @@ def test_set_replaces_what_a_study_varies_under_either_name(set_at: str, varied_
     assert tables["sweep"] == {"grid": {}}
     assert tables["federation"] == {"keep": 0.75}
     tables = override_sweep({"sweep": sweep}, {f"{set_at}.keep": [0.75, 0.875]})
-    assert parse_sweep(tables["sweep"], "").grid == {"gossip.keep": [0.75, 0.875]}
+    assert parse_sweep(tables["sweep"], "").grid == {"gossip.self_weight": [0.75, 0.875]}
 
 
 def test_a_study_tells_of_old_keys_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -224,7 +241,7 @@ def test_a_study_of_an_experiment_with_old_keys_keeps_what_it_says() -> None:
     tables = _explicit_tables(Experiment(federation={"topology": "ring", "keep": 0.25}))
     assert tables["federation"] == {"topology": "ring", "keep": 0.25}
     peers = Experiment(**{**tables, "federation": {**tables["federation"], "mode": "gossip"}})
-    assert (peers.gossip.topology.name, peers.gossip.keep) == ("ring", 0.25)
+    assert (peers.gossip.topology.name, peers.gossip.self_weight) == ("ring", 0.25)
 
 
 def test_old_faults_count_in_a_star_whose_clients_hear_all() -> None:

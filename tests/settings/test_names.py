@@ -93,7 +93,7 @@ def test_no_mistake_hides_another_one():
     keys = [line.partition(":")[0] for line in str(told.value).splitlines()]
     assert sorted(keys) == ["model", "model.init", "model.loss", "model.metrics.0", "model.metrics.1"]
     with pytest.raises(SettingError) as told:
-        Experiment(data={"clients": 4}, federation={"cohort": 8}, byzantine={"clients": 5}, gossip={"keep": 0.1})
+        Experiment(data={"clients": 4}, federation={"cohort": 8}, byzantine={"clients": 5}, gossip={"self_weight": 0.1})
     assert len(str(told.value).splitlines()) == 3
 
 

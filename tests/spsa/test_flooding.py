@@ -23,12 +23,12 @@ GRID = Grid(2.0**-20)
 RECIPE = Recipe(seed=5, counts=np.ones(4), code=CODES["int8"], lr=lambda step: 0.1, eps=lambda step: 0.01)
 
 
-def plain_sum(law, start, steps, directions, units):
+def plain_sum(distribution, start, steps, directions, units):
     """Add the directions as Python-sized integers, and reduce the sum once."""
     total = (start / GRID.unit).long()
     for step, direction, size in zip(steps.tolist(), directions.tolist(), units.tolist(), strict=True):
         drawn = torch.zeros(len(start))
-        if law == "signs":
+        if distribution == "signs":
             add_signs(drawn, RECIPE.seed, step, [direction], torch.tensor([-1.0, 1.0]))
             total += drawn.long() * size
         else:
@@ -38,7 +38,7 @@ def plain_sum(law, start, steps, directions, units):
 
 
 @given(st.sampled_from(["signs", "normal"]), st.sampled_from([100, HALF]), st.integers(1, 3), st.integers(0, 99))
-def test_any_order_gives_the_exact_sum_even_beyond_the_limit(law, largest, replicas, seed):
+def test_any_order_gives_the_exact_sum_even_beyond_the_limit(distribution, largest, replicas, seed):
     random = np.random.default_rng(seed)
     steps, directions, units = (
         random.integers(0, 2, 20),
@@ -48,9 +48,11 @@ def test_any_order_gives_the_exact_sum_even_beyond_the_limit(law, largest, repli
     start = GRID.snap(torch.from_numpy(random.normal(size=70)).float())
     weights = start.repeat(replicas, 1)
     for part in np.array_split(random.permutation(20), random.integers(1, 5)):
-        add_units(replace(RECIPE, law=law), GRID, weights, steps[part], directions[part], units[:, part])
+        add_units(
+            replace(RECIPE, distribution=distribution), GRID, weights, steps[part], directions[part], units[:, part]
+        )
     for row, own in zip(weights, units, strict=True):
-        assert torch.equal(row, plain_sum(law, start, steps, directions, own))
+        assert torch.equal(row, plain_sum(distribution, start, steps, directions, own))
 
 
 def path_hop(fails=()):

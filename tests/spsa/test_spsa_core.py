@@ -46,14 +46,14 @@ def signs(step: int, number: int, size: int = SIZE) -> Array:
     return np.array([1.0 if int(words[i // 32]) >> i % 32 & 1 else -1.0 for i in range(size)])
 
 
-@pytest.mark.parametrize("law", ["signs", "normal"])
-def test_measuring_leaves_every_bit_and_gives_the_slope(law: str) -> None:
-    replica = begun(recipe(law=law, code=CODES["float32"], samples=3))
+@pytest.mark.parametrize("distribution", ["signs", "normal"])
+def test_measuring_leaves_every_bit_and_gives_the_slope(distribution: str) -> None:
+    replica = begun(recipe(distribution=distribution, code=CODES["float32"], samples=3))
     before = replica.weights.clone()
     numbers, loss = replica.measure(5, 2, lambda: bowl(replica, 2))
     assert torch.equal(replica.weights, before)
     assert loss == pytest.approx(bowl(replica, 2), rel=1e-3)
-    if law == "signs":
+    if distribution == "signs":
         gradient = replica.weights.double().numpy() - np.linspace(-1, 1, SIZE) * 3
         directions = np.stack([signs(5, 2 * 3 + sample) for sample in range(3)])
         np.testing.assert_allclose(numbers, directions @ gradient, rtol=1e-3, atol=1e-3)

@@ -100,7 +100,7 @@ def test_redrawn_graphs_agree_too(topology: str, redraw: int) -> None:
 def test_a_matrix_is_stochastic_and_has_the_pattern_of_the_graph(
     network: Callable[..., GossipNetwork], topology: str
 ) -> None:
-    mixed = network(topology, keep=0.3)
+    mixed = network(topology, self_weight=0.3)
     graph, dense = mixed.graph(0), mixed.matrix(0).toarray()
     assert dense.sum(1) == pytest.approx(np.ones(PEERS))
     np.fill_diagonal(dense, 0)
@@ -120,8 +120,8 @@ def test_metropolis_hastings_refuses_directions(network: Callable[..., GossipNet
 
 
 def test_keep_is_of_uniform_mixing() -> None:
-    with pytest.raises(SettingError, match=r"leave gossip\.keep out"):
-        Experiment(federation={"mode": "gossip"}, gossip={"mixing": "metropolis_hastings", "keep": 0.3})
+    with pytest.raises(SettingError, match=r"leave gossip\.self_weight out"):
+        Experiment(federation={"mode": "gossip"}, gossip={"mixing": "metropolis_hastings", "self_weight": 0.3})
 
 
 def test_protocols_are_directions(network: Callable[..., GossipNetwork]) -> None:
@@ -266,7 +266,7 @@ def test_graphs_that_take_turns_mix_as_their_product(
     network: Callable[..., GossipNetwork], peers: int, keep: float
 ) -> None:
     """The product of the rounds' matrices, made by hand; a power of two of peers that keep half agree in one period."""
-    changing = network("one_peer_exponential", peers=peers, keep=keep)
+    changing = network("one_peer_exponential", peers=peers, self_weight=keep)
     product, steps = np.eye(peers), [2**power for power in range(int(np.ceil(np.log2(peers))))]
     for step in steps:
         product = (keep * np.eye(peers) + (1 - keep) * np.roll(np.eye(peers), step, 0)) @ product

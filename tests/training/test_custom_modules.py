@@ -23,7 +23,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import Task, turns_of
+from fedgen.training.trainer import Task, optimizer_steps_of
 
 
 def twice() -> nn.Module:
@@ -104,7 +104,13 @@ def task_of(make: Callable[[], nn.Module]) -> Task:
     optimizer = Sgd(lr=0.1, momentum=0.9, weight_decay=0.1)
     kept = optimizer.state(start[:, : model.parameters.size])
     return Task(
-        model, start, block.samples, draw_batches(block, 2, 2, None), turns_of(model, optimizer), kept, seeds=seeds
+        model,
+        start,
+        block.samples,
+        draw_batches(block, 2, 2, None),
+        optimizer_steps_of(model, optimizer),
+        kept,
+        seeds=seeds,
     )
 
 

@@ -55,7 +55,7 @@ def test_the_sum_is_that_of_written_rows(
 ) -> None:
     federation = adding(tiny, engine, aggregation={"weights": weights})
     found = trained(federation)
-    assert not found.slabs
+    assert not found.chunks
     assert_alike(found, written(federation, monkeypatch))
 
 
@@ -63,8 +63,8 @@ def test_the_sum_is_that_of_written_rows(
 def test_a_client_is_rejected_as_if_its_row_were_written(
     engine: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lengths = trained(adding(tiny, engine), summed=False).slabs
-    longest = max(float(torch.cat([slab.value for slab in lengths], 1).norm(dim=1).median()), 1e-9)
+    lengths = trained(adding(tiny, engine), summed=False).chunks
+    longest = max(float(torch.cat([chunk.value for chunk in lengths], 1).norm(dim=1).median()), 1e-9)
     federation = adding(tiny, engine, aggregation={"norm_limit": longest})
     found = trained(federation)
     assert 0 < len(found.report.rejected) < len(CLIENTS)

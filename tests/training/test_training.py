@@ -27,7 +27,7 @@ from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd
 from fedgen.training.server_optimizers import ServerSgd
-from fedgen.training.trainer import Task, Trainer, turns_of
+from fedgen.training.trainer import Task, Trainer, optimizer_steps_of
 
 FAST = [name for name in registry.members("engine") if name != "reference" and not (name == "native" and missing())]
 
@@ -353,7 +353,13 @@ def test_running_statistics_travel_in_the_row() -> None:
     state = optimizer.state(start[:, : model.parameters.size])
     batches = draw_batches(block, 4, 2, None)
     task = Task(
-        model, start, block.samples, batches, turns_of(model, optimizer), state, Adjustment(proximal=0.1, clip_norm=1.0)
+        model,
+        start,
+        block.samples,
+        batches,
+        optimizer_steps_of(model, optimizer),
+        state,
+        Adjustment(proximal=0.1, clip_norm=1.0),
     )
     slow = registry.build("engine", "reference", {}).train(task)
     fast = registry.build("engine", "sequential", {}).train(task)

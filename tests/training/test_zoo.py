@@ -24,7 +24,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import Task, turns_of
+from fedgen.training.trainer import Task, optimizer_steps_of
 
 FEATURES, TOKENS, LENGTH, CLASSES = 6, 11, 5, 3
 
@@ -277,7 +277,9 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
     batches = draw_batches(block, 3, 2, None, model.smallest_batch)
     buffers = {name: value.expand(len(chosen), *value.shape) for name, value in model.first_kept.items()}
     seeds = torch.tensor([7, 8, 9])[chosen]
-    return Task(model, start, block.samples, batches, turns_of(model, optimizer), state, seeds=seeds, buffers=buffers)
+    return Task(
+        model, start, block.samples, batches, optimizer_steps_of(model, optimizer), state, seeds=seeds, buffers=buffers
+    )
 
 
 @pytest.mark.extra_cases

@@ -12,12 +12,12 @@ from fedgen.engines.backward.products import (
     WRITTEN,
     Conv2d,
     Linear,
-    Ready,
+    ManualBackward,
+    PreparedLayer,
     Saved,
-    Written,
+    manual_backward_of,
     ordered_as,
     to_fast_format,
-    written_of,
 )
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
@@ -27,12 +27,12 @@ from fedgen.parameters import Tensors
 class Chain:
     """A sequence of layers. `ready` and `saved` have one entry per layer."""
 
-    layers: tuple[Written, ...]
+    layers: tuple[ManualBackward, ...]
 
-    def ready(self, values: Tensors) -> list[Ready]:
+    def ready(self, values: Tensors) -> list[PreparedLayer]:
         return [layer.ready(values) for layer in self.layers]
 
-    def forward(self, ready: list[Ready], x: Tensor) -> tuple[Tensor, list[Saved]]:
+    def forward(self, ready: list[PreparedLayer], x: Tensor) -> tuple[Tensor, list[Saved]]:
         saved = []
         for layer, own in zip(self.layers, ready, strict=True):
             x, kept = layer.forward(own, x)
@@ -40,7 +40,7 @@ class Chain:
         return x, saved
 
     def backward(
-        self, ready: list[Ready], saved: list[Saved], dy: Tensor, gradients: Tensors | None, inner: bool
+        self, ready: list[PreparedLayer], saved: list[Saved], dy: Tensor, gradients: Tensors | None, inner: bool
     ) -> Tensor | None:
         for place in reversed(range(len(self.layers))):
             dx = self.layers[place].backward(ready[place], saved[place], dy, gradients, inner or place > 0)
@@ -59,7 +59,7 @@ def chain_of(module: nn.Module, prefix: str) -> Chain:
     return Chain(tuple(layers))
 
 
-def _layers(module: nn.Module, prefix: str) -> list[Written]:
+def _layers(module: nn.Module, prefix: str) -> list[ManualBackward]:
     if type(module).forward is nn.Sequential.forward:
         children = [(name, child) for name, child in module._modules.items() if child is not None]
         return [layer for name, child in children for layer in _layers(child, f"{prefix}{name}.")]
@@ -81,10 +81,10 @@ class Norm:
         self.weight = f"{prefix}weight" if "weight" in names else ""
         self.bias = f"{prefix}bias" if "bias" in names else ""
 
-    def ready(self, values: Tensors) -> Ready:
+    def ready(self, values: Tensors) -> PreparedLayer:
         return values.get(self.weight), values.get(self.bias)
 
-    def wanted(self, ready: Ready, gradients: Tensors | None, inner: bool) -> list[bool]:
+    def wanted(self, ready: PreparedLayer, gradients: Tensors | None, inner: bool) -> list[bool]:
         """Return which of dx and the gradients of weight and bias are needed."""
         return [inner, *(gradients is not None and each is not None for each in ready)]
 
@@ -100,7 +100,7 @@ class Norm:
         return dx if wanted[0] else None
 
 
-@written_of(nn.LayerNorm)
+@manual_backward_of(nn.LayerNorm)
 class LayerNorm(Norm):
     """y = w (x - mean) / sqrt(variance + eps) + b over the last dimensions."""
 
@@ -108,18 +108,20 @@ class LayerNorm(Norm):
         super().__init__(module, prefix)
         self.shape = list(module.normalized_shape)
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         y, mean, scale = ATEN.native_layer_norm(x, self.shape, *ready, self.eps)
         return y, (x, mean, scale)
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         x, mean, scale = saved
         wanted = self.wanted(ready, gradients, inner)
         results = ATEN.native_layer_norm_backward(dy, x, self.shape, mean, scale, *ready, wanted)
         return self.split_gradients(results, wanted, gradients)
 
 
-@written_of(nn.GroupNorm)
+@manual_backward_of(nn.GroupNorm)
 class GroupNorm(Norm):
     """LayerNorm over groups of channels of x[b, c, ...], with one weight and bias a channel."""
 
@@ -127,13 +129,15 @@ class GroupNorm(Norm):
         super().__init__(module, prefix)
         self.groups = module.num_groups
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         x = to_fast_format(x)
         sizes = (len(x), x.shape[1], x[0, 0].numel(), self.groups)
         y, mean, scale = ATEN.native_group_norm(x, *ready, *sizes, self.eps)
         return y, (x, mean, scale, sizes)
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         x, mean, scale, sizes = saved
         wanted = self.wanted(ready, gradients, inner)
         results = ATEN.native_group_norm_backward(ordered_as(dy, x), x, mean, scale, ready[0], *sizes, wanted)
@@ -144,28 +148,30 @@ class PlainBackward:
     def __init__(self, module: nn.Module, prefix: str) -> None:
         pass
 
-    def ready(self, values: Tensors) -> Ready:
+    def ready(self, values: Tensors) -> PreparedLayer:
         return None
 
 
-@written_of(nn.ReLU)
+@manual_backward_of(nn.ReLU)
 class Relu(PlainBackward):
     """y = max(x, 0)."""
 
     def __init__(self, module: nn.ReLU, prefix: str) -> None:
         self.in_place = False
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         y = x.relu_() if self.in_place else x.relu()
         return y, y
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         dy = ordered_as(dy, saved)
         dx: Tensor = ATEN.threshold_backward(dy, saved, 0, grad_input=dy)
         return dx
 
 
-@written_of(nn.LeakyReLU)
+@manual_backward_of(nn.LeakyReLU)
 class LeakyRelu(PlainBackward):
     """y = x where x > 0, else slope * x."""
 
@@ -173,62 +179,72 @@ class LeakyRelu(PlainBackward):
         self.slope = module.negative_slope
         self.in_place = False
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         if self.in_place and self.slope > 0:  # the sign of y is that of x
             y = nn.functional.leaky_relu_(x, self.slope)
             return y, y
         return nn.functional.leaky_relu(x, self.slope), x
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         dy = ordered_as(dy, saved)
         dx: Tensor = ATEN.leaky_relu_backward(dy, saved, self.slope, False, grad_input=dy)
         return dx
 
 
-@written_of(nn.Tanh)
+@manual_backward_of(nn.Tanh)
 class Tanh(PlainBackward):
     """y = tanh(x)."""
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         y = x.tanh()
         return y, y
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         dx: Tensor = ATEN.tanh_backward(dy, saved)
         return dx
 
 
-@written_of(nn.Sigmoid)
+@manual_backward_of(nn.Sigmoid)
 class Sigmoid(PlainBackward):
     """y = 1 / (1 + exp(-x))."""
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         y = x.sigmoid()
         return y, y
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         dx: Tensor = ATEN.sigmoid_backward(dy, saved)
         return dx
 
 
-@written_of(nn.Flatten)
-@written_of(nn.Unflatten)
+@manual_backward_of(nn.Flatten)
+@manual_backward_of(nn.Unflatten)
 class Reshaped(PlainBackward):
     def __init__(self, module: nn.Flatten | nn.Unflatten, prefix: str) -> None:
         self.module = module
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         y: Tensor = self.module(x)
         return to_fast_format(y), x.shape
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         return to_fast_format(dy.reshape(saved))
 
 
-@written_of(nn.Identity)
+@manual_backward_of(nn.Identity)
 class Same(PlainBackward):
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         return x, None
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         return dy

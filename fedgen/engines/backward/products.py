@@ -18,28 +18,30 @@ T = TypeVar("T", bound=type)
 
 Saved = Any
 
-Ready = Any
+PreparedLayer = Any
 """A layer's parameters, prepared for computing."""
 
-WRITTEN: dict[type[nn.Module], Callable[[Any, str], Written]] = {}
+WRITTEN: dict[type[nn.Module], Callable[[Any, str], ManualBackward]] = {}
 
 ATEN = torch.ops.aten
 
 
-class Written(Protocol):
+class ManualBackward(Protocol):
     """One layer; `prefix` begins the names of its parameters."""
 
-    def ready(self, values: Tensors) -> Ready:
+    def ready(self, values: Tensors) -> PreparedLayer:
         """Prepare the parameters {name: [...]}. The result is valid until they change."""
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         """Map x[b, ...] to y[b, ...] and the values saved for `backward`."""
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         """Map dy[b, ...], which may be overwritten, to dx (optional unless `inner`); write any weight gradients."""
 
 
-def written_of(module: type[nn.Module]) -> Callable[[T], T]:
+def manual_backward_of(module: type[nn.Module]) -> Callable[[T], T]:
     """Register a class, built from (module, prefix), as the written form of a torch module."""
 
     def add(cls: T) -> T:
@@ -116,23 +118,25 @@ def _length(vector: Tensor) -> float:
     return sqrt(vector.dot(vector).item())
 
 
-@written_of(nn.Linear)
-@written_of(SpectralLinear)
+@manual_backward_of(nn.Linear)
+@manual_backward_of(SpectralLinear)
 class Linear:
     """y = x W^T / norm + b."""
 
     def __init__(self, module: nn.Linear, prefix: str) -> None:
         self.weights = Weights(module, prefix)
 
-    def ready(self, values: Tensors) -> Ready:
+    def ready(self, values: Tensors) -> PreparedLayer:
         return self.weights.of(values)
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         if ready.bias is None:
             return x.mm(ready.value.t()).mul_(ready.shrink), x
         return torch.addmm(ready.bias, x, ready.value.t(), alpha=ready.shrink), x
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         if gradients is not None and ready.bias is not None:
             torch.sum(dy, 0, out=gradients[self.weights.bias])
         if ready.left is not None:
@@ -142,9 +146,9 @@ class Linear:
         return dy.mm(ready.value) if inner else None
 
 
-@written_of(nn.Conv2d)
-@written_of(SpectralConv2d)
-@written_of(nn.ConvTranspose2d)
+@manual_backward_of(nn.Conv2d)
+@manual_backward_of(SpectralConv2d)
+@manual_backward_of(nn.ConvTranspose2d)
 class Conv2d:
     """Convolutions and transposed ones, with images channels-last."""
 
@@ -158,13 +162,13 @@ class Conv2d:
         self.few = module.groups == 1 and (module.out_channels if self.transposed else module.in_channels) <= FEW
         self.kernel = module.kernel_size
 
-    def ready(self, values: Tensors) -> Ready:
+    def ready(self, values: Tensors) -> PreparedLayer:
         """Return the weight, and the normalised channels-last kernel."""
         weight = self.weights.of(values)
         kernel = weight.value if weight.left is None else weight.value * weight.shrink
         return weight, images(kernel)
 
-    def forward(self, ready: Ready, x: Tensor) -> tuple[Tensor, Saved]:
+    def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:
         weight, kernel = ready
         x = images(x)
         if not (self.transposed and self.few):
@@ -172,7 +176,9 @@ class Conv2d:
         y = self._spread(x, kernel, self._size(x.shape[2:]))
         return y if weight.bias is None else y.add_(weight.bias[:, None, None]), x
 
-    def backward(self, ready: Ready, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool) -> Tensor | None:
+    def backward(
+        self, ready: PreparedLayer, saved: Saved, dy: Tensor, gradients: Tensors | None, inner: bool
+    ) -> Tensor | None:
         weight, kernel = ready
         dy = images(dy)
         by_hand = self.few and not self.transposed

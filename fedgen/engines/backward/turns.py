@@ -14,8 +14,8 @@ from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.errors import SettingError
 from fedgen.generative.base import Judged
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator, Gan, closeness
-from fedgen.models.goals import Goal
 from fedgen.models.model import Model
+from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Layout, Tensors
 
 OUTPUTS: dict[str, nn.Module] = {"unit": nn.Sigmoid(), "symmetric": nn.Tanh(), "linear": nn.Identity()}
@@ -128,9 +128,9 @@ class Game:
         )
         self._replicas: dict[int, GanClient] = {}
 
-    def gradients_of(self, goal: Goal) -> StepGradients:
-        layout = Layout({name: self.model.layout.shapes[name] for name in goal.trained(self.model.layout)})
-        step_of = {"discriminator": self._discriminate, "generator": self._generate}[goal.name]
+    def gradients_of(self, objective: TrainingObjective) -> StepGradients:
+        layout = Layout({name: self.model.layout.shapes[name] for name in objective.trained(self.model.layout)})
+        step_of = {"discriminator": self._discriminate, "generator": self._generate}[objective.name]
         known: dict[int, Tensors] = {}
 
         def write(step: LockstepStep) -> Tensor:

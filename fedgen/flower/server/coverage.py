@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from fedgen.flower.server.parts import Match, size_of
+from fedgen.flower.server.array_matching import Match, size_of
 from fedgen.server.words import format_count, join_words
 
 NAMED = 3

@@ -20,11 +20,11 @@ from fedgen.errors import SettingError
 from fedgen.flower import private
 from fedgen.flower.messages import WEIGHTS, arrays_of, encode_like, metrics_of, payload_bytes, vectors_beside_arrays
 from fedgen.flower.method import FlowerApp
+from fedgen.flower.server.array_matching import Match, Matcher
 from fedgen.flower.server.coverage import Coverage
 from fedgen.flower.server.model import Model, flat_row
 from fedgen.flower.server.outputs import ServerOutputs
-from fedgen.flower.server.parts import Match, Matcher
-from fedgen.flower.server.reading import Reading, bypasses_arrays
+from fedgen.flower.server.reply_kind import Reading, bypasses_arrays
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.loop import Session
@@ -268,7 +268,7 @@ class Screening:
         if is_at_stake and not self._reading.was_used:
             self._reading.was_used = not _follows_shift(decision, -first.row if updates[0].is_delta else first.row)
         note_cohort(self.session, [clients])
-        apart = {} if honest is None else honest.apart(decision.aggregation.aggregate)
+        apart = {} if honest is None else honest.deviation(decision.aggregation.aggregate)
         screened.aggregation.append(apart | note_trust(self.session, decision.context.clients, decision.aggregation))
         state.rule_memory = decision.aggregation.memory
         for update in updates:
@@ -320,6 +320,6 @@ def _is_finite(match: Match) -> bool:
 
 def _follows_shift(decision: Decision, shift: Tensor) -> bool:
     """Return whether adding shift[d] to all rows adds it to the aggregate, so that their origin does not matter."""
-    shifted = replace(decision, rows=LocalRows(decision.rows.collect() + shift))
+    shifted = replace(decision, updates=LocalRows(decision.updates.collect() + shift))
     error = shifted.aggregation.aggregate - shift - decision.aggregation.aggregate
     return bool(error.norm() <= 1e-5 * (shift.norm() + decision.aggregation.aggregate.norm()))

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.basics.idle import Idle
+from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import Targets
 from fedgen.data.hub import HubSnapshot, Revision
 from fedgen.errors import SettingError
@@ -48,7 +48,7 @@ class HubModel(SavedNetwork):
         ),
     ] = ()
     keep_head: KeepHead = False
-    idle: ClassVar[tuple[Idle, ...]] = (without("prompt", "words"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("prompt", "words"),)
     each_token: ClassVar[bool] = True
 
     def map_weights(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:

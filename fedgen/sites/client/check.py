@@ -17,7 +17,7 @@ from fedgen.clients.cohort import Members, Training, answer
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.division import Division
+from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.sites.client.gate import Gate
 from fedgen.sites.client.offer import SHOWN, Offer, Refused, parse_offer, pretrained_in, validate_offer
@@ -105,8 +105,8 @@ def try_offer(site: Site, offer: Offer) -> Trial:
         remarks += unit_warnings(schema, x)
     client = offer.names.index(site.file.name)
     counts = torch.full((len(offer.names),), len(samples.training))
-    division = Division.of_client(client, samples.training, samples.test, counts, None)
-    federation = Federation(experiment, Loaded.of(samples.dataset), division)
+    client_split = ClientSplit.of_client(client, samples.training, samples.test, counts, None)
+    federation = Federation(experiment, Loaded.of(samples.dataset), client_split)
     method = federation.method
     training = Training(0, method.broadcast(method.initial_state(0), 0))
     began = perf_counter()

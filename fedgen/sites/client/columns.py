@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from fedgen.contracts.intake import Intake
-from fedgen.data.embeddings import EncodedIntake
+from fedgen.contracts.intake import InputReader
+from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.tables.column_features import CodedColumn, fill_of
 from fedgen.tables.schema import FILLED, Column, Schema
 from fedgen.tables.schema_file import DeclaredColumn
-from fedgen.tables.table_intake import TableIntake
+from fedgen.tables.table_intake import TableInputReader
 
 LARGEST_SCALE = 1e15
 """Bound on a mean and on 1 / standard deviation, so that scaling a value below 1e23 cannot overflow float32."""
@@ -47,10 +47,10 @@ def problems_of(preparation: Preparation, columns: Mapping[str, Any], every_row:
         yield from _differences(Schema.of(columns), preparation, table)
 
 
-def _table_in(intake: Intake) -> TableIntake | None:
-    while isinstance(intake, EncodedIntake):
+def _table_in(intake: InputReader) -> TableInputReader | None:
+    while isinstance(intake, EncodedInputReader):
         intake = intake.inner
-    return intake if isinstance(intake, TableIntake) else None
+    return intake if isinstance(intake, TableInputReader) else None
 
 
 def _repeats(names: tuple[str, ...]) -> bool:
@@ -66,7 +66,7 @@ def _keeps_rows(column: DeclaredColumn, empty: tuple[str, ...]) -> bool:
     return column.missing in FILLED and isfinite(fill_of(column))
 
 
-def _differences(schema: Schema, preparation: Preparation, table: TableIntake | None) -> Iterator[str]:
+def _differences(schema: Schema, preparation: Preparation, table: TableInputReader | None) -> Iterator[str]:
     """Yield the inconsistencies between the schema that methods see and the one with which the file is read."""
     if _repeats(tuple(column.name for column in schema.columns)):
         yield "the schema has a column twice"

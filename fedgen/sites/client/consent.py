@@ -32,7 +32,7 @@ def describe_offer(site: Site, trial: Trial) -> dict[str, str]:
     traits = federation.declared.traits
     question = federation.method.question
     method = experiment.training.method.name
-    sizes = "" if traits.once else f", {human_bytes(trial.sent_bytes)} each"
+    sizes = "" if traits.one_shot else f", {human_bytes(trial.sent_bytes)} each"
     seconds = trial.seconds * len(gate.rounds)
     words = {
         "What is asked": question and f"{question}. Nothing is trained.",
@@ -58,7 +58,7 @@ def _describe_task(offer: Offer, traits: Traits) -> str:
     schema = Schema.of(offer.columns)
     names = [column.name for column in schema.columns if column.role == "feature"]
     (target,) = (column for column in schema.columns if column.role == "target")
-    if traits.once:
+    if traits.one_shot:
         return (
             f"To generate synthetic rows like those of all sites, with the columns {_join_items([*names, target.name])}"
         )
@@ -74,13 +74,13 @@ def _describe_outputs(trial: Trial, traits: Traits) -> Iterator[str]:
         yield "A model that was trained on them."
     elif gate.federation.method.question:
         yield "Sums over the rows that the question is about."
-    elif traits.once:
+    elif traits.one_shot:
         yield "Counts of rows by the values of single columns and of pairs of columns."
     elif traits.replicated:
         yield "Directional derivatives of the loss on them, as a few bytes."
     else:
         yield "Model updates from training on them."
-    if not gate.keeps_metrics and not traits.once:
+    if not gate.keeps_metrics and not traits.one_shot:
         yield "The training loss."
     if gate.judged:
         yield f"Metrics on the held-out samples, {format_count(len(gate.judged), 'time')}."
@@ -97,7 +97,9 @@ def _readers(site: Site, trial: Trial) -> str:
     if trial.gate.gossips:
         return f"The neighbours that merge the model; {server} relays it encrypted.{keys}"
     traits = trial.gate.federation.declared.traits
-    others = "receive the same bytes" if traits.replicated else f"get the common {'counts' if traits.once else 'model'}"
+    others = (
+        "receive the same bytes" if traits.replicated else f"get the common {'counts' if traits.one_shot else 'model'}"
+    )
     others = "get nothing" if trial.gate.federation.method.question else others
     if trial.gate.secure:
         return f"Nobody: {server} learns only the sum of all answers.{keys} The others {others}."
@@ -117,7 +119,7 @@ def _protection(trial: Trial) -> str:
     if gate.secure:
         experiment = gate.federation.experiment
         members = smallest_cohort(experiment)
-        fewest = experiment.fewest_of(members)
+        fewest = experiment.min_clients_of(members)
         colluders = min(2 * fewest - members, fewest - 1)  # all others in a sum can subtract their own answers
         sums = (
             f"Secure aggregation: the server sees only the sum of {fewest} or more of the {members} sites of a round, "

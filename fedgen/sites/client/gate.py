@@ -14,7 +14,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import DTYPES
 from fedgen.clients.cohort import BlockReport, Sent, Training
 from fedgen.clients.evaluate import Measuring
-from fedgen.contracts import Aggregation, Broadcast, Inbox, Spent
+from fedgen.contracts import Aggregation, Broadcast, Inbox, PrivacyCost
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
@@ -155,7 +155,7 @@ class Gate:
     @property
     def counts(self) -> bool:
         """Whether the method only collects statistics, so that the shapes of its state change between rounds."""
-        return bool(self.federation.declared.traits.once)
+        return bool(self.federation.declared.traits.one_shot)
 
     @lazy_property
     def first(self) -> Tensors:
@@ -170,7 +170,7 @@ class Gate:
         if self.gossips:  # no setup exchange, as peers would see each other's statistics
             return [*range(rounds)]
         every = range(-federation.method.setup_rounds, rounds)
-        if federation.release.expects is not None:
+        if federation.privacy_mechanism.fixed_divisor is not None:
             return [*every]
         return [round for round in every if self.client in self.members(round)]
 
@@ -201,20 +201,20 @@ class Gate:
 
     # The privacy cost of answers.
 
-    def spent(self, round: int, by_method: Sequence[Spent], steps: int | None = None) -> tuple[Spent, ...]:
+    def spent(self, round: int, by_method: Sequence[PrivacyCost], steps: int | None = None) -> tuple[PrivacyCost, ...]:
         """Return an update's privacy cost: `by_method`, plus that of the release after `steps` DP-SGD steps."""
         federation = self.federation
         if round < 0:
             return (*by_method,) if by_method and federation.method.setup_protected else EXACT
         clients = torch.tensor([self.client])
-        leaving = federation.leaving(clients, torch.ones(1).double(), federation.method.layout, round)
+        context = federation.mechanism_context(clients, torch.ones(1).double(), federation.method.layout, round)
         noisy_steps = federation.planned_steps if steps is None else steps
-        release = federation.release
+        release = federation.privacy_mechanism
         # Linear releases add their noise at the server.
-        added = () if release.linear else release.spent(replace(leaving, steps=noisy_steps))
+        added = () if release.linear else release.spent(replace(context, steps=noisy_steps))
         return (*by_method, *added) if added else EXACT
 
-    def spent_on(self, training: Training, steps: int | None = None) -> tuple[Spent, ...]:
+    def spent_on(self, training: Training, steps: int | None = None) -> tuple[PrivacyCost, ...]:
         return self.spent(training.round, self._by_method(training.broadcast, self.noise_of), steps)
 
     @property
@@ -222,11 +222,11 @@ class Gate:
         """The number of sites whose noise is certain to be in what the server sees."""
         return (self.knows_peers and self.federation.facts.fewest_summed) or 1
 
-    def _by_method(self, broadcast: Broadcast, participants: int) -> tuple[Spent, ...]:
+    def _by_method(self, broadcast: Broadcast, participants: int) -> tuple[PrivacyCost, ...]:
         inbox = Inbox(torch.full((participants,), self.client), torch.ones(participants).double(), None, _never)
         return self.federation.method.spent(broadcast, inbox)
 
-    def _planned_cost(self, round: int) -> tuple[Spent, ...]:
+    def _planned_cost(self, round: int) -> tuple[PrivacyCost, ...]:
         """Return the planned cost of a round's answer. The method plans with the noise of the smallest sum."""
         method = self.federation.method
         planned = method.planned(round)

@@ -151,7 +151,7 @@ class Joined:
         if gate.secure:
             numbers, facts = update_input(gate, replace(training, summed=True), update)
             return SiteOutput(Answer({"token": token, **facts}), spent, {NUMBERS: numbers})
-        message = encode(row, float(weight), broadcast.expects, round, gate.client)
+        message = encode(row, float(weight), broadcast.reply_layout, round, gate.client)
         return SiteOutput(Answer({"token": token, **gate.beside(update)}, message), spent)
 
     def _evaluate_model(self, measuring: Measuring, state: Tensors) -> SiteOutput:

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.files.atomic import sync
 from fedgen.privacy.ledger import epsilon_of
@@ -32,12 +32,12 @@ FORM = "form"
 FAILED, STOPPED = "failed", "stopped"
 """The kinds of entry for a failure after rows were read. STOPPED, used under noise, also stops the experiment."""
 
-EXACT = (Spent("an answer without noise", 0.0),)
+EXACT = (PrivacyCost("an answer without noise", 0.0),)
 
 ROUNDED = 1e-6
 """Relative tolerance for an epsilon that is composed in another order than planned."""
 
-Costs = Counter[Spent]
+Costs = Counter[PrivacyCost]
 """The number of releases of each kind. Releases without noise are not included."""
 
 
@@ -54,7 +54,7 @@ class SentAnswer:
     run: str = ""
     request: str = ""
     round: int = 0
-    spent: tuple[Spent, ...] = ()
+    spent: tuple[PrivacyCost, ...] = ()
 
     @property
     def noisy(self) -> bool:
@@ -133,10 +133,10 @@ def _read(line: dict[str, object]) -> SentAnswer:
     del line["time"]
     spent = line.pop("spent")
     assert isinstance(spent, list)
-    return SentAnswer(**line, spent=tuple(Spent(**each) for each in spent))  # type: ignore[arg-type]
+    return SentAnswer(**line, spent=tuple(PrivacyCost(**each) for each in spent))  # type: ignore[arg-type]
 
 
-def costs_of(spent: Iterable[Spent]) -> Costs:
+def costs_of(spent: Iterable[PrivacyCost]) -> Costs:
     costs = Costs()
     for each in spent:
         if each.multiplier:

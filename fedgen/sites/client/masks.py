@@ -2,7 +2,7 @@
 
 Source: K. Bonawitz et al., Practical secure aggregation for privacy-preserving machine learning, CCS 2017, figure 4,
 with all steps against an active adversary. U1 to U4 are its sets of participants, and t is its threshold
-(`Experiment.fewest_of`). By its theorem 6.5, the inputs stay private against a malicious server that colludes with
+(`Experiment.min_clients_of`). By its theorem 6.5, the inputs stay private against a malicious server that colludes with
 fewer than 2t - n of the n participants.
 
 It differs from the figure in four points:

@@ -15,7 +15,7 @@ from pydantic import Field, NonNegativeInt
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.basics.records import from_json, to_json
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.data.preparation import Preparation
 from fedgen.data.texts import LearnedTokenizer
 from fedgen.errors import SettingError
@@ -249,16 +249,16 @@ def _reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> Iterator[s
     method = experiment.training.method.name
     rounds = experiment.federation.rounds
     names = offer.names
-    smallest_sum = experiment.fewest_of(smallest_cohort(experiment))
+    smallest_sum = experiment.min_clients_of(smallest_cohort(experiment))
     if file.name not in names or len({*names}) < len(names):
         yield (
             f"this site is called {file.name!r}, and the experiment names {', '.join(names)}; each site needs a unique "
             "name, which `name` in the site file sets"
         )
     data = experiment.data
-    if not experiment.apart or (data.clients, tuple(data.dataset.params["names"])) != (len(names), names):
+    if not experiment.cross_silo or (data.clients, tuple(data.dataset.params["names"])) != (len(names), names):
         yield "data.dataset does not name these sites, as `fedgen run --sites` does"
-    if rounds and registry.declared_class("method", method).traits.once:
+    if rounds and registry.declared_class("method", method).traits.one_shot:
         yield f"federation.rounds = {rounds}, and training.method {method!r} is done before the first round"
     if allow.methods is not None and method not in allow.methods:
         yield f"training.method {method!r} is not among allow.methods ({', '.join(allow.methods) or 'none'})"
@@ -268,8 +268,8 @@ def _reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> Iterator[s
         least = allow.fewest_participants
         yield (
             f"secure aggregation would reveal a sum of {smallest_sum} sites, fewer than allow.fewest_participants = "
-            f"{least}; set federation.cohort and federation.fewest to {least} or more, or allow.fewest_participants = "
-            f"{smallest_sum} in the site file"
+            f"{least}; set federation.cohort and federation.min_clients to {least} or more, or "
+            f"allow.fewest_participants = {smallest_sum} in the site file"
         )
     if rounds > allow.most_rounds:
         yield f"federation.rounds = {rounds} is above allow.most_rounds = {allow.most_rounds}"
@@ -313,7 +313,7 @@ def check_manifest(manifest: RunManifest, needs_keys: bool, client: int, label_c
 def requested_costs(experiment: Experiment) -> Costs:
     """Return the sample-level guarantee of a run as the cost of one equivalent Gaussian release."""
     guarantee = sample_guarantee(experiment)
-    return Costs({Spent("a run", multiplier_for(*guarantee) if guarantee else 0.0): 1})
+    return Costs({PrivacyCost("a run", multiplier_for(*guarantee) if guarantee else 0.0): 1})
 
 
 def check_budget(before: Costs, run: Costs, earlier: float, allow: AllowSection) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from fedgen.basics.own_code import format_exception
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.sites.client.ledger import EXACT, FAILED, STOPPED, SentAnswer
@@ -20,7 +20,7 @@ class SiteOutput:
     """An answer, its actual privacy cost (None: as planned), and tensors that are stored with it and never sent."""
 
     answer: Answer
-    spent: tuple[Spent, ...] | None = None
+    spent: tuple[PrivacyCost, ...] | None = None
     kept: Tensors = field(default_factory=dict)
 
 

@@ -99,7 +99,9 @@ class Peer:
         return TrainedPeer(result.models.value.own[0], float(result.report.weights[0]), result.report)
 
     def layout(self, own: PeerState, round: int) -> Layout:
-        return self.federation.sent_layout(self.federation.method.broadcast(self.together(own.state), round).expects)
+        return self.federation.sent_layout(
+            self.federation.method.broadcast(self.together(own.state), round).reply_layout
+        )
 
     def merged(
         self, before: PeerState, trained: Tensors, round: int, received: Mapping[int, tuple[Tensor, float, float]]

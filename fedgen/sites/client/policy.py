@@ -27,7 +27,7 @@ def sample_guarantee(experiment: Experiment) -> tuple[float, float] | None:
     """Return the (epsilon, delta) per sample that noise of the sites guarantees for the whole run, if any."""
     method = experiment.training.method
     section = experiment.privacy
-    if registry.declared_class("method", method.name).traits.once:
+    if registry.declared_class("method", method.name).traits.one_shot:
         epsilon = method.params.get("epsilon")
         return (epsilon, method.params.get("delta", section.delta)) if isinstance(epsilon, float | int) else None
     return (section.epsilon, section.delta) if section.epsilon is not None and section.per_sample else None

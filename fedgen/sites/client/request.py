@@ -62,7 +62,7 @@ def training_request(training: Training) -> bytes:
 def heading(training: Training) -> dict[str, Json]:
     """Return all fields of a training request but its tensors. A site derives the same from the experiment."""
     cast = training.broadcast
-    layout = cast.expects
+    layout = cast.reply_layout
     return {
         "kind": "train",
         "round": training.round,

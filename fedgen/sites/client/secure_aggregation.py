@@ -107,7 +107,7 @@ class SiteAggregation:
     def _begin_sum(self, round: int, name: object) -> Participant:
         if self._current is None or self._current[0] != (round, name):
             members = self._gate.members(round)
-            fewest = self._gate.federation.experiment.fewest_of(len(members))
+            fewest = self._gate.federation.experiment.min_clients_of(len(members))
             terms = sum_parameters(self._manifest, round, name, members, fewest)
             publics = {member: public_key_of(self._manifest.keys[member].encode()) for member in members}
             self._current = (round, name), Participant(terms, self._gate.client, self._private, publics)

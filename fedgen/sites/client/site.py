@@ -12,7 +12,7 @@ from fedgen.basics.own_code import format_exception
 from fedgen.basics.wire import Malformed
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.division import Division
+from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.client.gate import Gate
@@ -189,11 +189,13 @@ class Site:
             self._check_peers(manifest)
         classes = None if manifest.held is None else torch.tensor(manifest.held)
         counts = torch.tensor(manifest.counts)
-        division = Division.of_client(client, samples.training, samples.test, counts, classes, client in manifest.later)
+        client_split = ClientSplit.of_client(
+            client, samples.training, samples.test, counts, classes, client in manifest.later
+        )
         built: list[Federation] = []
 
         def build() -> SiteOutput:  # the model is tried on the first samples
-            built.append(Federation(experiment, Loaded.of(samples.dataset), division))
+            built.append(Federation(experiment, Loaded.of(samples.dataset), client_split))
             return SiteOutput(Answer({}))
 
         self._outlet(experiment).release(entry, build)

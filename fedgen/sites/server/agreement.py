@@ -20,8 +20,8 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
-from fedgen.federation.division import Division, Holdings
+from fedgen.federation.client_split import ClientSplit, Holdings
+from fedgen.federation.components import Components
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.resolve import apply_suggestions, on_device
 from fedgen.federation.samples import Loaded, load_dataset
@@ -66,7 +66,7 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
     }
     set_keys = experiment.federation.model_fields_set
     star = experiment.federation.mode == "star"
-    usual: dict[str, object] = {"cohort": 1.0, "fewest": file.keys.fewest} if star else {}
+    usual: dict[str, object] = {"cohort": 1.0, "min_clients": file.keys.fewest} if star else {}
     return experiment.replace(
         data=data,
         training={"block": 1},
@@ -117,7 +117,7 @@ def offer_of(experiment: Experiment, dataset: Dataset, begins: bool = False) -> 
     `begins` is true for a new run, which the method may refuse.
     """
     ones = torch.ones(experiment.data.clients, dtype=torch.int64)
-    agreement = Agreement(apply_suggestions(on_device(experiment)), dataset, ones, None)
+    agreement = Components(apply_suggestions(on_device(experiment)), dataset, ones, None)
     if begins:
         agreement.method.check_new_run()
     decided = agreement.experiment
@@ -248,14 +248,14 @@ class ServerFederation(Federation):
 
     @lazy_property
     def real_numbers(self) -> Tensor:
-        return self.division.held_out
+        return self.client_split.held_out
 
     @property
     def holdings(self) -> Holdings:
-        counts = self.division.class_counts
+        counts = self.client_split.class_counts
         known = () if counts is None else self.dataset.classes
         counts = torch.zeros(len(self.shards), 0, dtype=torch.int64) if counts is None else counts
-        return Holdings(self.dataset.kind, known, counts, self.division.counts, owners=self.owners)
+        return Holdings(self.dataset.kind, known, counts, self.client_split.counts, owners=self.owners)
 
 
 def at_server(experiment: Experiment, dataset: Dataset, manifest: RunManifest, learns: bool = False) -> Federation:
@@ -263,11 +263,11 @@ def at_server(experiment: Experiment, dataset: Dataset, manifest: RunManifest, l
 
     `learns` says whether the server has samples for validation and for rules that need a root data set.
     """
-    division = Division.of_server(
+    client_split = ClientSplit.of_server(
         held_out=torch.arange(len(dataset.y) if learns else 0),
         counts=torch.tensor(manifest.counts),
         tested=torch.tensor(manifest.tested),
         class_counts=None if manifest.held is None else torch.tensor(manifest.held),
         owners=manifest.offer.names,
     )
-    return ServerFederation(experiment, Loaded.of(dataset), division)
+    return ServerFederation(experiment, Loaded.of(dataset), client_split)

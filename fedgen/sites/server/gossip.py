@@ -13,7 +13,7 @@ from fedgen.basics.wire import Malformed, bundle, unbundle
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
-from fedgen.federation.agreement import Agreement
+from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.exchange import note_failures
@@ -60,7 +60,7 @@ class EncryptedGossip(Gossip):
         digest_bytes = 32
         return {"model": torch.zeros(federation.experiment.data.clients, digest_bytes, dtype=torch.uint8)}
 
-    def final_model(self, federation: Agreement, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         """Return an empty tensor, because only the peers have models."""
         return torch.empty(0)
 

@@ -151,7 +151,7 @@ class SecureAggregation:
     def aggregate(self, items: Sequence[Members], training: Training) -> Iterator[TrainedBlock]:
         """Yield one result per site. The first site in the sum carries the total of all."""
         begun, total = self._run_protocol(items, training.round, training_request(training))
-        yield from _blocks(items, begun, total, training.broadcast.expects.size)
+        yield from _blocks(items, begun, total, training.broadcast.reply_layout.size)
 
     def evaluate(self, items: Sequence[Members], measuring: Measuring) -> dict[int, dict[str, float]]:
         """Return the mean of each metric for each site in the sum. Metrics that a site lacks are omitted."""
@@ -169,7 +169,7 @@ class SecureAggregation:
         self._items = {int(item.clients[0]): item for item in items}
         members = sorted(self._items)
         begun = Sum(round)
-        fewest = self._experiment.fewest_of(len(members))
+        fewest = self._experiment.min_clients_of(len(members))
         terms = sum_parameters(self._manifest, round, begun.name, members, fewest)
         present = sorted({*members} & {*self._present()})
         if len(present) < fewest:  # somebody has to be waited for

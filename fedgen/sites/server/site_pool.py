@@ -11,7 +11,7 @@ from typing import Any, cast
 import torch
 
 from fedgen.basics.json_types import Json
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.wire import Malformed, bundle, decode
 from fedgen.clients.cohort import Members, Sent, TrainedBlock, Training, admit_block, train_block
 from fedgen.clients.evaluate import Measuring, measure_clients
@@ -94,7 +94,7 @@ class SitePool:
             return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(Measuring, shared)))
         return self._here.map(task, items, shared, keep)
 
-    def fetch(self, held: Held[Kept]) -> Kept:
+    def fetch(self, held: RemoteRef[Kept]) -> Kept:
         return self._here.fetch(held)
 
     def close(self) -> None:
@@ -165,18 +165,18 @@ class SitePool:
 
     def _decode_answer(self, training: Training, item: Members, answer: Answer | str) -> Sent:
         """Decode an answer into what a simulated client returns. A site that sent nothing counts as failed."""
-        expects = training.broadcast.expects
+        reply_layout = training.broadcast.reply_layout
         (client,) = item.clients.tolist()
         nobody = torch.empty(0, dtype=torch.int64)
-        nothing = torch.empty(0, expects.size, dtype=expects.dtype)
+        nothing = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype)
         if reason := reason_of(answer):
             return Sent(nobody, nothing, nobody.double(), {}, {client: reason}, {}, {})
         assert isinstance(answer, Answer)
         try:
             details = RowDetails.of(answer.reply)
-            row, weight = decode(answer.message, expects, training.round, client)
+            row, weight = decode(answer.message, reply_layout, training.round, client)
         except Malformed as error:
-            zeros = torch.zeros(1, expects.size, dtype=expects.dtype)
+            zeros = torch.zeros(1, reply_layout.size, dtype=reply_layout.dtype)
             return Sent(item.clients, zeros, torch.ones(1, dtype=torch.float64), {0: str(error)}, {}, {}, {})
         weights = torch.tensor([weight], dtype=torch.float64)
         metrics = {name: value for name, value in details.metrics.items() if name not in self._measured_here}
@@ -219,7 +219,7 @@ class SitePool:
         By default, `enough` is the number of updates that a round needs.
         """
         if enough is None:
-            enough = min(len(requests), self._federation.experiment.fewest_of(len(requests)))
+            enough = min(len(requests), self._federation.experiment.min_clients_of(len(requests)))
         deadline = monotonic() + self._timeout_s
         answers: dict[str, Answer | str] = {}
         while True:

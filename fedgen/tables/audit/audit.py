@@ -63,7 +63,7 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         _, federation, run_state = newest_state(folder)
     else:
         federation, run_state = run_generators.federation, run_generators.run_state
-    if federation.experiment.apart:
+    if federation.experiment.cross_silo:
         raise SettingError(
             f"{folder}: an audit compares with the samples of the training, and these stay at the sites; audit "
             "a simulation of the experiment"

@@ -180,7 +180,7 @@ class CountsRelease:
         """Return the generator's weight [bins] of each bin of a column."""
         first, last = self.pairs.offsets[column : column + 2].tolist()
         mixture = self.generator.mixture
-        return np.asarray((mixture.weights[..., None] * mixture.laws[..., first:last]).sum((0, 1)).numpy())
+        return np.asarray((mixture.weights[..., None] * mixture.distributions[..., first:last]).sum((0, 1)).numpy())
 
 
 def encode_people(generator: RowGenerator, people: People) -> Coded:

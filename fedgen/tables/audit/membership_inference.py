@@ -62,13 +62,13 @@ class Density:
     def _logs(self) -> tuple[Tensor, Tensor]:
         """The log weights [groups, K] and the log probabilities [groups, D, K]."""
         weights = self.mixture.weights.clamp_min(0) + 1e-12
-        laws = self.mixture.laws[..., : int(self.pairs.offsets[-1])]
-        return (weights / weights.sum()).log(), (laws + LEAST).log().mT.contiguous()
+        distributions = self.mixture.distributions[..., : int(self.pairs.offsets[-1])]
+        return (weights / weights.sum()).log(), (distributions + LEAST).log().mT.contiguous()
 
     def _kinds(self, bins: Tensor, group: int) -> Tensor:
         """Return the joint log probability [n, K] of a group's rows and each component; `bins` index all D."""
-        weights, laws = self._logs
-        return embedding_bag(bins, laws[group], mode="sum") + weights[group]
+        weights, distributions = self._logs
+        return embedding_bag(bins, distributions[group], mode="sum") + weights[group]
 
     def _places(self, rows: Coded) -> Tensor:
         return torch.from_numpy(rows.bins + self.pairs.offsets[:-1])
@@ -97,16 +97,16 @@ class Density:
         others = [place for place in range(len(self.pairs.sizes)) if place != column]
         for group in np.unique(rows.groups).tolist():
             of_group = np.flatnonzero(rows.groups == group)
-            laws = self.mixture.laws[group, :, first:last]
+            distributions = self.mixture.distributions[group, :, first:last]
             for part in np.array_split(of_group, 1 + len(of_group) // ROWS):
                 kinds = self._kinds(self._places(rows.at(part))[:, others], group).softmax(1)
-                odds[part] = (kinds @ laws).numpy()
+                odds[part] = (kinds @ distributions).numpy()
         return odds
 
     def expected(self) -> NDArray[np.float64]:
         """Return the generator's expected pairwise counts [groups, D, D], laid out as by `Pairs.matrices`."""
-        laws = self.mixture.laws[..., : int(self.pairs.offsets[-1])].double()
-        counts = (laws * self.mixture.weights.double()[..., None]).mT @ laws
+        distributions = self.mixture.distributions[..., : int(self.pairs.offsets[-1])].double()
+        counts = (distributions * self.mixture.weights.double()[..., None]).mT @ distributions
         block = np.repeat(np.arange(len(self.pairs.sizes)), self.pairs.sizes)
         return np.asarray(counts.numpy() * (block[:, None] < block))
 

@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.federation import Federation
 from fedgen.ggeur.method import Ggeur
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.noise import PerParticipant
-from fedgen.privacy.release import Leaving, Release
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.tables.audit.findings import MeasuredNoise, estimate_multiplier
 from fedgen.training.optimizers import Sgd
 from fedgen.training.schedules import Constant
@@ -48,8 +48,8 @@ def measured_noise(federation: Federation, ledger: Ledger) -> tuple[tuple[Measur
             noise.append(_of_statistics(federation, sums, kind))
         elif isinstance(federation.learner.trainer.noisy, PrivateSteps):
             noise.append(_of_steps(federation, federation.learner.trainer.noisy, kind))
-        elif hasattr(federation.release, "multiplier"):
-            noise.append(_of_release(federation, federation.release, kind))
+        elif hasattr(federation.privacy_mechanism, "multiplier"):
+            noise.append(_of_release(federation, federation.privacy_mechanism, kind))
     return tuple(noise), tuple(kinds.keys() - {measured.what for measured in noise})
 
 
@@ -59,17 +59,17 @@ def _layers(method: Any) -> Iterator[Any]:
         yield from _layers(method.inner)
 
 
-def _of_release(federation: Federation, release: Any, kind: Spent) -> MeasuredNoise:
+def _of_release(federation: Federation, release: Any, kind: PrivacyCost) -> MeasuredNoise:
     """Measure the noise on the server's aggregate or, with local noise, on a client's update."""
     size = federation.method.layout.size
     updates = torch.zeros(CLIENTS, size)
     first = updates.clone()
     first[0, 0] = LONG
 
-    def observe_release(by: Release, rows: Tensor, number: int = 0) -> Tensor:
-        leaving = _leaving(federation, len(rows), LATER + number)
-        sent = by.sent(rows, leaving)
-        return by.combined(sent.mean(0), leaving) if release.linear else sent[0]
+    def observe_release(by: PrivacyMechanism, rows: Tensor, number: int = 0) -> Tensor:
+        context = _leaving(federation, len(rows), LATER + number)
+        sent = by.sent(rows, context)
+        return by.combined(sent.mean(0), context) if release.linear else sent[0]
 
     quiet = replace(release, multiplier=0.0)
     neighbour = -first if kind.neighbours == "data" else first[1:]
@@ -79,12 +79,12 @@ def _of_release(federation: Federation, release: Any, kind: Spent) -> MeasuredNo
     return estimate_multiplier(kind.what, noise.double().numpy(), change * sqrt(several), kind.multiplier)
 
 
-def _leaving(federation: Federation, clients: int, round: int) -> Leaving:
+def _leaving(federation: Federation, clients: int, round: int) -> MechanismContext:
     weights = torch.ones(clients, dtype=torch.float64)
-    return federation.leaving(torch.arange(clients), weights, federation.method.layout, round, everyone=False)
+    return federation.mechanism_context(torch.arange(clients), weights, federation.method.layout, round, everyone=False)
 
 
-def _of_steps(federation: Federation, noisy: PrivateSteps, kind: Spent) -> MeasuredNoise:
+def _of_steps(federation: Federation, noisy: PrivateSteps, kind: PrivacyCost) -> MeasuredNoise:
     """Measure the noise and the sensitivity of single DP-SGD steps from the initial model."""
     plain = replace(federation.learner.trainer, optimizer=Sgd(lr=1.0), schedule=Constant(), epochs=None, steps=1)
     alone = replace(plain, proximal=0.0, clip_norm=None, keep_optimizer=False)
@@ -103,7 +103,7 @@ def _of_steps(federation: Federation, noisy: PrivateSteps, kind: Spent) -> Measu
     return estimate_multiplier(kind.what, noise.numpy(), change, kind.multiplier)
 
 
-def _of_statistics(federation: Federation, method: Ggeur, kind: Spent) -> MeasuredNoise:
+def _of_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost) -> MeasuredNoise:
     """Measure the noise on the counts, sums and second moments of embeddings.
 
     Their noise levels differ, so each is divided by its standard deviation. Together they are then one mechanism.
@@ -112,7 +112,7 @@ def _of_statistics(federation: Federation, method: Ggeur, kind: Spent) -> Measur
     assert exchange.noise is not None
     nobody = torch.zeros(0, method.features), torch.zeros(0, dtype=torch.int64)
     one = torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LONG), torch.zeros(1, dtype=torch.int64)
-    protected = 1 if exchange.noise.apart else federation.facts.clients
+    protected = 1 if exchange.noise.full_noise_each else federation.facts.clients
     simulated = min(CLIENTS, protected)
     block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, LATER)
     releases = ceil(NUMBERS / exchange.encoding.layout.size)

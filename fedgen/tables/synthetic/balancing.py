@@ -46,22 +46,25 @@ def balance_bins(
     numbers: Whole,
     kinds: Whole,
     weights: Numbers,
-    laws: Sequence[Numbers],
+    distributions: Sequence[Numbers],
     named: Sequence[bool],
     random: np.random.Generator,
 ) -> Whole:
     """Return the bins numbers[n, columns] after swaps between rows of the same mixture component, kinds[n].
 
     The swaps lower the squared error of the pairwise sums of products of marks against their expectation under the
-    mixture, weights[K] and laws[column][K, bins]. `named` marks the unordered columns.
+    mixture, weights[K] and distributions[column][K, bins]. `named` marks the unordered columns.
 
     Source: the aim is that of Y. Chen, M. Welling, A. Smola, Super-samples from kernel herding, UAI 2010.
     """
     shares = weights / weights.sum()
-    most = min(max(ALL_MARKS // len(laws), 1), MARKS)
-    marks = [marks_of(shares @ law, is_named, most) for law, is_named in zip(laws, named, strict=True)]
+    most = min(max(ALL_MARKS // len(distributions), 1), MARKS)
+    marks = [
+        marks_of(shares @ distribution, is_named, most)
+        for distribution, is_named in zip(distributions, named, strict=True)
+    ]
     blocks = [slice(*ends) for ends in pairwise(np.cumsum([0, *(of_bins.shape[1] for of_bins in marks)]))]
-    of_kinds = np.hstack([law @ of_bins for law, of_bins in zip(laws, marks, strict=True)])
+    of_kinds = np.hstack([distribution @ of_bins for distribution, of_bins in zip(distributions, marks, strict=True)])
     of_rows = np.hstack([of_bins[column] for of_bins, column in zip(marks, numbers.T, strict=True)])
     errors = of_rows.T @ of_rows - np.rint(len(kinds) * (of_kinds.T * shares) @ of_kinds)
     for block in blocks:

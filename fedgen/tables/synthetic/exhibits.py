@@ -9,8 +9,8 @@ from math import ceil, floor, log10
 import numpy as np
 from torch import Tensor
 
-from fedgen.contracts.method import Exam
-from fedgen.exhibits import Curve, Curves, Exhibit, Heatmap, Table, Text
+from fedgen.contracts.method import EvalData
+from fedgen.exhibits import Curve, Curves, Heatmap, ReportItem, Table, Text
 from fedgen.generative.sampling import drawn_labels
 from fedgen.parameters import Array
 from fedgen.tables.cells import cells_of
@@ -41,10 +41,10 @@ class RowEvaluator:
     table: TableEvaluator
     seed: int
 
-    def metrics(self, learned: RowGenerator, exam: Exam) -> dict[str, float]:
-        drawn = self._sample_table(learned, min(len(exam.real_y), MOST_EVALUATED))
-        alike = self.table.judge(self._real(exam.real_x, exam.real_y), drawn) if exam.first else {}
-        return {**alike, **self.table.taught(drawn, self._real(exam.x, exam.y))}
+    def metrics(self, learned: RowGenerator, eval_data: EvalData) -> dict[str, float]:
+        drawn = self._sample_table(learned, min(len(eval_data.real_y), MOST_EVALUATED))
+        alike = self.table.judge(self._real(eval_data.real_x, eval_data.real_y), drawn) if eval_data.first else {}
+        return {**alike, **self.table.taught(drawn, self._real(eval_data.x, eval_data.y))}
 
     def notes(self, learned: RowGenerator, x: Tensor, y: Tensor) -> list[str]:
         """Describe each relation of two columns of x[s, ...], y[s] that the generator has lost."""
@@ -55,7 +55,7 @@ class RowEvaluator:
         more = len(lost) - MOST_NAMED
         return [*lost[:MOST_NAMED], *([f"{more:,} further relations of columns were lost"] if more > 0 else [])]
 
-    def exhibits(self, learned: RowGenerator, x: Tensor, y: Tensor, words: str) -> Sequence[Exhibit]:
+    def exhibits(self, learned: RowGenerator, x: Tensor, y: Tensor, words: str) -> Sequence[ReportItem]:
         drawn = self._sample_table(learned, min(len(y), MOST_EVALUATED))
         return [*exhibits_of(self._real(x, y), drawn, self.table.label, words, self.notes(learned, x, y))]
 
@@ -63,13 +63,13 @@ class RowEvaluator:
         return self.table.table(*some_of(x, y))
 
     def _sample_table(self, learned: RowGenerator, count: int) -> dict[str, Array]:
-        labels = drawn_labels(learned.law, count, self.seed, learned.even)
+        labels = drawn_labels(learned.label_distribution, count, self.seed, learned.even)
         return cells_of(learned.schema, learned.ready.draw_values(labels, self.seed).numpy(), labels.numpy())
 
 
 def exhibits_of(
     real: Mapping[str, Array], drawn: Mapping[str, Array], label: str, words: str, lost: Sequence[str]
-) -> Iterator[Exhibit]:
+) -> Iterator[ReportItem]:
     """Yield the report items. `words` describes the privacy of the release, and `lost` the lost relations."""
     alike = likeness(real, drawn, label)
     numbers, others = in_numbers(real, drawn)

@@ -43,10 +43,10 @@ class FitSettings:
 
 @dataclass(frozen=True)
 class Mixture:
-    """Component weights[groups, K], in rows, and their distributions laws[groups, K, D] over all columns' bin parts."""
+    """Component weights[groups, K], in rows, and distributions[groups, K, D] over all columns' bin parts."""
 
     weights: Tensor
-    laws: Tensor
+    distributions: Tensor
 
 
 @dataclass(frozen=True)
@@ -118,25 +118,25 @@ class MixtureTask:
         + the like for products of ranks + ALONE sum (expected - of_parts)^2 / (of_parts + 1)
         + ALIKE (c - 1) sum_k share_k sum law_k log(law_k / mean_k law_k) for c columns
         """
-        laws, weights = mixture.laws, mixture.weights
+        distributions, weights = mixture.distributions, mixture.weights
         scale = 4 / self.between.sum()
-        binned = laws if self.cut is None else laws @ self.cut
+        binned = distributions if self.cut is None else distributions @ self.cut
         expected = (binned * weights[..., None]).transpose(1, 2) @ binned
         short = (expected - self.counts) / (expected + (self.deviation**2 + 1)) * self.between
         pulled = binned @ short.mul_(scale)
         if self.cut is not None:
             pulled = pulled @ self.cut.T
         if self.products is not None:
-            pulled += self.products.pull(laws, weights, self.rows) * scale
-        by_weight = (pulled * laws).sum(2) / 2
-        drawn = (weights[..., None] * laws).sum(1)
-        apart = (laws / (drawn / self.rows[:, None])[:, None]).log_()
+            pulled += self.products.pull(distributions, weights, self.rows) * scale
+        by_weight = (pulled * distributions).sum(2) / 2
+        drawn = (weights[..., None] * distributions).sum(1)
+        apart = (distributions / (drawn / self.rows[:, None])[:, None]).log_()
         apart *= ALIKE * (self.columns.shape[1] - 1) * scale / 2 / self.rows[:, None, None]
         apart += (ALONE * scale * (drawn - self.of_parts) / (self.of_parts + 1))[:, None]
-        by_weight += (apart * laws).sum(2)
+        by_weight += (apart * distributions).sum(2)
         by_distribution = pulled.add_(apart).mul_(weights[..., None])
-        own = by_distribution.mul_(laws)
-        by_logit = own - laws * ((own @ self.columns) @ self.columns.T)
+        own = by_distribution.mul_(distributions)
+        by_logit = own - distributions * ((own @ self.columns) @ self.columns.T)
         mean = (by_weight * weights).sum(1, keepdim=True) / self.rows[:, None]
         return by_logit, weights * (by_weight - mean)
 

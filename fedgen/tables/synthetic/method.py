@@ -13,11 +13,11 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Broadcast, Facts, Inbox, Method, Occasion, Spent, Update
-from fedgen.contracts.method import Assessment, Exam, Traits
+from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
+from fedgen.contracts.method import EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
-from fedgen.exhibits import Exhibit
+from fedgen.exhibits import ReportItem
 from fedgen.ggeur.setup_exchange import places_of, take_to_host
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import skellam
@@ -70,7 +70,7 @@ class Marginals(Method):
     Raises SettingError where the samples are no rows of a table, or the noise protects no sum.
     """
 
-    facts: Facts
+    facts: RunInfo
     epsilon: Annotated[
         Annotated[float, Field(gt=0)] | Literal["none"],
         Field(description="epsilon of row-level differential privacy; none: no noise"),
@@ -86,14 +86,14 @@ class Marginals(Method):
             description="how counts are aggregated: by summing, with a bound on each participant's size, or by medians"
         ),
     ] = "sum"
-    takes: ClassVar[tuple[TargetKind, ...]] = ("classes",)
-    traits: ClassVar[Traits] = Traits(gradients=False, once=True)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    traits: ClassVar[Traits] = Traits(gradients=False, one_shot=True)
 
     def __post_init__(self) -> None:
         if self.facts.schema is None:
             raise SettingError(
                 "training.method 'marginals' makes rows of a table, and the data set is none; set "
-                f'{place_of_table(self.facts.apart)}, or training.method = "fedsyn" for images'
+                f'{place_of_table(self.facts.cross_silo)}, or training.method = "fedsyn" for images'
             )
         columns = [column.name for column in self.schema.columns if column.role == "feature"]
         if len(columns) < 2:
@@ -108,7 +108,7 @@ class Marginals(Method):
             check_declared(self.facts, guarantee, 'set its epsilon = "none"')
 
     def notes(self) -> Sequence[str]:
-        rows = 0 if self.facts.held is None else int(self.facts.held.sum())
+        rows = 0 if self.facts.class_counts is None else int(self.facts.class_counts.sum())
         hidden = self.counting.hidden(rows) if self.private and rows else 0.0
         if hidden <= WEAKEST:
             return ()
@@ -233,7 +233,7 @@ class Marginals(Method):
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         counting, sketch = self.unpack_state(broadcast.tensors)
-        rows = np.zeros((len(block.clients), broadcast.expects.size))
+        rows = np.zeros((len(block.clients), broadcast.reply_layout.size))
         for row, places in zip(rows, places_of(block), strict=True):
             x, y = take_to_host(block.samples, places)
             features = (x if self.facts.scaling is None else self.facts.scaling.restored(x)).numpy()
@@ -242,9 +242,9 @@ class Marginals(Method):
             elif counting.asked(sketch):
                 row[:] = counting.column_counts(sketch, features)
         if self.private:
-            parts = counting.deviations(broadcast.phase, broadcast.expects.size, sketch)
+            parts = counting.deviations(broadcast.phase, broadcast.reply_layout.size, sketch)
             rows = self.add_noise(rows, broadcast.phase, block.round, block.clients, parts)
-        sent = torch.from_numpy(rows).to(block.start.device, broadcast.expects.dtype)
+        sent = torch.from_numpy(rows).to(block.start.device, broadcast.reply_layout.dtype)
         return Update(sent, torch.ones(len(rows), dtype=torch.float64))
 
     def add_noise(self, rows: Array, phase: str, round: int, clients: Tensor, parts: Deviations | None = None) -> Array:
@@ -257,19 +257,19 @@ class Marginals(Method):
         )
         return sent
 
-    def planned(self, round: int) -> tuple[Spent, ...]:
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         return self._spent(self.counting.sums(self._phase(round)), 1) if self.private and round < 0 else ()
 
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[Spent, ...]:
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         if not self.private:
             return ()
         counting, sketch = self.unpack_state(broadcast.tensors)
         return self._spent(counting.sums(broadcast.phase, sketch), len(inbox.clients) / self.facts.sharers)
 
-    def _spent(self, sums: Sequence[SumRelease], participation: float) -> tuple[Spent, ...]:
+    def _spent(self, sums: Sequence[SumRelease], participation: float) -> tuple[PrivacyCost, ...]:
         """Return the privacy cost, given the fraction of participants whose noise is in the sum."""
         protects = sqrt(1 / self.facts.clients if self.noise == "each" else participation)
-        return tuple(Spent(each.what, each.multiplier * protects) for each in sums if each.changed)
+        return tuple(PrivacyCost(each.what, each.multiplier * protects) for each in sums if each.changed)
 
     # The server's half.
 
@@ -278,8 +278,8 @@ class Marginals(Method):
         if self.pooling == "sum":
             counts = np.asarray(on_host(inbox.aggregate).double())
         else:
-            assert inbox.rows is not None
-            counts = pool_counts(on_host(inbox.rows.collect()).numpy(), self.pooling)
+            assert inbox.updates is not None
+            counts = pool_counts(on_host(inbox.updates.collect()).numpy(), self.pooling)
         if round < -1:
             after = _with_prefix(counting.after(sketch, counts[: counting.asked(sketch)], left=-2 - round).tensors())
             return {**state, **{name: value for name, value in after.items() if name in state}}
@@ -293,12 +293,12 @@ class Marginals(Method):
     # Evaluation.
 
     def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        """Return no metrics, as a generator is evaluated by its rows in `assessment`."""
+        """Return no metrics, as a generator is evaluated by its rows in `evaluator`."""
         return {}
 
-    def assessment(self) -> Assessment:
+    def state_evaluator(self) -> Evaluator:
         first_only = frozenset(LOWER_IS_BETTER) - {"tstr_auc"}
-        return Assessment(
+        return Evaluator(
             self._assess, LOWER_IS_BETTER, generators=self._generator_of, notes=self._notes_after, first_only=first_only
         )
 
@@ -306,17 +306,17 @@ class Marginals(Method):
     def _evaluator(self) -> RowEvaluator:
         return RowEvaluator(TableEvaluator(self.schema, self.facts.scaling), self.facts.streams.seed_for("judged"))
 
-    def _assess(self, state: Tensors, exam: Exam) -> dict[str, float]:
+    def _assess(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
         learned = self._generator_of(state)
-        return {} if learned is None else self._evaluator.metrics(learned, exam)
+        return {} if learned is None else self._evaluator.metrics(learned, eval_data)
 
-    def _notes_after(self, state: Tensors, exam: Exam) -> Sequence[str]:
+    def _notes_after(self, state: Tensors, eval_data: EvalData) -> Sequence[str]:
         learned = self._generator_of(state)
-        return () if learned is None else self._evaluator.notes(learned, exam.real_x, exam.real_y)
+        return () if learned is None else self._evaluator.notes(learned, eval_data.real_x, eval_data.real_y)
 
-    def exhibits(self, state: Tensors, occasion: Occasion) -> Sequence[Exhibit]:
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return the report items once the mixture is fitted."""
-        learned = self._generator_of(state if occasion.members == "clients" else {**state, "model": state["model"][0]})
+        learned = self._generator_of(state if context.members == "clients" else {**state, "model": state["model"][0]})
         if learned is None:
             return []
         if self.epsilon == "none":
@@ -329,7 +329,7 @@ class Marginals(Method):
             words = f"Noise makes {of} differentially private for every row; the ledger of the run has the epsilon."
             if self.facts.repeatable_noise:
                 words += " The noise follows from the seed, so that it protects nobody outside of this simulation."
-        return self._evaluator.exhibits(learned, occasion.dataset.x, occasion.dataset.y, words)
+        return self._evaluator.exhibits(learned, context.dataset.x, context.dataset.y, words)
 
     def _generator_of(self, state: Tensors, client_state: Tensors | None = None) -> RowGenerator | None:
         """Return the generator, or None before the mixture is fitted."""

@@ -101,8 +101,8 @@ class FirstCounting(Counting):
         """Unpack the mixture from model[d], which had the weights and the distributions, padded for further bins."""
         most = sum(grid.end if grid.named else min(grid.end, 3 * self._most + 2) for grid in self.grids)
         kinds = len(model) // (self.groups * (1 + most))
-        weights, laws = model.split([self.groups * kinds, self.groups * kinds * most])
-        return Mixture(weights.view(self.groups, kinds), laws.view(self.groups, kinds, most))
+        weights, distributions = model.split([self.groups * kinds, self.groups * kinds * most])
+        return Mixture(weights.view(self.groups, kinds), distributions.view(self.groups, kinds, most))
 
 
 EARLIER = {2: SecondCounting, 3: ThirdCounting}

@@ -54,13 +54,13 @@ class Products:
         certain = unrelated + _without_noise(related, variance, rows)
         return replace(self, sums=torch.from_numpy(certain).float(), variance=torch.from_numpy(variance).float())
 
-    def pull(self, laws: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
-        """Return half the gradient [groups, K, D] of the rank loss with respect to laws[groups, K, D].
+    def pull(self, distributions: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+        """Return half the gradient [groups, K, D] of the rank loss with respect to distributions[groups, K, D].
 
         loss = WEIGHT sum (sums - expected)^2 / (variance + 1 + slack) over pairs of columns, with slack = min(rows^2 /
         2000, rows / 2), as components that fit more closely differ between groups through noise alone.
         """
-        means = laws @ self.scores
+        means = distributions @ self.scores
         short = (means * weights[..., None]).transpose(1, 2) @ means - self.sums
         slack = (rows * (rows / 2000).clamp_max(0.5))[:, None, None]
         short *= WEIGHT * (1 - torch.eye(short.shape[1])) / (self.variance + 1 + slack)
@@ -75,12 +75,12 @@ def _estimate_products(
     parts[D, r] maps parts to columns. Bins keep a fraction of the variance of ranks, and of a linear relation the
     product of two such fractions.
     """
-    laws = parts * (of_parts.sum(0) + TINY)[:, None]
-    laws /= laws.sum(0).clip(TINY)
-    centred = scores - (laws * scores).sum(0)
-    shares = cut.T @ laws
-    ranks = cut.T @ (laws * centred) / np.where(shares > 0, shares, 1)
-    seen = (shares * ranks**2).sum(0) / (laws * centred**2).sum(0).clip(TINY)
+    distributions = parts * (of_parts.sum(0) + TINY)[:, None]
+    distributions /= distributions.sum(0).clip(TINY)
+    centred = scores - (distributions * scores).sum(0)
+    shares = cut.T @ distributions
+    ranks = cut.T @ (distributions * centred) / np.where(shares > 0, shares, 1)
+    seen = (shares * ranks**2).sum(0) / (distributions * centred**2).sum(0).clip(TINY)
     both = np.outer(seen, seen)
     ranks = (ranks - ranks.sum(0) / (shares > 0).sum(0).clip(1)) * (shares > 0)  # noise in margins cancels
     of_bins = of_parts @ cut

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts.generators import Learned, Ready
+from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import TableSchema
 from fedgen.parameters import Tensors
 from fedgen.tables.cells import fill_in
@@ -32,7 +32,7 @@ OF_BINS = ("start", "width", "number", "share")
 
 
 @dataclass(frozen=True, eq=False)
-class RowGenerator(Learned):
+class RowGenerator(GeneratorState):
     """A table generator: a mixture of product distributions with its bins, and a schema without private statistics."""
 
     schema: Schema
@@ -43,7 +43,7 @@ class RowGenerator(Learned):
     even: bool = True
 
     @property
-    def law(self) -> Tensor:  # type: ignore[override]
+    def label_distribution(self) -> Tensor:  # type: ignore[override]
         return self.mixture.weights.sum(1)
 
     @property
@@ -57,7 +57,7 @@ class RowGenerator(Learned):
     def _distributions(self) -> tuple[Tensor, ...]:
         """Each column's distributions [groups, K, bins], without the padding of a stored mixture."""
         sizes = [own.size for own in self.bins]
-        return tuple(self.mixture.laws[..., : sum(sizes)].split(sizes, 2))
+        return tuple(self.mixture.distributions[..., : sum(sizes)].split(sizes, 2))
 
     def output_schema(self, schema: TableSchema) -> Schema:
         return self.schema
@@ -84,30 +84,32 @@ class RowGenerator(Learned):
     def joined(self, bins: Sequence[Bins]) -> RowGenerator:
         """Return the generator with these wider bins."""
         columns = zip(self._distributions, self.bins, bins, strict=True)
-        wider = [law @ torch.eye(own.size)[part.within(own)] for law, part, own in columns]
-        return replace(self, bins=bins, mixture=replace(self.mixture, laws=torch.cat(wider, 2)))
+        wider = [
+            label_distribution @ torch.eye(own.size)[part.within(own)] for label_distribution, part, own in columns
+        ]
+        return replace(self, bins=bins, mixture=replace(self.mixture, distributions=torch.cat(wider, 2)))
 
-    def sampler(self, model: Model) -> Ready:
+    def sampler(self, model: Model) -> StandaloneGenerator:
         return self.ready
 
     @lazy_property
     def ready(self) -> RowSampler:
         weights = self.mixture.weights.double().numpy()
-        laws = [law.double().numpy() for law in self._distributions]
-        drawer = Drawer(self.grids, self.bins, weights, laws, self.features, self.even)
+        distributions = [label_distribution.double().numpy() for label_distribution in self._distributions]
+        drawer = Drawer(self.grids, self.bins, weights, distributions, self.features, self.even)
         return RowSampler(drawer, self.schema)
 
 
 @dataclass(frozen=True, eq=False)
-class RowSampler(Ready):
+class RowSampler(StandaloneGenerator):
     """Draws rows of any label."""
 
     drawer: Drawer
     schema: Schema
 
     @property
-    def law(self) -> Tensor:  # type: ignore[override]
-        return torch.from_numpy(self.drawer.law)
+    def label_distribution(self) -> Tensor:  # type: ignore[override]
+        return torch.from_numpy(self.drawer.label_distribution)
 
     @property
     def even(self) -> bool:  # type: ignore[override]
@@ -132,7 +134,7 @@ CHUNK = 1 << 15
 
 @dataclass(frozen=True, eq=False)
 class Drawer:
-    """Samples from component weights[groups, K], in rows, and each column's distributions laws[i][groups, K, bins].
+    """Samples from component weights[groups, K], in rows, and each column's distributions[i][groups, K, bins].
 
     With `even`, sampling is stratified, so that even few rows match the expected one-way and two-way marginals.
     """
@@ -140,31 +142,31 @@ class Drawer:
     grids: Sequence[ColumnGrid]
     bins: Sequence[Bins]
     weights: Numbers
-    laws: Sequence[Numbers]
+    distributions: Sequence[Numbers]
     features: int
     even: bool = True
 
     @property
-    def law(self) -> Numbers:
+    def label_distribution(self) -> Numbers:
         """The expected number of rows [groups] of each group."""
         return np.asarray(self.weights.sum(1))
 
     def condition_on(self, column: int, bins: Bins) -> Drawer:
         """Condition on a column's value lying in these bins, which are restrictions of its own."""
         left = np.bincount(bins.number, bins.share, self.bins[column].size)
-        laws = self.laws[column] * left
-        likely = laws.sum(2)
+        distributions = self.distributions[column] * left
+        likely = distributions.sum(2)
         return replace(
             self,
             bins=[bins.shared() if i == column else own for i, own in enumerate(self.bins)],
             weights=self.weights * likely,
-            laws=[laws if i == column else own for i, own in enumerate(self.laws)],
+            distributions=[distributions if i == column else own for i, own in enumerate(self.distributions)],
         )
 
     @lazy_property
     def _ends(self) -> list[Numbers]:
         """Each column's cumulative distributions per component."""
-        sums = [law.cumsum(2) for law in self.laws]
+        sums = [label_distribution.cumsum(2) for label_distribution in self.distributions]
         return [ends / np.maximum(ends[:, :, -1:], 1e-300) for ends in sums]
 
     @lazy_property
@@ -194,7 +196,7 @@ class Drawer:
         def aims(cells: Whole) -> Numbers:
             return spread(cells, random) if self.even else random.random(len(cells))
 
-        def in_turns(cells: Whole) -> Numbers:
+        def alternating(cells: Whole) -> Numbers:
             return spread(cells, random, order=aims(cells * len(self.weights) + groups))
 
         kinds = self.weights.cumsum(1)
@@ -208,7 +210,7 @@ class Drawer:
         if few:
             columns = self._balance_groups(np.stack([*columns], 1), groups, kind, random).T
         places = [
-            bins.draw_values(numbers, in_turns if few else aims)
+            bins.draw_values(numbers, alternating if few else aims)
             for bins, numbers in zip(self.bins, columns, strict=True)
         ]
         for number in self._order:
@@ -219,8 +221,10 @@ class Drawer:
         named = [grid.named for grid in self.grids]
         for group in np.unique(groups).tolist():
             rows = groups == group
-            laws = [np.diff(ends[group], prepend=0) for ends in self._ends]
-            numbers[rows] = balance_bins(numbers[rows], kinds[rows], self.weights[group] + 1e-300, laws, named, random)
+            distributions = [np.diff(ends[group], prepend=0) for ends in self._ends]
+            numbers[rows] = balance_bins(
+                numbers[rows], kinds[rows], self.weights[group] + 1e-300, distributions, named, random
+            )
         return numbers
 
 

@@ -354,7 +354,7 @@ def some_of(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def judge_tables(synthetic: object, real: object, test: object, label: str | None) -> dict[str, float]:
-    """Compute the metrics of `fedgen.judge` for tables."""
+    """Compute the metrics of `fedgen.evaluate_samples` for tables."""
     known, drawn = table_of("real", real), table_of("synthetic", synthetic)
     metrics = likeness(known, drawn, label).metrics
     if test is None:

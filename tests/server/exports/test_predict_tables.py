@@ -30,7 +30,7 @@ from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
 from fedgen.tables.own_table import OwnTable
-from fedgen.tables.table_intake import TableIntake
+from fedgen.tables.table_intake import TableInputReader
 
 Tiny = Callable[..., Experiment]
 
@@ -302,7 +302,7 @@ def test_tables_of_stored_runs_are_read_as_they_were(name: str, tmp_path: Path) 
     recorded = Recorded.read(copied(name, tmp_path))
     data = load_dataset(recorded.experiment({})).dataset
     preparation = Preparation.of(data)
-    assert isinstance(preparation.intake, TableIntake)
+    assert isinstance(preparation.intake, TableInputReader)
     path = tmp_path / "data" / Path(recorded.experiment({}).data.dataset.params["path"]).name
     x = torch.cat([preparation.ready(taken) for taken in preparation.intake.read(path, False, tmp_path)])
     known = {tuple(row) for row in x.tolist()}

@@ -24,7 +24,7 @@ from process_pools import (
 )
 
 from fedgen import Experiment, Observer, Result, RoundRecord, run
-from fedgen.basics.leaves import Held
+from fedgen.basics.leaves import RemoteRef
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.pools import forks, process_pool
@@ -196,11 +196,11 @@ def test_errors_of_tasks_come_back(copying: None) -> None:
 # Values that stay with the workers.
 
 
-def keeps(federation: Federation, shared: torch.Tensor, number: int) -> Held[torch.Tensor]:
-    return Held(shared + number)
+def keeps(federation: Federation, shared: torch.Tensor, number: int) -> RemoteRef[torch.Tensor]:
+    return RemoteRef(shared + number)
 
 
-def sums(federation: Federation, shared: None, item: tuple[Held[torch.Tensor], ...]) -> float:
+def sums(federation: Federation, shared: None, item: tuple[RemoteRef[torch.Tensor], ...]) -> float:
     return float(sum(held.value.sum() for held in item))
 
 

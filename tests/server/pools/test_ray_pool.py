@@ -419,12 +419,12 @@ def test_every_rule_has_the_bits_of_local_rows_where_slices_stay_with_the_worker
         session = Session(federation, pool, RunState(0, federation.method.initial_state(0)), journal)
         broadcast = federation.method.broadcast(session.run_state.state, 0)
         inbox = exchange(session, broadcast, federation.cohort(0, everyone=False)).inbox
-        assert isinstance(inbox.rows, SlicedRows)
-        local, root = LocalRows(inbox.rows.collect(), 1024), inbox.rows.collect().mean(0)
-        context = Context(broadcast.start, broadcast.expects, inbox.clients, 2, root=root)
+        assert isinstance(inbox.updates, SlicedRows)
+        local, root = LocalRows(inbox.updates.collect(), 1024), inbox.updates.collect().mean(0)
+        context = Context(broadcast.start, broadcast.reply_layout, inbox.clients, 2, root=root)
         for name in registry.members("rule"):
             rule = registry.build("rule", name, {}, facts=federation.facts)
-            here, there = (rule.aggregate(rows, inbox.weights, context) for rows in (local, inbox.rows))
+            here, there = (rule.aggregate(rows, inbox.weights, context) for rows in (local, inbox.updates))
             assert torch.equal(here.aggregate, there.aggregate), name
     finally:
         pool.close()
@@ -504,7 +504,7 @@ def test_command_joins_a_cluster_that_is_there(tmp_path: Path) -> None:
 
 @pytest.mark.extra
 def test_doctor_examines_every_node() -> None:
-    (findings,) = examine_nodes("local").values()
-    found = {finding.subject: finding for finding in findings}
+    (probe,) = examine_nodes("local").values()
+    found = {finding.subject: finding for finding in probe}
     assert found["Python"].state == "ok"
     assert "data directory" in found

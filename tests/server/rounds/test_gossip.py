@@ -80,7 +80,7 @@ def reference(federation: Federation, own: Tensor, sent: Tensor, heard: Any, cou
         allowed = max(fitting)
         weights = torch.tensor([float(heard[receiver, sender] * counts[sender]) for sender in senders]).double()
         uniform = section.mixing == "uniform"
-        share = (0.5 if section.keep is None else 1 - section.keep) if uniform else float(weights.sum())
+        share = (0.5 if section.self_weight is None else 1 - section.self_weight) if uniform else float(weights.sum())
         rows = torch.stack([sent[sender] - own[receiver] for sender in senders])
         context = Context(
             own[receiver],
@@ -114,7 +114,7 @@ RULES = [
 ]
 
 
-def ruled(name: str) -> Federation:
+def with_rule(name: str) -> Federation:
     *wrappers, rule = name.split()
     section = {"rule": rule, "wrappers": wrappers, "f": 1}
     return Federation(gossip(aggregation=section, gossip={"topology": {"name": "k_regular", "degree": 8}}))
@@ -123,7 +123,7 @@ def ruled(name: str) -> Federation:
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_merges_as_the_reference_of_one_receiver_says(rule: str) -> None:
-    federation = ruled(rule)
+    federation = with_rule(rule)
     own, sent = models(1, federation.method.layout.size)
     counts = torch.ones(PEERS, dtype=torch.float64)
     heard = federation.network.mixing.weights(federation.network.graph(0)).toarray()
@@ -487,8 +487,8 @@ class Counting(MethodWrapper):
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         if round >= 0:
             return self.inner.broadcast(state, round)
-        expects = Layout({"samples": (1,)}, torch.float64)
-        return Broadcast(state["model"], expects, phase="count", reduce="sum", everyone=True)
+        reply_layout = Layout({"samples": (1,)}, torch.float64)
+        return Broadcast(state["model"], reply_layout, phase="count", reduce="sum", everyone=True)
 
     def client_update(self, broadcast: Broadcast, block: Any) -> Update:
         if broadcast.phase == "train":

@@ -32,7 +32,7 @@ def test_distance_and_cosine_in_slices_are_those_of_whole_rows(n: int, d: int, w
     assert found is not None
     honest = rows[n // 2 :].double()
     mean = weights[n // 2 :] @ honest / weights[n // 2 :].sum()
-    apart = found.apart(aggregate)
+    apart = found.deviation(aggregate)
     assert apart[DISTANCE] == pytest.approx(float((aggregate - mean).norm() / mean.norm()), rel=1e-4)
     assert apart[COSINE] == pytest.approx(float(torch.cosine_similarity(aggregate.double(), mean, 0)), abs=1e-4)
 
@@ -42,7 +42,7 @@ def test_nothing_is_said_without_honest_rows_or_lengths() -> None:
     assert HonestMean.of(rows, torch.ones(2), torch.tensor([True, True]), layout) is None
     still = HonestMean.of(rows, torch.ones(2), torch.tensor([True, False]), layout)
     assert still is not None
-    assert still.apart(torch.ones(3)) == {}
+    assert still.deviation(torch.ones(3)) == {}
 
 
 def played(folder: Path, clients: int = 3, **aggregation: object) -> Result:

@@ -82,4 +82,4 @@ def test_a_stored_run_keeps_its_reading_of_a_graph_file(tiny, run_in, tmp_path):
 def test_judge_names_arguments_that_do_not_apply():
     table = {"a": [1, 2, 3] * 9, "b": ["x", "y", "y"] * 9}
     with pytest.warns(UserWarning, match="standardise cannot be used with tables"):
-        fedgen.judge(table, table, standardise=True)
+        fedgen.evaluate_samples(table, table, standardise=True)

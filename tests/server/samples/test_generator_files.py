@@ -181,8 +181,8 @@ def test_samples_in_own_units_are_judged_as_the_run_does() -> None:
     centre, deviation = first[0].mean(0), first[0].std(0)
     scaled = [((each - centre) / deviation, label) for each, label in (second, first, third)]
     own = [(each * DEVIATION + MEAN, label) for each, label in (second, first, third)]
-    expected = fedgen.judge(*scaled, classifiers=["knn"])
-    assert fedgen.judge(*own, classifiers=["knn"], standardise=True) == pytest.approx(expected, rel=1e-2)
+    expected = fedgen.evaluate_samples(*scaled, classifiers=["knn"])
+    assert fedgen.evaluate_samples(*own, classifiers=["knn"], standardise=True) == pytest.approx(expected, rel=1e-2)
 
 
 @pytest.mark.extra

@@ -380,6 +380,6 @@ def test_a_wrapper_has_the_generators_of_its_method(star: Path) -> None:
 
     source = generators_of_run(star)
     wrapped = MethodWrapper(inner=source.federation.method)
-    found = wrapped.assessment().generators(source.run_state.state, {})
+    found = wrapped.state_evaluator().generators(source.run_state.state, {})
     assert isinstance(found, Generators)
     assert torch.equal(found.rows, source.generators.rows)

@@ -223,7 +223,7 @@ def test_a_rule_stops_an_attack_only_if_the_test_could_have_failed(
 
 @pytest.mark.extra
 def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
-    strict = {"label": "strict", "aggregation.norm_limit": 10.0, "federation.fewest": 10}
+    strict = {"label": "strict", "aggregation.norm_limit": 10.0, "federation.min_clients": 10}
     result = fedgen.stress(file, rules=["median", strict], attacks=["uniform"], runs_at_once=1)
     assert result.verdict("strict", "none").holds
     assert "strict could not be tested against uniform: 6 of 6 rounds were skipped" in result.conclusion("strict")

@@ -92,7 +92,7 @@ def test_two_lists_unmask_nobody(count: int, tmp_path: Path) -> None:
 
 def test_the_threshold_is_that_of_the_paper() -> None:
     """Bonawitz et al. 2017 tolerate ceil(n / 3) - 1 colluding sites, which is none for n <= 3."""
-    threshold = fedgen.Experiment(privacy=SECURE).fewest_of
+    threshold = fedgen.Experiment(privacy=SECURE).min_clients_of
     assert [threshold(n) for n in (2, 3, 4, 5, 6, 7, 9, 12, 100)] == [2, 2, 3, 4, 5, 5, 7, 9, 67]
     assert all(2 * threshold(n) > n + ceil(n / 3) - 1 for n in range(2, 200))  # theorem 6.5
 
@@ -171,7 +171,7 @@ def test_the_smallest_sum_is_promised_and_held(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("fewest", "helpers"), [(2, 1), (3, 2)])
 def test_the_page_says_how_many_helpers_reveal_an_answer(fewest: int, helpers: int, tmp_path: Path) -> None:
-    offer = offer_of(tmp_path, privacy=SECURE, federation={"fewest": fewest})
+    offer = offer_of(tmp_path, privacy=SECURE, federation={"min_clients": fewest})
     assert f"unless {helpers} or more of them" in page(hospital(tmp_path, patients(40)), offer)["What protects it"]
 
 
@@ -373,8 +373,8 @@ def test_local_noise_covers_all_that_leaves(tmp_path: Path) -> None:
     for weight in (-3.4e36, np.nan):
         assert "not finite, or beyond" in refusal(run.ask(run.request(1, model=torch.full_like(model, weight))))
     federation = run.gate.federation
-    leaving = federation.leaving(torch.tensor([0]), torch.ones(1), run.method.layout, 0)
-    assert federation.release.sent(torch.tensor([[np.nan, -np.inf, 3e38]]), leaving).isfinite().all()
+    leaving = federation.mechanism_context(torch.tensor([0]), torch.ones(1), run.method.layout, 0)
+    assert federation.privacy_mechanism.sent(torch.tensor([[np.nan, -np.inf, 3e38]]), leaving).isfinite().all()
 
 
 @pytest.mark.parametrize("tables", [DP_SGD, GGEUR], ids=["dp-sgd", "ggeur"])
@@ -402,8 +402,8 @@ class OwnMean(LocalSgd):
         return replace(super().broadcast(state, round), reduce="derive")
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        assert inbox.rows is not None
-        return {**state, "model": state["model"] + inbox.rows.collect().mean(0)}
+        assert inbox.updates is not None
+        return {**state, "model": state["model"] + inbox.updates.collect().mean(0)}
 
 
 def test_a_site_sends_nothing_that_lacks_the_promised_noise(tmp_path: Path) -> None:

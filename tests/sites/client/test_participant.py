@@ -220,8 +220,8 @@ def test_what_only_a_simulation_can_do_is_refused_by_name(tables: Any, named: st
 def test_all_participants_take_part_unless_the_experiment_says_otherwise() -> None:
     file = SitesFile(Path("sites.toml"), keys(fewest=2))
     assert for_sites(Experiment(), file).cohort_size == 3
-    assert for_sites(Experiment(), file).federation.fewest == 2
-    assert for_sites(Experiment(federation={"cohort": 2, "fewest": 1}), file).cohort_size == 2
+    assert for_sites(Experiment(), file).federation.min_clients == 2
+    assert for_sites(Experiment(federation={"cohort": 2, "min_clients": 1}), file).cohort_size == 2
 
 
 def test_it_sends_no_more_than_the_experiment_asks_for(site: Callable[..., Site]) -> None:

@@ -26,7 +26,7 @@ from fedgen import run as play
 from fedgen.basics.wire import bundle
 from fedgen.clients.cohort import Training
 from fedgen.clients.evaluate import Measuring
-from fedgen.contracts import Spent
+from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.parameters import Layout
 from fedgen.privacy.accountant import compose_epsilon, multiplier_for
@@ -77,7 +77,7 @@ def test_no_server_gets_more_than_is_allowed(
     write_samples(folder)
     there = sites.site(folder, "basel", {"epsilon": 1.5})
     given_answers: dict[Any, bytes] = {}
-    taken: list[Spent] = []
+    taken: list[PrivacyCost] = []
     for run, rounds, round, start, killed in actions:
         if killed:
             there = sites.site(folder, "basel", {"epsilon": 1.5})
@@ -90,8 +90,8 @@ def test_no_server_gets_more_than_is_allowed(
         request = run, rounds, round, start
         assert given_answers.setdefault(request, answer.message) == answer.message
         if len(given_answers) > len(taken):
-            release = server.federation.release
-            taken.append(Spent("", release.multiplier, rate=release.rate, times=server.federation.planned_steps))
+            release = server.federation.privacy_mechanism
+            taken.append(PrivacyCost("", release.multiplier, rate=release.rate, times=server.federation.planned_steps))
     assert compose_epsilon(tuple(taken), 1e-5) <= 1.5 * 1.0001
 
 
@@ -389,5 +389,5 @@ def test_an_honest_run_gets_all_that_is_allowed(name: str, joined: Any, tmp_path
     found = play(asked_for, tmp_path / "sites")
     expected = 2.0
     if "secure" in name:  # two of three would have all of the noise, and all three are in the sum
-        expected = compose_epsilon((Spent("sum", multiplier_for(2.0, 1e-5) * sqrt(3 / 2)),), 1e-5)
+        expected = compose_epsilon((PrivacyCost("sum", multiplier_for(2.0, 1e-5) * sqrt(3 / 2)),), 1e-5)
     assert (found.state, found.privacy["epsilon"]["sample"]) == ("completed", pytest.approx(expected, rel=0.01))

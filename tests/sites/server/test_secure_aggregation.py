@@ -40,7 +40,7 @@ MODEL = "what all were asked"
 
 
 def parts(count: int) -> list[Participant]:
-    terms = SumParameters("a sum", tuple(range(count)), Experiment(**SECURE).fewest_of(count))
+    terms = SumParameters("a sum", tuple(range(count)), Experiment(**SECURE).min_clients_of(count))
     return [Participant(terms, each, KEYS[each], PUBLICS) for each in range(count)]
 
 
@@ -244,7 +244,7 @@ def test_a_sum_waits_for_no_more_than_it_needs(
     transport = joined(sites.shared_out(experiment(), tmp_path))
     pauses: list[float] = []
 
-    class Leaving(Observer):
+    class MechanismContext(Observer):
         def round(self, record: RoundRecord) -> None:
             transport.silent = away if record.round == 0 else transport.silent
 
@@ -256,7 +256,7 @@ def test_a_sum_waits_for_no_more_than_it_needs(
 
     monkeypatch.setattr(site_pool, "sleep", sleep)
     asked = experiment(federation={"rounds": 4}, runtime={"sites": str(sites.sites_file(tmp_path))}, **SECURE)
-    result = run(asked, tmp_path / "sites", observers=[Leaving()])
+    result = run(asked, tmp_path / "sites", observers=[MechanismContext()])
     assert [entry.clients.admitted for entry in result.records] == [3, 2, 2, 2]
 
 

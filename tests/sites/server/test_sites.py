@@ -301,7 +301,9 @@ def test_a_round_with_too_few_is_skipped(joined: Joining, tmp_path: Path) -> Non
         lost(transport, name, lambda _: "no answer within 5 s")
     found = played(asked, tmp_path, sites.sites_file(tmp_path, fewest=2))
     assert [record.skipped for record in found.records] == [False, True, True]
-    assert events(tmp_path / "sites", "skipped")[0]["reason"] == "1 updates were admitted, and federation.fewest = 2"
+    assert (
+        events(tmp_path / "sites", "skipped")[0]["reason"] == "1 updates were admitted, and federation.min_clients = 2"
+    )
 
 
 @pytest.mark.extra
@@ -579,7 +581,7 @@ def test_a_run_that_goes_on_says_for_whom_it_waits(
 ) -> None:
     monkeypatch.setattr(waits, "QUIET_S", 0.0)
     joined(sites.shared_out(experiment(), tmp_path))
-    played(experiment(federation={"fewest": 3}), tmp_path, sites.sites_file(tmp_path))
+    played(experiment(federation={"min_clients": 3}), tmp_path, sites.sites_file(tmp_path))
     transport = joined(MemoryTransport({name: sites.site(tmp_path, name) for name in sites.NAMES}))
     usual, said = transport.ask, []
 

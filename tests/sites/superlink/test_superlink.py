@@ -68,7 +68,7 @@ def test_every_method_has_one_hash(studies: list[Study], tmp_path: Path) -> None
 def test_nothing_is_lost_when_superlink_server_and_participants_are_killed(
     studies: list[Study], tmp_path: Path
 ) -> None:
-    asked = experiment(training={"method": "scaffold"}, federation={"rounds": 30, "fewest": 3})
+    asked = experiment(training={"method": "scaffold"}, federation={"rounds": 30, "min_clients": 3})
     expected = run(asked, tmp_path / "simulated")
     study = Study(tmp_path, asked, NAMES)
     studies.append(study)
@@ -95,7 +95,7 @@ def test_nothing_is_lost_when_superlink_server_and_participants_are_killed(
 @pytest.mark.participants
 def test_200_rounds_are_played_though_a_participant_dies_every_10(studies: list[Study], tmp_path: Path) -> None:
     names = tuple(f"site{number}" for number in range(8))
-    asked = experiment(data={"clients": 8}, federation={"rounds": 200, "fewest": 4})
+    asked = experiment(data={"clients": 8}, federation={"rounds": 200, "min_clients": 4})
     study = Study(tmp_path, asked, names, answer_timeout_s=30.0)
     studies.append(study)
     study.link()

@@ -48,15 +48,15 @@ def people(count: int, seed: int) -> Coded:
 def remembering(rows: Coded, share: float) -> Density:
     """A generator that repeats these rows with that share, and draws any others."""
     even = torch.cat([torch.full((size,), 1 / size) for size in PAIRS.sizes])
-    laws = even.expand(PAIRS.groups, len(rows) + 1, -1).clone()
+    distributions = even.expand(PAIRS.groups, len(rows) + 1, -1).clone()
     places = torch.from_numpy(rows.bins + PAIRS.offsets[:-1])
     kinds = torch.arange(len(rows))[:, None]
-    laws[:, :-1] = 0
-    laws[:, kinds, places] = 1
+    distributions[:, :-1] = 0
+    distributions[:, kinds, places] = 1
     weights = torch.zeros(PAIRS.groups, len(rows) + 1)
     weights[torch.from_numpy(rows.groups), kinds[:, 0]] = share
     weights[:, -1] = (1 - share) * len(rows) / 2
-    return Density(Mixture(weights, laws), PAIRS)
+    return Density(Mixture(weights, distributions), PAIRS)
 
 
 def counts(rows: Coded, noise: float, seed: int) -> NDArray[np.float64]:

@@ -17,17 +17,19 @@ def mixture(seed: int, kinds: int = 5) -> tuple[np.ndarray, list[np.ndarray]]:
     return random.dirichlet(np.full(kinds, 3.0)), [random.dirichlet(np.ones(size), kinds) for size in SIZES]
 
 
-def by_chance(weights, laws, rows: int, random: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
+def by_chance(weights, distributions, rows: int, random: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
     kinds = random.choice(len(weights), rows, p=weights)
-    return np.stack([(random.random((rows, 1)) > law.cumsum(1)[kinds, :-1]).sum(1) for law in laws], 1), kinds
+    return np.stack(
+        [(random.random((rows, 1)) > distribution.cumsum(1)[kinds, :-1]).sum(1) for distribution in distributions], 1
+    ), kinds
 
 
-def squared_errors(numbers: np.ndarray, weights, laws) -> float:
+def squared_errors(numbers: np.ndarray, weights, distributions) -> float:
     """What swaps are to lower, pair by pair."""
-    marks = [marks_of(weights @ law, named) for law, named in zip(laws, NAMED, strict=True)]
+    marks = [marks_of(weights @ distribution, named) for distribution, named in zip(distributions, NAMED, strict=True)]
     total = 0.0
-    for i, j in combinations(range(len(laws)), 2):
-        expected = len(numbers) * marks[i].T @ (laws[i].T * weights) @ laws[j] @ marks[j]
+    for i, j in combinations(range(len(distributions)), 2):
+        expected = len(numbers) * marks[i].T @ (distributions[i].T * weights) @ distributions[j] @ marks[j]
         total += np.square(marks[i][numbers[:, i]].T @ marks[j][numbers[:, j]] - expected.round()).sum()
     return total
 
@@ -36,30 +38,33 @@ def squared_errors(numbers: np.ndarray, weights, laws) -> float:
 @settings(max_examples=60, deadline=None)
 def test_every_kind_keeps_its_values_and_no_swap_does_harm(seed: int, rows: int, kinds: int) -> None:
     random = np.random.default_rng(seed)
-    weights, laws = mixture(seed, kinds)
-    before, of_rows = by_chance(weights, laws, rows, random)
-    after = balance_bins(before, of_rows, weights, laws, NAMED, random)
+    weights, distributions = mixture(seed, kinds)
+    before, of_rows = by_chance(weights, distributions, rows, random)
+    after = balance_bins(before, of_rows, weights, distributions, NAMED, random)
     for kind in range(kinds):
         np.testing.assert_array_equal(np.sort(after[of_rows == kind], 0), np.sort(before[of_rows == kind], 0))
-    assert squared_errors(after, weights, laws) <= squared_errors(before, weights, laws)
+    assert squared_errors(after, weights, distributions) <= squared_errors(before, weights, distributions)
 
 
 @pytest.mark.parametrize("rows", [300, 5_000])
 def test_chance_adds_far_less_to_the_relations_of_columns(rows: int) -> None:
     random = np.random.default_rng(0)
-    weights, laws = mixture(0)
-    before, kinds = by_chance(weights, laws, rows, random)
-    after = balance_bins(before, kinds, weights, laws, NAMED, random)
-    assert squared_errors(after, weights, laws) < squared_errors(before, weights, laws) / 5
+    weights, distributions = mixture(0)
+    before, kinds = by_chance(weights, distributions, rows, random)
+    after = balance_bins(before, kinds, weights, distributions, NAMED, random)
+    assert squared_errors(after, weights, distributions) < squared_errors(before, weights, distributions) / 5
 
 
 @pytest.mark.extra
 def test_a_single_row_is_still_one_of_the_mixture() -> None:
     """Also in three columns at once, of which swaps know nothing; the place of a row among the others tells nothing."""
     random = np.random.default_rng(0)
-    weights, laws = mixture(0)
-    tables = [balance_bins(*by_chance(weights, laws, 200, random), weights, laws, NAMED, random) for _ in range(100)]
-    expected = np.einsum("k,ka,kb,kc->abc", weights, *laws[:3]).ravel()
+    weights, distributions = mixture(0)
+    tables = [
+        balance_bins(*by_chance(weights, distributions, 200, random), weights, distributions, NAMED, random)
+        for _ in range(100)
+    ]
+    expected = np.einsum("k,ka,kb,kc->abc", weights, *distributions[:3]).ravel()
     for part in (slice(0, 20), slice(0, 200)):
         rows = np.concatenate([table[part] for table in tables])
         counts = np.bincount(np.ravel_multi_index(rows[:, :3].T, SIZES[:3]), minlength=len(expected))

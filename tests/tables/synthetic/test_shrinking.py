@@ -101,5 +101,5 @@ def test_any_table_gives_rows(rows: int, columns: int, groups: int, epsilon: flo
         x, y = related(rows, columns, seed)
         x[:, 0] = x[:, 0] if seed else 7
         mixture = counted(x, y % groups, epsilon, seed, groups)[2].mixture
-        assert mixture.laws.isfinite().all()
+        assert mixture.distributions.isfinite().all()
         assert (mixture.weights > 0).all()

@@ -41,7 +41,7 @@ OF_SDMETRICS = {
 @pytest.mark.parametrize(("seed", "shift"), OF_SDMETRICS)
 def test_quality_is_that_of_sdmetrics(seed: int, shift: float) -> None:
     real, synthetic = tables(seed, shift)
-    found = fedgen.judge(synthetic, real)
+    found = fedgen.evaluate_samples(synthetic, real)
     assert [found[name] for name in ("quality", "column_shapes", "pair_trends")] == pytest.approx(
         OF_SDMETRICS[seed, shift], rel=1e-12
     )
@@ -62,7 +62,7 @@ def with_gaps(seed: int, shift: float) -> Table:
 
 def test_quality_is_that_of_sdmetrics_with_days_and_gaps() -> None:
     """SDMetrics 0.32.0 with `seen` as datetime, and gaps as pandas reads them."""
-    found = fedgen.judge(with_gaps(1, 0.5), with_gaps(0, 0))
+    found = fedgen.evaluate_samples(with_gaps(1, 0.5), with_gaps(0, 0))
     assert [found[name] for name in ("quality", "column_shapes", "pair_trends")] == pytest.approx(
         [0.9170013511964916, 0.8568306580904492, 0.977172044302534], rel=1e-12
     )
@@ -79,12 +79,12 @@ def test_missing_objects_are_missing_cells(missing: object) -> None:
         }
         for each in (real, synthetic)
     ]
-    assert fedgen.judge(objects[1], objects[0]) == fedgen.judge(synthetic, real)
+    assert fedgen.evaluate_samples(objects[1], objects[0]) == fedgen.evaluate_samples(synthetic, real)
 
 
 def test_a_table_is_like_itself() -> None:
     real, _ = tables(0, 0)
-    found = fedgen.judge(real, real, label="size")
+    found = fedgen.evaluate_samples(real, real, label="size")
     assert all(value == 1 for value in found.values() if not np.isnan(value))
 
 
@@ -112,13 +112,15 @@ def test_what_is_learned_from_a_table_is_tested_on_real_rows() -> None:
     real, _ = tables(0, 0)
     test, _ = tables(1, 0)
     shuffled = {**real, "income": np.random.default_rng(0).permutation(real["income"])}
-    same = fedgen.judge(real, real, test, label="income")
-    worse = fedgen.judge(shuffled, real, test, label="income")
+    same = fedgen.evaluate_samples(real, real, test, label="income")
+    worse = fedgen.evaluate_samples(shuffled, real, test, label="income")
     assert same["tstr_auc"] == same["trtr_auc"] > 0.7
     assert worse["tstr_auc"] < 0.1
-    of_classes = fedgen.judge(real, real, test, label="size")
+    of_classes = fedgen.evaluate_samples(real, real, test, label="size")
     assert 0.55 < of_classes["tstr_auc"] == of_classes["trtr_auc"] < 0.9
-    assert fedgen.judge({**real, "sick": np.array(["no"] * 400)}, real, test, label="sick")["tstr_auc"] == 0.5
+    assert (
+        fedgen.evaluate_samples({**real, "sick": np.array(["no"] * 400)}, real, test, label="sick")["tstr_auc"] == 0.5
+    )
 
 
 @pytest.mark.parametrize(
@@ -138,7 +140,7 @@ def test_what_is_learned_from_a_table_is_tested_on_real_rows() -> None:
 def test_tables_that_do_not_fit_are_refused(change: Any, words: str) -> None:
     real, synthetic = tables(0, 0)
     with pytest.raises(SettingError, match=words):
-        fedgen.judge(change(synthetic), real)
+        fedgen.evaluate_samples(change(synthetic), real)
 
 
 def test_relations_that_were_lost_are_named() -> None:

@@ -296,8 +296,11 @@ def drawer() -> Drawer:
     sums = counting.pair_sums(sketch, x, (random.random(4_000) < 0.25).astype(np.int64))
     mixture = counting.mixture(sketch, sums, FitSettings(8, 200), 0)
     bins = counting.parts(sketch)
-    laws = [law.double().numpy() for law in mixture.laws.split([own.size for own in bins], 2)]
-    return Drawer(counting.grids, bins, mixture.weights.double().numpy(), laws, 4)
+    distributions = [
+        label_distribution.double().numpy()
+        for label_distribution in mixture.distributions.split([own.size for own in bins], 2)
+    ]
+    return Drawer(counting.grids, bins, mixture.weights.double().numpy(), distributions, 4)
 
 
 def test_rows_have_the_relations_that_were_counted() -> None:
@@ -306,8 +309,8 @@ def test_rows_have_the_relations_that_were_counted() -> None:
     red = x[:, 3] == 1
     assert red.mean() == pytest.approx(1 / 3, abs=0.04)
     assert ((x[:, 0] >= 500) == red).mean() > 0.92
-    law = drawer().law
-    assert law[1] / law.sum() == pytest.approx(0.25, abs=0.02)
+    label_distribution = drawer().label_distribution
+    assert label_distribution[1] / label_distribution.sum() == pytest.approx(0.25, abs=0.02)
 
 
 @pytest.mark.extra
@@ -339,8 +342,11 @@ def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> Drawer:
     sketch = counting.sketch_of(x)
     mixture = counting.mixture(sketch, counting.pair_sums(sketch, x, labels), FitSettings(64), 0)
     bins = counting.parts(sketch)
-    laws = [law.double().numpy() for law in mixture.laws.split([own.size for own in bins], 2)]
-    return Drawer(grids, bins, mixture.weights.double().numpy(), laws, x.shape[1])
+    distributions = [
+        label_distribution.double().numpy()
+        for label_distribution in mixture.distributions.split([own.size for own in bins], 2)
+    ]
+    return Drawer(grids, bins, mixture.weights.double().numpy(), distributions, x.shape[1])
 
 
 def test_few_drawn_rows_have_the_correlations_of_the_real_ones_better_than_by_chance() -> None:
@@ -358,7 +364,13 @@ def test_labels_that_tell_nothing_get_no_relations_by_the_fit() -> None:
     random = np.random.default_rng(0)
     x = (3 * random.normal(size=(1_000, 1)) + 2 * random.normal(size=(1_000, 6)) + 4.5).round().clip(0, 9)
     fitted = mixture_of(np.tile(x, (4, 1)), np.repeat([0, 0, 0, 1], 1_000))
-    likely = np.prod([law[..., column] for law, column in zip(fitted.laws, x.astype(int).T, strict=True)], 0)
+    likely = np.prod(
+        [
+            label_distribution[..., column]
+            for label_distribution, column in zip(fitted.distributions, x.astype(int).T, strict=True)
+        ],
+        0,
+    )
     first, second = (fitted.weights[..., None] * likely).sum(1)
     assert np.log(first / second).std() < 0.6  # 1.5 with kinds that labels do not share
 
@@ -445,23 +457,23 @@ def test_slopes_are_those_of_autograd(cut: list[list[int]]) -> None:
     for unknown in unknowns:
         unknown.requires_grad_()
     column = np.repeat(np.arange(3), pairs.sizes)[bins]
-    laws = torch.cat([unknowns[0][..., column == number].softmax(2) for number in range(3)], 2)
+    distributions = torch.cat([unknowns[0][..., column == number].softmax(2) for number in range(3)], 2)
     weights = unknowns[1].softmax(1) * task.rows[:, None]
-    binned = laws @ torch.eye(9)[bins]
+    binned = distributions @ torch.eye(9)[bins]
     expected = (binned * weights[..., None]).mT @ binned
     upper = task.between.triu()
     loss = ((torch.from_numpy(counts) - expected).square() / (expected.detach() + 5) * upper).sum()
-    means = laws @ products.scores
+    means = distributions @ products.scores
     rank_errors = ((means * weights[..., None]).mT @ means - products.sums)[:, 0, 1]
     loss += WEIGHT * (rank_errors.square() / (4 + 1 + task.rows**2 / 2000)).sum()
-    rows = (laws * weights[..., None]).sum(1, keepdim=True)
+    rows = (distributions * weights[..., None]).sum(1, keepdim=True)
     shares = weights[..., None] / task.rows[:, None, None]
-    loss += ALIKE * 2 * (shares * laws * (laws * task.rows[:, None, None] / rows).log()).sum()
+    loss += ALIKE * 2 * (shares * distributions * (distributions * task.rows[:, None, None] / rows).log()).sum()
     loss += ALONE * ((rows[:, 0] - task.of_parts).square() / (task.of_parts + 1)).sum()
     assert float(task.of_parts.sum()) == pytest.approx(3 * float(task.rows.sum()))
     (loss / upper.sum()).backward()
     mixture = task.mixture(*(unknown.detach() for unknown in unknowns))
-    torch.testing.assert_close(mixture.laws, laws.detach())
+    torch.testing.assert_close(mixture.distributions, distributions.detach())
     for slope, unknown in zip(task.gradients(mixture), unknowns, strict=True):
         torch.testing.assert_close(slope, unknown.grad, rtol=1e-3, atol=1e-5)
 

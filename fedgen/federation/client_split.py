@@ -20,14 +20,14 @@ from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
 from fedgen.data.partition import Ownership, Partition, Shard, sample_means
 from fedgen.errors import SettingError
-from fedgen.federation.checks import check_takes, has_own_data
+from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
 
 @dataclass(frozen=True)
-class Division:
+class ClientSplit:
     """The sorted sample numbers of each client in this process, and the sample counts of all N clients.
 
     `shards` are the training sets and `client_tests` the local test sets. `held_out` is the server's, for validation
@@ -51,7 +51,7 @@ class Division:
     @classmethod
     def of_server(
         cls, held_out: Tensor, counts: Tensor, tested: Tensor, class_counts: Tensor | None, owners: tuple[str, ...] = ()
-    ) -> Division:
+    ) -> ClientSplit:
         """Build the division of a cross-silo server. `tested` int64[N] are the sizes of the sites' test sets."""
         nothing = held_out[:0]
         tests = [torch.arange(count) for count in tested.tolist()]
@@ -66,7 +66,7 @@ class Division:
         counts: Tensor,
         class_counts: Tensor | None,
         came_later: bool = False,
-    ) -> Division:
+    ) -> ClientSplit:
         """Build the division of a site. Its sample count must be the agreed one, unless it joined later."""
         if int(counts[client]) != len(samples) and not came_later:
             raise SettingError(
@@ -79,7 +79,7 @@ class Division:
         return cls(shards, held_out, samples, nothing, counts, class_counts, serves=False)
 
 
-def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, Division]:
+def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
     """Partition the data set, and return it with the clients' feature skew applied."""
     try:
         return _partition_dataset(experiment, dataset, skew)
@@ -89,13 +89,13 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
     # The clients never read their shards, so a partition that fails is no obstacle.
     training, held_out = _hold_out(experiment, dataset, None, Streams(experiment.split_seed))
     shards, tests = hold_out_local(0.0, [training[:1]] * experiment.data.clients, Streams(0))
-    return dataset, Division(shards, tests, training, held_out, torch.ones(len(shards), dtype=torch.int64), None)
+    return dataset, ClientSplit(shards, tests, training, held_out, torch.ones(len(shards), dtype=torch.int64), None)
 
 
-def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, Division]:
+def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
     section = experiment.data
     name = section.partition.name
-    check_takes("data.partition", "partition", name, registry.find("partition", name), dataset.targets)
+    check_target_types("data.partition", "partition", name, registry.find("partition", name), dataset.targets)
     streams = Streams(experiment.split_seed)
     owned = find_owners(experiment, dataset)
     owners = owned.names if owned is not None and len(owned.names) == section.clients else ()
@@ -107,7 +107,7 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
-    return dataset, Division(shards, tests, training, held_out, counts, class_counts, owners)
+    return dataset, ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
 
 
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
@@ -238,7 +238,7 @@ def root_of(experiment: Experiment, wanted: int, held_out: Tensor, streams: Stre
     """Split the held-out numbers into the server's `wanted` root samples (None for 0) and the rest."""
     if not wanted:
         return None, held_out
-    if wanted > len(held_out) and experiment.apart:
+    if wanted > len(held_out) and experiment.cross_silo:
         raise SettingError(
             f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {wanted} samples at "
             f"the server, and validation in the file of --sites gives it {len(held_out)}; name more there"

@@ -17,24 +17,24 @@ from fedgen.aggregation.delta_sum import with_delta
 from fedgen.basics.lazy import lazy_property
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
-from fedgen.contracts import Attack, Context, Facts, Method, Rule
+from fedgen.contracts import Attack, Context, Method, Rule, RunInfo
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import with_learner
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.token_format import TokenFormat
-from fedgen.data.embeddings import EncodedIntake
+from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.participants import Participants
-from fedgen.federation.probing import Findings
+from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
-from fedgen.privacy.release import Leaving
+from fedgen.privacy.release import MechanismContext
 from fedgen.scheduling.selection import Selection
 from fedgen.settings.choice import Choice
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
@@ -44,87 +44,104 @@ from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.learner import Learner
 
 
-class Agreement:
+class Components:
     """The model, method, rule and other components that every participant builds identically.
 
-    `alike` has samples of the participants' form, with which the model is probed unless another process supplies
-    `findings`. `counts` int64[N] are the clients' sample counts. `on_host` overrides `training.device`.
+    Args:
+        experiment: The experiment, which may still have settings of "auto".
+        example_data: Samples of the same form as the participants', with which the model is probed.
+        counts: int64[N], the number of samples of each client.
+        class_counts: int64[N, classes], the samples per client and class, if they are known.
+        probe: The result of probing the model, if another process has done that.
+        on_host: Whether to stay on the CPU, whatever `training.device` says.
 
-    `self.experiment` has every "auto" resolved that affects the result. `declared` is the method's class, inside its
-    wrappers. The table of combinations reads `alternates` (a GAN), `answers` and `classifies_images`.
+    Attributes:
+        experiment: The experiment, with every "auto" resolved that affects the result.
+        learner: The model, the trainer and the server optimiser.
+        participants: Samples the cohort of each round, and knows the Byzantine clients.
+        facts: The `RunInfo` that components receive.
+        method, rule, privacy_mechanism, attack, compressor, selection: The components, inside their wrappers.
+        declared: The class of the innermost method, which declares the traits.
+        alternates: Whether the model trains in alternating updates, as a GAN does.
+        answers: Whether the samples are prompts with answers.
+        classifies_images: Whether the samples are images with class labels.
     """
 
     def __init__(
         self,
         experiment: Experiment,
-        alike: Dataset,
+        example_data: Dataset,
         counts: Tensor,
         class_counts: Tensor | None,
-        findings: Findings | None = None,
+        probe: ProbeResult | None = None,
         on_host: bool = False,
     ) -> None:
         if is_pretrained(experiment.model) and not is_planning():  # before its weights are downloaded
             check_combinations(experiment)
-        self.classifies_images = alike.has_images and alike.kind == "classes"
-        self.answers = alike.has_answers
+        self.classifies_images = example_data.has_images and example_data.kind == "classes"
+        self.answers = example_data.has_answers
         with reporting_conflicts(experiment, self):
-            self._build(experiment, alike, counts, class_counts, findings, on_host)
+            self._build(experiment, example_data, counts, class_counts, probe, on_host)
         check_combinations(experiment, self)
 
     def _build(
         self,
         experiment: Experiment,
-        alike: Dataset,
+        example_data: Dataset,
         counts: Tensor,
         class_counts: Tensor | None,
-        findings: Findings | None,
+        probe: ProbeResult | None,
         on_host: bool,
     ) -> None:
         self.streams = Streams(experiment.experiment.seed)
         # 1. The model, and how it is trained.
         self.declared = registry.declared_class("method", experiment.training.method.name)
-        model = build_model(experiment, alike, self.streams, findings)
-        if self.declared.traits.once:  # it is not trained, and so not measured
+        model = build_model(experiment, example_data, self.streams, probe)
+        if self.declared.traits.one_shot:  # it is not trained, and so not measured
             model = model.but(metrics={})
         self.alternates = model.alternates
-        if self.alternates != self.declared.traits.in_turns:  # nothing further can be built
+        if self.alternates != self.declared.traits.alternating:  # nothing further can be built
             check_combinations(experiment, self)
-        self.findings = findings or Findings.of(model, *engine_of(experiment, model, alike))
-        self.engine, self.engine_reason = self.findings.engine, self.findings.engine_reason
+        self.probe = probe or ProbeResult.of(model, *engine_of(experiment, model, example_data))
+        self.engine, self.engine_reason = self.probe.engine, self.probe.engine_reason
         samples = float(counts.double().mean())
-        learner = with_augmenter(experiment, alike, learner_of(experiment, model, self.engine, on_host))
+        learner = with_augmenter(experiment, example_data, learner_of(experiment, model, self.engine, on_host))
         self.learner = with_dp_sgd(experiment, learner, samples)
         self.experiment = resolve_auto(
             experiment,
-            ClientCost.of(experiment, model, self.engine, alike, samples),
+            ClientCost.of(experiment, model, self.engine, example_data, samples),
             self.engine,
             self.declared.traits.gradients,
             samples=samples,
-            tested=len(alike.test_y),
-            standardised=alike.is_standardised,
+            tested=len(example_data.test_y),
+            standardised=example_data.is_standardised,
         )
         # 2. Who takes part.
         self.participants = Participants(self.experiment, counts, self.streams)
         # 3. The components.
         privacy = experiment.privacy
-        facts = Facts(
+        schema = example_data.schema
+        may_suggest = schema is not None and not schema.declared and not experiment.cross_silo
+        facts = RunInfo(
             clients=experiment.data.clients,
-            input_shape=alike.input_shape,
-            targets=alike.targets,
+            input_shape=example_data.input_shape,
+            targets=example_data.targets,
             streams=self.streams,
             weights=(counts if _weighs_samples(experiment) else torch.ones_like(counts)).double(),
             rounds=experiment.federation.rounds,
-            held=class_counts,
-            scaling=alike.scaling,
+            class_counts=class_counts,
+            scaling=example_data.scaling,
             repeatable_noise=experiment.privacy.noise == "repeatable",
             private=experiment.privacy.epsilon is not None,
-            apart=(apart := experiment.apart),
-            fewest_summed=experiment.fewest_of(experiment.data.clients) if experiment.privacy.sums == "secure" else 0,
-            schema=alike.schema,
-            suggested=_schema_suggester(alike) if alike.schema and not (alike.schema.declared or apart) else None,
-            draft=alike.draft,
-            token_format=_token_format(experiment, alike),
-            embedded=isinstance(alike.intake, Embedded | EncodedIntake),
+            cross_silo=experiment.cross_silo,
+            fewest_summed=experiment.min_clients_of(experiment.data.clients)
+            if experiment.privacy.sums == "secure"
+            else 0,
+            schema=schema,
+            suggested=_schema_suggester(example_data) if may_suggest else None,
+            draft=example_data.draft,
+            token_format=_token_format(experiment, example_data),
+            embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
             robust=_is_robust(experiment),
             gossip=experiment.federation.mode == "gossip",
             noisy_updates=privacy.release.name != "none" or (privacy.epsilon is not None and not privacy.per_sample),
@@ -135,9 +152,9 @@ class Agreement:
         attack = experiment.byzantine.attack
         self.method = _method_of(experiment, self.facts, self.learner)
         self.rule: Rule = _build_wrapped("rule", "rule_wrapper", aggregation.rule, aggregation.wrappers, supplied)
-        self.release = release_of(experiment, self.facts, self.method, self.learner, self.participants)
-        if isinstance(self.release, PerSample):  # the method has declared how many steps share the noise
-            self.learner = with_noise(self.learner, self.release.multiplier)
+        self.privacy_mechanism = release_of(experiment, self.facts, self.method, self.learner, self.participants)
+        if isinstance(self.privacy_mechanism, PerSample):  # the method has declared how many steps share the noise
+            self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
             self.method = _method_of(experiment, with_learner(self.facts, self.learner), self.learner)
         attackers_facts = with_learner(replace(facts, byzantine=self.byzantine), self.learner)
         self.attack: Attack = registry.build("attack", attack.name, attack.params, facts=attackers_facts)
@@ -170,10 +187,10 @@ class Agreement:
     def quorum(self, rows: int, rejected: int = 0) -> Quorum:
         return quorum(self.rule, self.experiment.aggregation.f, rows, rejected)
 
-    def leaving(
+    def mechanism_context(
         self, clients: Tensor, weights: Tensor, layout: Layout, round: int, everyone: bool = True, reduce: str = ""
-    ) -> Leaving:
-        return Leaving(
+    ) -> MechanismContext:
+        return MechanismContext(
             clients=clients,
             weights=weights,
             layout=layout,
@@ -188,7 +205,7 @@ class Agreement:
     @property
     def planned_steps(self) -> int:
         """The number of DP-SGD steps that a client takes per round."""
-        return round(self.method.trainings * self.learner.trainer.noisy_steps)
+        return round(self.method.step_multiplier * self.learner.trainer.noisy_steps)
 
     @property
     def noisy_steps(self) -> int:
@@ -216,18 +233,18 @@ class Agreement:
         return self.method.common
 
     @property
-    def assessed_state(self) -> frozenset[str]:
-        assessment = self.method.assessment()
-        return frozenset() if assessment is None else assessment.client_state
+    def evaluated_state(self) -> frozenset[str]:
+        evaluator = self.method.state_evaluator()
+        return frozenset() if evaluator is None else evaluator.client_state
 
     @property
     def mixes(self) -> bool:
         """Whether the rule merges the inboxes of many peers at once."""
         return self.rule.batched() is not None
 
-    def sent_layout(self, expects: Layout) -> Layout:
-        """Return the layout of a gossip message: `expects`, followed by the last local update for some rules."""
-        return with_delta(expects) if self.rule.sends_change else expects
+    def sent_layout(self, reply_layout: Layout) -> Layout:
+        """Return the layout of a gossip message: `reply_layout`, followed by the last local update for some rules."""
+        return with_delta(reply_layout) if self.rule.sends_change else reply_layout
 
     def for_evaluation(self, state: Tensors) -> Tensors:
         """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""
@@ -285,7 +302,7 @@ def _token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], Toke
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
 
 
-def _method_of(experiment: Experiment, facts: Facts, learner: Learner) -> Method:
+def _method_of(experiment: Experiment, facts: RunInfo, learner: Learner) -> Method:
     training = experiment.training
     supplied = {"facts": facts, "learner": learner}
     method: Method = _build_wrapped("method", "wrapper", training.method, training.wrappers, supplied)

@@ -22,7 +22,7 @@ LossTerm = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 
 @dataclass(frozen=True)
-class Goal:
+class TrainingObjective:
     """One objective of a training step, with the trained columns of a row. `name` is "" if it is the only one.
 
     losses(call, x[b, ...], y[b], drawn[b, normals + uniforms]) -> [b], where `drawn` has fresh standard normal numbers,
@@ -56,13 +56,13 @@ class Goal:
 
 
 def weight_losses(losses: Tensor, shares: Tensor | None) -> Tensor:
-    """Apply the factors of `Goal.shares` to losses[b]."""
+    """Apply the factors of `TrainingObjective.shares` to losses[b]."""
     return losses if shares is None else losses * shares
 
 
 @runtime_checkable
 class AlternatingModel(Protocol):
-    """A module that computes its own losses: forward(x, y, drawn, turn) -> losses[b]; see `Goal`.
+    """A module that computes its own losses: forward(x, y, drawn, turn) -> losses[b]; see `TrainingObjective`.
 
     `turns` maps each turn to the name prefixes of the parameters that it trains. An optional method check_samples(x)
     raises SettingError for training samples that it cannot learn.
@@ -73,10 +73,10 @@ class AlternatingModel(Protocol):
     uniforms: int
 
 
-def goals_of(module: AlternatingModel, parameters: Layout) -> tuple[Goal, ...]:
+def objectives_of(module: AlternatingModel, parameters: Layout) -> tuple[TrainingObjective, ...]:
     """Return the objectives of an alternating model. Each turn's parameters must be contiguous and not empty."""
     return tuple(
-        Goal(turn, _columns(turn, prefixes, parameters), _asking(turn), module.normals, module.uniforms)
+        TrainingObjective(turn, _columns(turn, prefixes, parameters), _asking(turn), module.normals, module.uniforms)
         for turn, prefixes in module.turns.items()
     )
 
@@ -108,13 +108,13 @@ class TurnDraws:
         self._device = device
         self._generators = [Noise(seed, device) for seed in seeds]
 
-    def take(self, goal: Goal, sizes: list[int], width: int) -> Tensor:
+    def take(self, objective: TrainingObjective, sizes: list[int], width: int) -> Tensor:
         """Draw [k, width, normals + uniforms] for the first k clients, with zeros beyond each one's `sizes`."""
-        shape = len(sizes), width, goal.normals + goal.uniforms
+        shape = len(sizes), width, objective.normals + objective.uniforms
         drawn = (torch.zeros if shape[2] else torch.empty)(shape, device=self._device)  # no kernel for no numbers
         if not self._generators:  # going through the rows of a tensor takes its time
             return drawn
         for own, generator, size in zip(drawn, self._generators, sizes, strict=False):
-            own[:size, : goal.normals] = generator.normal(size, goal.normals)
-            own[:size, goal.normals :] = generator.uniform(size, goal.uniforms)
+            own[:size, : objective.normals] = generator.normal(size, objective.normals)
+            own[:size, objective.normals :] = generator.uniform(size, objective.uniforms)
         return drawn

@@ -11,7 +11,7 @@ from flwr.app import Array as SentArray
 
 from fedgen.errors import SettingError
 from fedgen.flower.messages import WEIGHTS, arrays_of, decode_array, metrics_of
-from fedgen.flower.server.parts import Arrays, Match, kind_of, projection, size_of
+from fedgen.flower.server.array_matching import Arrays, Match, kind_of, projection, size_of
 from fedgen.parameters import Array
 
 VOTERS = 9

@@ -1,0 +1,174 @@
+"""Code that uses the old name of a class, member, field or argument still works, and its overrides take effect."""
+
+from dataclasses import dataclass, replace
+from importlib import import_module
+
+import pytest
+import torch
+
+import fedgen
+from fedgen import SettingError, contracts
+from fedgen.aggregation.flag import Flag
+from fedgen.aggregation.median import Median
+from fedgen.attacks.base import BaseAttack
+from fedgen.contracts import Aggregation, Broadcast, Context, Evaluator, Inbox, Layout, Traits
+from fedgen.contracts.generators import StandaloneGenerator
+from fedgen.data.partition import Iid
+from fedgen.evaluation.measure import Measure, declared_traits
+from fedgen.federation import Federation
+from fedgen.federation.checks import target_types
+from fedgen.federation.notes import notes
+from fedgen.methods.sgd import LocalSgd
+from fedgen.old_names import OLD
+from fedgen.privacy.release import PrivacyMechanism
+from fedgen.rows import LocalRows
+from fedgen.settings.idle import without
+
+LAYOUT = Layout({"weight": (2,)})
+MOVED = [row for row in OLD if row.kind == "function" and row.of != "fedgen"]
+quietly = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+def test_every_old_name_of_a_module_is_the_new_object():
+    for row in MOVED:
+        home, _, name = row.new.rpartition(".")
+        with pytest.warns(FutureWarning, match=f"{row.old} is now"):
+            assert getattr(import_module(row.of), row.old) is getattr(import_module(home or row.of), name)
+
+
+@quietly
+def test_a_star_import_has_the_old_names():
+    names = {}
+    exec("from fedgen.contracts import *", names)
+    assert names["Facts"] is contracts.RunInfo
+    assert "judge" in fedgen.__all__
+
+
+def test_judge_calls_evaluate_samples(monkeypatch):
+    monkeypatch.setattr("fedgen.judging.judge.evaluate_samples", lambda *args: args)
+    with pytest.warns(FutureWarning, match="judge is now evaluate_samples"):
+        assert fedgen.judge(1, real=2, label="y") == (1, 2, None, ("knn", "logistic"), False, "y", None)
+
+
+def test_fields_are_given_replaced_and_read_by_their_old_names(federation):
+    counts, rows = torch.ones(2, 3), LocalRows(torch.ones(1, 2))
+    broadcast = Broadcast(torch.zeros(2), Layout({}))
+    inbox = Inbox(torch.arange(1), torch.ones(1), None, lambda: Aggregation(torch.ones(2)))
+    for record, old, new, value in (
+        (broadcast, "expects", "reply_layout", LAYOUT),
+        (broadcast, "lasting", "static_tensors", frozenset("a")),
+        (Traits(), "in_turns", "alternating", True),
+        (Traits(), "once", "one_shot", True),
+        (federation.facts, "apart", "cross_silo", True),
+        (federation.facts, "held", "class_counts", counts),
+        (inbox, "rows", "updates", rows),
+    ):
+        with pytest.warns(FutureWarning, match=rf"\({old}=\.\.\.\) is now {new}"):
+            changed = replace(record, **{old: value})
+        with pytest.warns(FutureWarning, match=rf"\.{old} is now {new}"):
+            assert getattr(changed, old) is getattr(changed, new) is value
+
+
+@quietly
+def test_members_are_read_by_their_old_names(federation):
+    method, experiment = federation.method, federation.experiment
+    assert (method.takes, method.trainings, method.assessment()) == (LocalSgd.target_types, 1.0, None)
+    assert Flag.idle == Flag().idle == Flag.ignored_settings != ()
+    assert (experiment.apart, experiment.fewest_of(4), experiment.idle) == (False, 1, ())
+    assert (LAYOUT.measured, Broadcast(torch.zeros(2), LAYOUT).ruled) == (slice(2, 2), True)
+
+
+def test_built_in_components_accept_old_argument_names():
+    matrix = torch.tensor([[1.0], [2.0], [9.0]])
+    with pytest.warns(FutureWarning, match=r"\(rows=\.\.\.\) is now updates"):
+        result = Median().aggregate(rows=LocalRows(matrix), weights=torch.ones(3), context=Context.of_rows(matrix, 1))
+    with pytest.warns(FutureWarning, match=r"\(rows=\.\.\.\) is now updates"):
+        assert fedgen.aggregate(rows=matrix, rule="median").aggregate == result.aggregate == 2
+    with pytest.warns(FutureWarning, match="is now"):
+        assert PrivacyMechanism().sent(rows=matrix, leaving=None) is matrix
+    with pytest.warns(FutureWarning, match=r"\(occasion=\.\.\.\) is now context"):
+        assert Median().exhibits({}, occasion=None) == ()
+
+
+class Negating:
+    """A mixin that overrides a method by its old name."""
+
+    def own_models(self, block):
+        return -super().own_models(block)
+
+
+@dataclass(frozen=True, kw_only=True)
+class OldMethod(Negating, LocalSgd):
+    trainings: float = 3.0
+    rate: float = 0.0
+    steps: int = 0
+    takes = ("classes",)
+    idle = (without("steps", "rate"),)
+
+    def assessment(self):
+        assert super().assessment() is None
+        return Evaluator(lambda state, exam: {"answer": 42.0}, {})
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewMethod(OldMethod):
+    def personalised_models(self, block):
+        return 2 * super().personalised_models(block)
+
+
+@quietly
+@pytest.mark.parametrize(("name", "factor"), [("OldMethod", -1), ("NewMethod", -2)])
+def test_overrides_of_a_method_under_old_names_take_effect(tiny, run_in, name, factor):
+    method = {"name": f"{__name__}:{name}", "trainings": 5.0, "rate": 1.0}
+    experiment = tiny(training={"method": method, "wrappers": ["worker_momentum"]})
+    federation = Federation(experiment)
+    block = federation.block(torch.arange(1), torch.ones(federation.method.layout.size), {}, 0)
+    assert torch.equal(federation.method.personalised_models(block), factor * block.start)
+    assert federation.method.step_multiplier == 5
+    assert target_types("method", name, globals()[name]) == ("classes",)
+    assert any("rate = 1.0 has no effect" in note for note in notes(federation))
+    assert run_in(experiment).metrics["answer"] == 42
+
+
+@pytest.mark.parametrize(("kind", "base"), [("attack", BaseAttack), ("partition", Iid), ("loss", Measure)])
+def test_target_types_are_declared_by_their_old_name(kind, base):
+    declared, assigned = type("Own", (base,), {"takes": ("numbers",)}), type("Own", (base,), {})
+    assigned.takes = ("numbers",)
+    for part in (declared, assigned, type("DuckTyped", (), {"takes": ("numbers",)})):
+        assert target_types(kind, "own", part) == ("numbers",)
+
+
+class ForNumbers(BaseAttack):
+    takes = ("numbers",)
+
+
+def test_a_run_is_refused_for_the_old_declaration_of_target_types(tiny):
+    with pytest.raises(SettingError, match="is made for numbers"):
+        Federation(tiny(byzantine={"attack": f"{__name__}:ForNumbers", "clients": 1}))
+
+
+def test_a_function_declares_target_types_by_their_old_name():
+    def loss(outputs, targets):
+        return outputs
+
+    loss.takes = ("labels",)
+    assert declared_traits(loss).target_types == ("labels",)
+
+
+@quietly
+def test_other_subclasses_override_and_set_old_names():
+    class Mechanism(PrivacyMechanism):
+        expects = property(lambda self: 8.0)
+
+    class Message(Broadcast):
+        ruled = False
+
+    class Generator(StandaloneGenerator):
+        shape = draw_values = None
+
+        def __init__(self):
+            self.law = torch.ones(2)
+
+    assert Mechanism().fixed_divisor == 8
+    assert Message(torch.zeros(2), LAYOUT).uses_aggregator is False
+    assert Generator().label_distribution.tolist() == [1, 1]
