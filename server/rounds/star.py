@@ -11,11 +11,10 @@ from fedgen.basics.own_code import check_return_type
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Broadcast, Inbox
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import results_of
 from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.derived import TooFewRows
@@ -24,11 +23,11 @@ from fedgen.server.rounds.exchange import NOBODY, Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, note_cohort, note_trust, own_metrics
-from fedgen.server.store.checkpoint import RunState, digest
-from fedgen.server.words import round_name
+from fedgen.server.rounds.unlearning import unlearn_if_due
+from fedgen.server.rounds.update_log import admit_newcomers, append_to_log
+from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.choice import within
 from fedgen.tracking.record import RoundRecord, Traffic
-from fedgen.training.unlearning import unlearn_backdoors
 
 
 class StarLoop(Loop):
@@ -54,43 +53,26 @@ class StarLoop(Loop):
         return fetch_remote(state["model"])
 
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
-        federation, run_state = session.federation, session.run_state
+        method, round = session.federation.method, session.run_state.round
         clock = Stopwatch()
-        method = federation.method
-        round = run_state.round
-        _admit_newcomers(session)
-        # 1. The method's broadcast.
-        broadcast = check_return_type(method.broadcast(run_state.state, round), Broadcast, method, "broadcast")
-        # 2. The cohort, in blocks.
+        self.before_round(session)
+        # 1. The method makes its broadcast.
+        broadcast = check_return_type(method.broadcast(session.run_state.state, round), Broadcast, method, "broadcast")
+        # 2. The cohort is sampled and cut into blocks.
         plan = _plan_round(session, broadcast)
-        blocks = plan.blocks
-        note_redrawn(session, blocks)
-        if broadcast.uses_aggregator and blocks:
-            note_cohort(session, blocks)
-        # 3. Clients train; attacks and admission act on their updates.
-        outcome = exchange(plan.exchanging(), broadcast, blocks)
+        # 3. The clients train; attacks and admission act on their updates.
+        outcome = exchange(plan.exchanging(), broadcast, plan.blocks)
         schedule = plan.schedule(outcome)
         session.journal.event("admitted", round, clients=outcome.inbox.clients.tolist())
         clock.lap("train")
-        # 4. The server aggregates; with too few updates the round is skipped and no state changes.
-        state, skipped = run_state.state, _too_few(session, outcome)
-        try:
-            state = state if skipped else self.update_state(session, outcome.inbox)
-        except TooFewRows as few:
-            skipped = str(few)
-        if skipped:
-            session.journal.event("skipped", round, reason=skipped)
-        elif outcome.decided.lowered:
-            session.journal.event("bound_lowered", round, reason=outcome.decided.lowered, f=outcome.decided.f)
-        log = method.log()
-        logged = (b"", b"") if skipped or log is None else log.added(state)
-        if logged[1]:
-            session.journal.update(*logged)
-        traffic = _traffic(session, broadcast, plan.receivers, outcome, len(logged[1]))
+        # 4. The server aggregates. With too few updates the round is skipped, and no state changes.
+        state, skipped = self._aggregate(session, outcome)
+        logged_bytes = 0 if skipped else self.log_update(session, state)
+        traffic = _traffic(session, broadcast, plan.receivers, outcome, logged_bytes)
         trust = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
-        state = _unlearn_if_due(session, state)
+        state = self.after_update(session, state)
         clock.lap("aggregate")
-        # 5. Evaluation on test and validation samples, and the commit.
+        # 5. The new state is evaluated and committed.
         client_metrics = self.training_metrics(session, outcome.reports)
 
         def measure() -> tuple[Metrics, Tensors]:
@@ -101,14 +83,34 @@ class StarLoop(Loop):
                 outcome.commit(run_state)
             run_state.schedule = schedule
 
-        asked = torch.cat([NOBODY, *blocks])
+        asked = torch.cat([NOBODY, *plan.blocks])
         result = RoundResult(
             state, broadcast, outcome.inbox, asked, outcome.reports, outcome.counts, client_metrics, commit
         )
         evaluation = measure if evaluate else None
         return plan.extend_record(
-            finish_round(session, result, evaluation, clock, bool(skipped), bytes=traffic, aggregation=trust)
+            finish_round(session, result, evaluation, clock, skipped, bytes=traffic, aggregation=trust)
         )
+
+    def _aggregate(self, session: Session, outcome: Outcome) -> tuple[Tensors, bool]:
+        """Return the server's next state, and whether the round is skipped."""
+        state, round = session.run_state.state, session.run_state.round
+        reason = _skip_reason(session, outcome)
+        try:
+            state = state if reason else self.update_state(session, outcome.inbox)
+        except TooFewRows as error:
+            reason = str(error)
+        if reason:
+            session.journal.event("skipped", round, reason=reason)
+        elif outcome.decided.lowered:
+            session.journal.event("bound_lowered", round, reason=outcome.decided.lowered, f=outcome.decided.f)
+        return state, bool(reason)
+
+    # Hooks, in the order in which a round calls them.
+
+    def before_round(self, session: Session) -> None:
+        """Prepare a round: clients that join now rebuild the model from the method's update log."""
+        admit_newcomers(session)
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
         """Return the server's state after its update. Raises TooFewRows if the round has to be skipped."""
@@ -116,6 +118,14 @@ class StarLoop(Loop):
         updated = method.server_update(run_state.state, inbox, run_state.round)
         checked = check_return_type(updated, dict, method, "server_update")
         return {name: canonical(value) for name, value in checked.items()}
+
+    def log_update(self, session: Session, state: Tensors) -> int:
+        """Append the round to the method's update log, as SPSA has one. Return the number of bytes."""
+        return append_to_log(session, state)
+
+    def after_update(self, session: Session, state: Tensors) -> Tensors:
+        """Return the state to evaluate and commit. After the last round, the server may unlearn backdoors."""
+        return unlearn_if_due(session, state)
 
     def training_metrics(self, session: Session, reports: Sequence[BlockReport]) -> Metrics:
         return own_metrics(session, reports, weighted=True)
@@ -128,34 +138,19 @@ class StarLoop(Loop):
 
 
 def _plan_round(session: Session, broadcast: Broadcast) -> Round:
+    """Sample the cohort of the round, and log its Byzantine clients."""
     experiment = session.federation.experiment
+    plan: Round
     if experiment.federation.buffer:
-        return BufferedRound(session, broadcast)
-    return (ScheduledRound if experiment.timed or experiment.resampled_by else Round)(session, broadcast)
-
-
-def _admit_newcomers(session: Session) -> None:
-    """Let newcomers rebuild the model from the update log. Raises FedgenError unless it is equal bit for bit."""
-    federation, run_state = session.federation, session.run_state
-    log = federation.method.log()
-    if log is None or federation.method.setup_rounds:  # the log holds no exchange before round 0
-        return
-    if not (newcomers := federation.participants.newcomers(run_state.round).tolist()):
-        return
-    sent = session.journal.updates()
-    digests = session.pool.map(_digests, [sent], run_state.state)
-    ((sha256, of_others),) = results_of(digests, f"clients {newcomers} could not replay the log")
-    if sha256 != of_others:
-        raise FedgenError(f"clients {newcomers} reach a different model than the others by replaying the log")
-    session.journal.event("newcomers", run_state.round, clients=newcomers, log_bytes=len(sent), sha256=sha256)
-
-
-def _digests(federation: Federation, current: Tensors, sent: bytes) -> tuple[str, str]:
-    log = federation.method.log()
-    state = federation.method.initial_state(0)
-    for _, after in log.replayed(state, sent, None) if log is not None and sent else ():
-        state = after
-    return digest(state), digest(current)
+        plan = BufferedRound(session, broadcast)
+    elif experiment.timed or experiment.resampled_by:
+        plan = ScheduledRound(session, broadcast)
+    else:
+        plan = Round(session, broadcast)
+    note_redrawn(session, plan.blocks)
+    if broadcast.uses_aggregator and plan.blocks:
+        note_cohort(session, plan.blocks)
+    return plan
 
 
 def note_redrawn(session: Session, blocks: list[Tensor]) -> None:
@@ -169,35 +164,17 @@ def note_redrawn(session: Session, blocks: list[Tensor]) -> None:
         )
 
 
-def _unlearn_if_due(session: Session, state: Tensors) -> Tensors:
-    """Return the state after backdoor unlearning, if that is due. It comes last, so that no attacker can undo it."""
-    experiment, round = session.federation.experiment, session.run_state.round
-    if not experiment.aggregation.unlearning_samples or round + 1 != experiment.federation.rounds:
-        return state
-    results = session.pool.map(_unlearn, [round], {"model": state["model"]})
-    (model,) = results_of(results, f"{round_name(round)}: the server could not unlearn backdoors")
-    return {**state, "model": canonical(model.to(state["model"].device))}
-
-
-def _unlearn(federation: Federation, state: Tensors, round: int) -> Tensor:
-    """Unlearn as a task of a worker, which has the GPU if the run uses one."""
-    learner, classes = federation.learner, federation.dataset.targets.outputs
-    x, y = federation.samples_at(federation.trusted)
-    lr, seed = federation.experiment.aggregation.unlearning_lr, federation.streams.seed_for("unlearning", 0, round)
-    return unlearn_backdoors(learner.model, state["model"].to(learner.device), x, y, classes, lr, seed)
-
-
-def _too_few(session: Session, outcome: Outcome) -> str:
+def _skip_reason(session: Session, outcome: Outcome) -> str:
     """Return the reason why the round is skipped, or "" if enough updates were admitted."""
     quorum = outcome.quorum
     experiment = session.federation.experiment
     everyone = session.run_state.round < 0
-    fewest = experiment.min_clients_of(experiment.data.clients if everyone else experiment.cohort_size)
-    if quorum.met and (fewest == 1 or quorum.rows >= fewest):  # with noise, a round of nobody counts like any other
+    minimum = experiment.min_clients_of(experiment.data.clients if everyone else experiment.cohort_size)
+    if quorum.met and (minimum == 1 or quorum.rows >= minimum):  # with noise, a round of nobody counts like any other
         return ""
     if quorum.met:
-        why = "secure aggregation needs" if experiment.federation.min_clients < fewest else "federation.min_clients ="
-        return f"{quorum.rows} updates were admitted, and {why} {fewest}"
+        why = "secure aggregation needs" if experiment.federation.min_clients < minimum else "federation.min_clients ="
+        return f"{quorum.rows} updates were admitted, and {why} {minimum}"
     less = f" (aggregation.f = {quorum.asked} less {quorum.rejected} rejected)" if quorum.rejected else ""
     short = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} to tolerate f = {quorum.f}{less}"
     rejected = torch.tensor(list(outcome.rejected), dtype=torch.int64)
@@ -212,7 +189,7 @@ def _too_few(session: Session, outcome: Outcome) -> str:
 
 
 def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Outcome, logged: int) -> Traffic:
-    """Count a row up per client, the broadcast (for replicas, the `logged` bytes) down, and lasting tensors once."""
+    """Count a row up per client, the broadcast (for replicas, the `logged` bytes) down, and static tensors once."""
     federation, clients = session.federation, session.federation.facts.clients
     senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
     up = sum(outcome.sizes.values()) if outcome.sizes else row_bytes(broadcast, federation.method.layout) * senders

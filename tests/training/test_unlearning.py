@@ -21,7 +21,6 @@ from fedgen.federation import Federation
 from fedgen.machine.generator import Noise
 from fedgen.models.model import Model
 from fedgen.server.compare import runs as compared
-from fedgen.server.rounds import star
 from fedgen.server.run.result import RunStopped
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.screen.run_view import view_for
@@ -137,7 +136,7 @@ def test_a_run_loses_its_backdoor_and_keeps_its_accuracy(tiny: Tiny, run_in: Run
 def test_no_uncleaned_round_is_named_as_the_best(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(star, "unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row))
+    monkeypatch.setattr("fedgen.server.rounds.unlearning.unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row))
     experiment = tiny(**ON, training={"steps": 10, "optimizer": {"lr": 0.3}}, tracking={"report": True})
     result = run(experiment, tmp_path / "run", observers=[view_for(sys.stdout)])
     first, last = (record.metrics for record in result.records)

@@ -1,0 +1,30 @@
+"""Backdoor unlearning on the server's trusted samples, at the end of a run."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from fedgen.federation import Federation
+from fedgen.parameters import Tensors, canonical
+from fedgen.server.pools.pool import results_of
+from fedgen.server.rounds.loop import Session
+from fedgen.server.words import round_name
+from fedgen.training.unlearning import unlearn_backdoors
+
+
+def unlearn_if_due(session: Session, state: Tensors) -> Tensors:
+    """Return the state after backdoor unlearning, if that is due. It comes last, so that no attacker can undo it."""
+    experiment, round = session.federation.experiment, session.run_state.round
+    if not experiment.aggregation.unlearning_samples or round + 1 != experiment.federation.rounds:
+        return state
+    results = session.pool.map(_unlearn, [round], {"model": state["model"]})
+    (model,) = results_of(results, f"{round_name(round)}: the server could not unlearn backdoors")
+    return {**state, "model": canonical(model.to(state["model"].device))}
+
+
+def _unlearn(federation: Federation, state: Tensors, round: int) -> Tensor:
+    """Unlearn as a task of a worker, which has the GPU if the run uses one."""
+    learner, classes = federation.learner, federation.dataset.targets.outputs
+    x, y = federation.samples_at(federation.trusted)
+    lr, seed = federation.experiment.aggregation.unlearning_lr, federation.streams.seed_for("unlearning", 0, round)
+    return unlearn_backdoors(learner.model, state["model"].to(learner.device), x, y, classes, lr, seed)
