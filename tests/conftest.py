@@ -34,7 +34,7 @@ settings.register_profile("slow", settings.get_profile("fedgen"), derandomize=Fa
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--short", action="store_true", help="run only the first case of each slow test")
+    parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -42,17 +42,33 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("fedgen" if "not slow" in config.option.markexpr or config.option.short else "slow")
 
 
-def short_form(items: list[pytest.Item]) -> Iterator[pytest.Item]:
-    """Yield all quick tests, and the first slow case of each test function that is not marked exhaustive."""
-    seen = set()
+def is_in_short_form(item: pytest.Item) -> bool:
+    """Whether --short keeps a test. Of a slow one, it keeps the cases that its `short` markers name.
+
+    Without such a marker, a slow test runs whole, but a case that is marked slow by itself does not.
+    """
+    if not item.get_closest_marker("slow"):
+        return True
+    if item.get_closest_marker("exhaustive"):
+        return False
+    if chosen := list(item.iter_markers("short")):
+        return any(is_named(item, marker) for marker in chosen)
+    return not (hasattr(item, "callspec") and any(marker.name == "slow" for marker in item.callspec.marks))
+
+
+def is_named(item: pytest.Item, short: pytest.Mark) -> bool:
+    return all(item.callspec.params[name] == value for name, value in short.kwargs.items())
+
+
+def check_short_markers(items: list[pytest.Item]) -> None:
+    """Refuse a `short` marker that names no case, as CI would silently leave its test out."""
+    named: dict[str, bool] = {}
     for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "slow" in markers:
-            function = item.nodeid.partition("[")[0]
-            if function in seen or "exhaustive" in markers:
-                continue
-            seen.add(function)
-        yield item
+        for marker in item.iter_markers("short"):
+            key = f"{item.nodeid.partition('[')[0]} {marker.kwargs}"
+            named[key] = named.get(key, False) or is_named(item, marker)
+    if unknown := [key for key, found in named.items() if not found]:
+        raise pytest.UsageError(f"the marker short names no case: {'; '.join(unknown)}")
 
 
 def mark_extra_cases(items: list[pytest.Item]) -> None:
@@ -81,7 +97,8 @@ def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
     """Apply --short and `extra_cases`, and group the tests for --dist loadgroup."""
     if config.option.short:
-        items[:] = short_form(items)
+        check_short_markers(items)
+        items[:] = filter(is_in_short_form, items)
     mark_extra_cases(items)
     for item in items:
         if "cluster" in getattr(item, "fixturenames", ()):

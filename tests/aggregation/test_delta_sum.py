@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,7 +11,7 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from fedgen import Experiment, Result, resume, run
+from fedgen import Experiment, Result
 from fedgen.aggregation.delta_sum import DeltaSum, with_delta
 from fedgen.aggregation.mean import Mean
 from fedgen.clients.merging import Delivery, Memories, Merge, merge_peers
@@ -127,28 +126,6 @@ def test_a_round_sums_what_its_training_changed(run_in: Callable[..., Result]) -
         torch.testing.assert_close(models[peer], expected, rtol=1e-4, atol=1e-5)
     (record,) = read_lines(result.folder / "metrics.jsonl")
     assert record["bytes"]["up"] == record["messages"] * 2 * 4 * layout.size
-
-
-CASES: dict[str, dict[str, dict[str, Any]]] = {
-    "rounds": {"faults": {"loss": 0.2, "churn": 0.2, "away": 1}},
-    "events": {
-        "federation": {"rounds": 40},
-        "gossip": {"clock": "events"},
-        "virtual_time": {"delay": [0, 5]},
-        "faults": {"churn": 0.05, "away": 3},
-    },
-}
-
-
-@pytest.mark.extra
-@pytest.mark.parametrize("rule", [pytest.param("mean", marks=[pytest.mark.slow, pytest.mark.ray]), "median"])
-@pytest.mark.parametrize("case", [pytest.param("rounds", marks=pytest.mark.slow), "events"])
-def test_one_hash_whatever_stops_it(case: str, rule: str, run_in: Callable[..., Result], tmp_path: Path) -> None:
-    experiment = summing(rule, "variance_correction", **CASES[case])
-    whole = run_in(experiment)
-    split = experiment.replace(federation={"rounds": experiment.federation.rounds // 2})
-    run(split.replace(runtime={"backend": "ray" if rule == "mean" else "serial", "workers": 2}), tmp_path / "split")
-    assert resume(tmp_path / "split", rounds=experiment.federation.rounds).sha256 == whole.sha256
 
 
 def test_in_virtual_time_a_change_is_summed_once(run_in: Callable[..., Result]) -> None:

@@ -44,14 +44,6 @@ def test_most_clients_may_lie_where_the_server_trusts_itself(tiny: Tiny, run_in:
     assert run_in(chosen.replace(aggregation={"rule": "median"}), "median").metrics["accuracy"] < 0.2
 
 
-@pytest.mark.slow
-def test_one_hash_on_workers(tiny: Tiny, run_in: Callable[..., Result], cluster: None) -> None:
-    chosen = trusting(tiny, byzantine={"attack": {"name": "alie", "optimize": True}, "clients": 2})
-    expected = run_in(chosen.replace(aggregation={"wrappers": ["arc"]}), "serial").sha256
-    spread = chosen.replace(aggregation={"wrappers": ["arc"]}, runtime={"backend": "ray", "workers": 2})
-    assert run_in(spread, "ray").sha256 == expected
-
-
 def test_too_few_held_back_samples_are_refused(tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=r"root_samples = 40 .* data.validation = 0.01 holds out 14"):
         Federation(trusting(tiny, data={"validation": 0.01}))

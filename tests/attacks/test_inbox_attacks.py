@@ -120,6 +120,7 @@ def test_mail_keeps_what_is_heard_and_who_said_it() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.short(attack="ipm")
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("attack", registry.members("attack"))
 def test_every_attack_runs_on_single_inboxes(attack: str, clock: str, run_in: Callable[..., Result]) -> None:
@@ -130,6 +131,7 @@ def test_every_attack_runs_on_single_inboxes(attack: str, clock: str, run_in: Ca
     assert np.isfinite(result.metrics["consensus_distance"])
 
 
+@pytest.mark.short(backend="ray", clock="rounds")
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("backend", "clock"),

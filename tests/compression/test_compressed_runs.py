@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedgen import Experiment, Result, SettingError, registry, resume, run
+from fedgen import Experiment, Result, SettingError, registry
 from fedgen.aggregation.mean import Mean
 from fedgen.compression.base import Coding
 from fedgen.contracts import Aggregation, Context, Rows
@@ -145,41 +145,6 @@ def test_a_forged_message_rejects_its_sender(kind: str, tiny: Tiny, run_in: Run,
     run_in(tiny(training={"compression": TOP}, federation={"cohort": 12, "rounds": 1}, byzantine=byzantine))
     events = read_lines(tmp_path / "run" / "events.jsonl")
     assert [event["client"] for event in events if event["event"] == "rejected"] == [2]
-
-
-@pytest.mark.extra
-@pytest.mark.parametrize(
-    "tables",
-    [
-        {"training": {"compression": "power_sgd", "method": "scaffold"}, "byzantine": {"attack": "alie", "clients": 3}},
-        {
-            "training": {"compression": "qsgd", "method": "fedbn"},
-            "model": {"name": "mlp", "hidden": [8], "norm": "batch"},
-        },
-        {
-            "training": {"compression": "random_k"},
-            "federation": {"mode": "gossip"},
-            "aggregation": {"wrappers": ["delta_sum"]},
-            "faults": {"loss": 0.2, "late": 0.2, "churn": 0.1, "away": 1},
-            "byzantine": {"attack": "ipm", "clients": 2},
-        },
-        {
-            "training": {"compression": "sign"},
-            "federation": {"mode": "gossip"},
-            "gossip": {"clock": "events"},
-            "virtual_time": {"training_ticks": [1, 2], "delay": [0, 1], "inbox": 0.5},
-        },
-    ],
-    ids=["scaffold", "fedbn", "gossip", "events"],
-)
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=[pytest.mark.slow, pytest.mark.ray])])
-def test_one_hash_on_workers_and_after_a_resume(tables: Any, backend: str, tiny: Tiny, tmp_path: Path) -> None:
-    experiment = tiny(**tables).replace(training={"block": 3}, federation={"rounds": 4})
-    whole = run(experiment, tmp_path / "whole")
-    run(experiment.replace(federation={"rounds": 2}, runtime={"backend": backend, "workers": 2}), tmp_path / "parts")
-    parts = resume(tmp_path / "parts", rounds=4)
-    assert (parts.sha256, parts.client_sha256) == (whole.sha256, whole.client_sha256)
-    assert [record.bytes for record in parts.records] == [record.bytes for record in whole.records]
 
 
 class Transformer(torch.nn.Module):

@@ -133,6 +133,7 @@ def test_a_discriminator_goes_on_where_it_was_and_labels_are_the_clients_own() -
 
 
 @pytest.mark.slow
+@pytest.mark.short(sync="generator", mode="star")
 @pytest.mark.parametrize("sync", ["both", "generator", "discriminator"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_networks_that_stay_are_client_state(sync: str, mode: str, tmp_path: Path) -> None:
@@ -306,6 +307,7 @@ def test_a_jury_survives_absent_clients_and_a_resume(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="servergen")
 @pytest.mark.parametrize(
     ("method", "tables"),
     [
@@ -389,6 +391,7 @@ def honest(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="fedsyn", attack="alie")
 @pytest.mark.parametrize("method", quick(["servergen", "fedsyn"], "servergen"))
 @pytest.mark.parametrize("attack", list(registry.members("attack")))
 def test_every_attack_acts_on_what_is_sent(
@@ -401,26 +404,6 @@ def test_every_attack_acts_on_what_is_sent(
     assert result.state in ("completed", "degraded")
     if attack != "none":
         assert result.sha256 != honest(method)
-
-
-@pytest.mark.parametrize("method", ["servergen", "fedsyn", "generator", "discriminator"])
-@pytest.mark.slow
-def test_serial_ray_and_resumed_end_alike(method: str, tmp_path: Path, cluster: None) -> None:
-    chosen = {"name": "fedsyn", "sync": method} if method in ("generator", "discriminator") else method
-    byzantine: dict[str, Any] = {"attack": "ipm", "clients": 1}
-    tables: dict[str, Any] = {
-        "byzantine": byzantine,
-        "aggregation": {"rule": "centred_clipping", "f": 1},
-        "federation": {"rounds": 4, "cohort": 5},
-        "training": {"method": chosen, "optimizer": ADAM, "keep_optimizer": True, "steps": 2, "block": 2},
-    }
-    whole = run(experiment(chosen, **tables), tmp_path / "whole")
-    on_ray = run(experiment(chosen, **tables, runtime={"backend": "ray", "workers": 2}), tmp_path / "ray")
-    assert on_ray.sha256 == whole.sha256
-    assert on_ray.metrics == whole.metrics
-    half = experiment(chosen, **{**tables, "federation": {"rounds": 2, "cohort": 5}})
-    run(half, tmp_path / "half")
-    assert resume(tmp_path / "half", rounds=4).sha256 == whole.sha256
 
 
 @pytest.mark.extra

@@ -65,6 +65,7 @@ def hashes(result: Result) -> tuple[str, str | None]:
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="fedsyn")
 @pytest.mark.parametrize("method", METHODS)
 def test_a_worker_killed_inside_a_round_leaves_the_generator(method: str, tmp_path: Path, cluster: None) -> None:
     marker = tmp_path / "marker"
@@ -85,6 +86,7 @@ def test_a_worker_killed_inside_a_round_leaves_the_generator(method: str, tmp_pa
 
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 @pytest.mark.slow
+@pytest.mark.short(method="servergen")
 def test_a_killed_driver_resumes_to_the_generator(method: str, tmp_path: Path) -> None:
     """kill -9 between two checkpoints, gone on with in this process."""
     folder = tmp_path / "killed"

@@ -160,27 +160,6 @@ def test_a_run_resumes_and_exports_its_statistics_once(gan, run_in, tmp_path, me
     np.testing.assert_allclose(alone.load(folder).sample(20, "balanced")[0], expected, atol=1e-5)
 
 
-ON_WORKERS = [("fedsyn", "gossip"), ("servergen", "star"), ("fedsyn", "star")]
-
-
-def assert_serial_hash(experiment, backend, run_in):
-    spread = experiment.replace(runtime={"backend": backend, "workers": 2})
-    assert run_in(spread, backend).sha256 == run_in(experiment.replace(runtime={"backend": "serial"})).sha256
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("method", "mode"), ON_WORKERS)
-def test_processes_give_the_serial_hash(gan, run_in, method, mode):
-    assert_serial_hash(gan(method, mode, training={"block": 2}), "processes", run_in)
-
-
-@pytest.mark.slow
-@pytest.mark.ray
-@pytest.mark.parametrize(("method", "mode"), ON_WORKERS)
-def test_ray_workers_give_the_serial_hash(gan, run_in, method, mode):
-    assert_serial_hash(gan(method, mode, training={"block": 2}), "ray", run_in)
-
-
 def test_clients_train_with_the_pooled_statistics(gan):
     federation = Federation(gan())
     method, clients = federation.method, torch.tensor([0])

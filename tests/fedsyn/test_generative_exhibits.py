@@ -131,6 +131,7 @@ def test_pictures_of_standardised_images_look_as_the_images_do() -> None:
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.parametrize("sync", ["both", "discriminator"])
 @pytest.mark.slow
+@pytest.mark.short(mode="gossip", sync="both")
 def test_peers_and_clients_show_their_own_generators(mode: str, sync: str, tmp_path: Path) -> None:
     run(experiment({"name": "fedsyn", "sync": sync}, mode), tmp_path / "run")
     assert no_failures(tmp_path / "run")
@@ -143,6 +144,7 @@ def test_peers_and_clients_show_their_own_generators(mode: str, sync: str, tmp_p
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.slow
+@pytest.mark.short(mode="star")
 def test_generators_of_byzantine_participants_are_neither_shown_nor_judged(mode: str, tmp_path: Path) -> None:
     byzantine = {"attack": "label_flip", "clients": 1}
     settings = experiment({"name": "fedsyn", "sync": "discriminator"}, mode, byzantine=byzantine)

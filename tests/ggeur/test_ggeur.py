@@ -363,54 +363,7 @@ def test_every_attack_meets_every_exchange(attack: str, tmp_path: Path) -> None:
         assert run(chosen, tmp_path / name).state == "completed"
 
 
-# One hash.
-
-COMPOSED: dict[str, Callable[..., Experiment]] = {
-    "sum": lambda **runtime: experiment({"start": "lda"}, runtime=runtime),
-    "gather": lambda **runtime: experiment({"prototypes": 4, "precision": "float16", "mode": "paper"}, runtime=runtime),
-    "flag under ipm": lambda **runtime: experiment(
-        BOUNDED,
-        aggregation={"rule": "flag", "f": 1},
-        byzantine={"attack": "ipm", "clients": [2]},
-        runtime=runtime,
-    ),
-    "gossip": lambda **runtime: experiment(
-        {"mode": "code", "minimum_count": 1},
-        federation={"rounds": ROUNDS, "mode": "gossip"},
-        gossip={"topology": {"name": "ring"}},
-        runtime=runtime,
-    ),
-    "gossip in ticks": lambda **runtime: experiment(
-        {"minimum_count": 1},
-        federation={"rounds": ROUNDS, "mode": "gossip"},
-        gossip={"topology": {"name": "ring"}, "clock": "events"},
-        runtime=runtime,
-    ),
-    "trimmed mean under ipm": lambda **runtime: experiment(
-        {},
-        aggregation={"rule": "trimmed_mean", "f": 1},
-        byzantine={"attack": "ipm", "clients": [2]},
-        federation={"rounds": ROUNDS, "cohort": 5, "server_optimizer": {"name": "adam"}},
-        runtime=runtime,
-    ),
-}
-
-
-@pytest.mark.extra
-@pytest.mark.parametrize("name", COMPOSED)
-def test_serial_and_resumed_have_one_hash(name: str, tmp_path: Path) -> None:
-    make = COMPOSED[name]
-    whole = run(make(backend="serial"), tmp_path / "whole")
-    run(make(backend="serial").replace(federation={"rounds": 1}), tmp_path / "resumed")
-    assert resume(tmp_path / "resumed", rounds=ROUNDS).sha256 == whole.sha256
-
-
-@pytest.mark.parametrize("name", COMPOSED)
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.slow
-def test_workers_have_the_hash_of_none(cluster: None, name: str, workers: int, tmp_path: Path) -> None:
-    expected = run(COMPOSED[name](backend="serial"), tmp_path / "serial")
-    assert run(COMPOSED[name](backend="ray", workers=workers), tmp_path / "ray").sha256 == expected.sha256
+# Gossip.
 
 
 def test_statistics_are_flooded_in_gossip(tmp_path: Path) -> None:

@@ -110,6 +110,7 @@ def test_gossip_runs_on_the_gpu(rule: str, variant: str, on_both: Both) -> None:
 
 @pytest.mark.parametrize(("prototypes", "report"), [(0, False), (2, False), (0, True)])
 @pytest.mark.slow
+@pytest.mark.short(prototypes=0, report=False)
 def test_ggeur_floods_its_statistics_on_the_gpu(prototypes: int, report: bool, on_both: Both) -> None:
     wrapper = {"name": "ggeur", "prototypes": prototypes, "target": 20, "minimum_count": 2}
     training = {"block": 5, "wrappers": [wrapper]}
@@ -161,6 +162,7 @@ RESUMED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("variant", RESUMED)
 @pytest.mark.slow
+@pytest.mark.short(variant="rounds")
 def test_peers_go_on_from_what_is_saved(
     variant: str, tiny: Tiny, run_in: RunIn, gpu: torch.device, registered: Callable[..., Any]
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 from paths import ROOT
 
 
+@pytest.mark.short(benchmark="rules")
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("benchmark", "rows"),

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedgen import Experiment, Result, SettingError, resume, run
+from fedgen import Experiment, Result, SettingError, resume
 from fedgen.clients.stale import origin_of, rebase_rows, train_on_version
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
@@ -203,54 +203,6 @@ def test_seconds_become_ticks_in_asynchronous_gossip(tiny: Tiny, run_in: Run) ->
     in_seconds = run_in(events.replace(virtual_time={"step_s": 1.5, "uplink_mbps": 2 * MEGABITS, "tick_s": 0.5}))
     assert in_seconds.sha256 == in_ticks.sha256
     assert (times(in_seconds)[-1], times(in_ticks)[-1]) == (5, None)
-
-
-FAULTY: dict[str, Any] = {
-    "virtual_time": {**SPEEDS, "availability": 0.7, "availability_period_s": 9.0},
-    "faults": {"dropout": 0.15},
-}
-CASES: dict[str, dict[str, Any]] = {
-    "oort": {"federation": {"selection": "oort", "over_selection": 0.5}, "virtual_time": {"deadline_s": 3.0}},
-    "spsa": {"training": {"method": "spsa", "steps": None}, "federation": {"over_selection": 0.5}},
-    "buffer": {
-        "federation": {"buffer": 1, "concurrency": 6, "selection": "power_of_choice"},
-        "training": {"method": "scaffold", "compression": "power_sgd"},
-    },
-    "attacked buffer": {
-        "federation": {"buffer": 4, "concurrency": 8, "server_optimizer": "adam"},
-        "training": {"method": "fedbn", "compression": "top_k"},
-        "model": {"name": "mlp", "hidden": [8], "norm": "batch"},
-        "aggregation": {"rule": "fltrust", "f": 1},
-        "byzantine": {"attack": "alie", "clients": 2},
-    },
-    "gossip": {
-        "federation": {"mode": "gossip"},
-        "virtual_time": {"deadline_s": 3.0},
-        "training": {"compression": "sign"},
-    },
-    "flooding": {"federation": {"mode": "gossip"}, "training": {"method": "spsa", "steps": None}},
-    "events": {"federation": {"mode": "gossip"}, "gossip": {"clock": "events"}, "virtual_time": {"inbox": 0.3}},
-}
-
-
-@pytest.mark.extra
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=[pytest.mark.slow, pytest.mark.ray])])
-@pytest.mark.parametrize("case", CASES)
-def test_one_hash_and_one_clock_on_workers_and_after_a_resume(
-    case: str, backend: str, tiny: Tiny, tmp_path: Path
-) -> None:
-    experiment = tiny(**CASES[case]).replace(**FAULTY, training={"block": 3}, federation={"rounds": 8})
-    whole = run(experiment, tmp_path / "whole")
-    run(experiment.replace(runtime={"backend": backend, "workers": 2, "checkpoint_every": 4}), tmp_path / "parts")
-    for name in ("result.json", "checkpoints/round-000008.safetensors"):
-        (tmp_path / "parts" / name).unlink()
-    assert stored(tmp_path / "parts").round == 4
-    parts = resume(tmp_path / "parts")
-    assert (parts.sha256, parts.client_sha256, times(parts)) == (whole.sha256, whole.client_sha256, times(whole))
-    assert [(each.bytes, each.clients) for each in parts.records] == [
-        (each.bytes, each.clients) for each in whole.records
-    ]
-    assert sum(record.clients.admitted for record in whole.records) >= 8
 
 
 @pytest.mark.parametrize(

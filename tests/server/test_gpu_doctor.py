@@ -31,6 +31,7 @@ def test_without_a_gpu_it_says_so_and_exits_2(capsys: Output) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="flag")
 @pytest.mark.parametrize("method", CASES)
 def test_a_sound_gpu_passes_and_one_that_does_not_learn_would_not(
     method: str, monkeypatch: pytest.MonkeyPatch, capsys: Output, tmp_path: Path

@@ -136,7 +136,9 @@ def test_a_run_loses_its_backdoor_and_keeps_its_accuracy(tiny: Tiny, run_in: Run
 def test_no_uncleaned_round_is_named_as_the_best(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("fedgen.server.rounds.unlearning.unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row))
+    monkeypatch.setattr(
+        "fedgen.server.rounds.unlearning.unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row)
+    )
     experiment = tiny(**ON, training={"steps": 10, "optimizer": {"lr": 0.3}}, tracking={"report": True})
     result = run(experiment, tmp_path / "run", observers=[view_for(sys.stdout)])
     first, last = (record.metrics for record in result.records)
@@ -162,14 +164,6 @@ def test_a_resumed_run_has_the_same_hash(tiny: Tiny, run_in: RunIn, tmp_path: Pa
     with pytest.raises(RunStopped):
         run(experiment, tmp_path / "stopped", observers=[Acting(lambda: signal.raise_signal(signal.SIGINT))])
     assert resume(tmp_path / "stopped").sha256 == whole.sha256
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
-def test_one_hash_on_workers(backend: str, tiny: Tiny, run_in: RunIn) -> None:
-    experiment = tiny(**ON, model={"name": "resnet", "depth": 8})
-    spread = experiment.replace(runtime={"backend": backend, "workers": 2})
-    assert run_in(spread, backend).sha256 == run_in(experiment).sha256
 
 
 @pytest.mark.extra

@@ -177,7 +177,6 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(tmp_path: Path, serial:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_workers_come_and_go_with_nodes(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
     """One node, joined late by two others, of which one is cut off the network and one is killed."""
     with machines(1, **HASTY) as cluster:
@@ -233,7 +232,6 @@ def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
     """The second run connects from a machine that is no node of the cluster."""
     with machines(**certificates(tmp_path)) as cluster:
@@ -315,7 +313,6 @@ def test_every_port_of_a_cluster_asks_for_the_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_run_without_a_head_fails_and_can_be_resumed(
     tmp_path: Path, serial: Callable[[Played, int], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

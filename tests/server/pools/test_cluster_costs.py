@@ -154,6 +154,7 @@ def test_log_report_and_prometheus_split_the_rounds(tiny, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.short(skew="none", backend="ray")
 @pytest.mark.parametrize("skew", ["none", "noise"])
 @pytest.mark.parametrize("backend", [pytest.param("ray", marks=pytest.mark.ray), "processes"])
 def test_the_workers_of_a_node_share_one_copy_of_the_data(backend, skew, monkeypatch):

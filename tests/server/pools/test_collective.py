@@ -204,6 +204,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.short(fault="frozen")
 @pytest.mark.ray
 @pytest.mark.parametrize(
     "fault",

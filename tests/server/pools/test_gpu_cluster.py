@@ -93,6 +93,7 @@ CASES: dict[str, Tables] = {
 
 
 @pytest.mark.slow
+@pytest.mark.short(case="scaffold")
 @pytest.mark.parametrize("case", quick(CASES, "scaffold", "spsa", "ggeur", "gossip", "robust gossip"))
 def test_methods(case: str, compare: Compare) -> None:
     compare(CASES[case])

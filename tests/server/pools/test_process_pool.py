@@ -250,6 +250,7 @@ run(experiment(federation={{"rounds": 100_000}}), {folder!r})
 
 
 @pytest.mark.slow
+@pytest.mark.short(number=signal.SIGKILL, anew=False)
 @pytest.mark.parametrize(
     ("number", "anew"), [(signal.SIGKILL, False), (signal.SIGKILL, True), (signal.SIGINT, False), (signal.SIGINT, True)]
 )
@@ -307,6 +308,7 @@ list(pool.map(busy, [0], {file!r}))
 
 
 @pytest.mark.slow
+@pytest.mark.short(anew=False)
 @pytest.mark.parametrize("anew", [False, True])
 def test_a_block_does_not_outlive_a_killed_run(anew: bool, tmp_path: Path) -> None:
     file = tmp_path / "worker"

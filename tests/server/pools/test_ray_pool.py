@@ -211,7 +211,6 @@ def test_a_block_may_take_longer_than_a_worker_may_be_silent() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_stuck_block_is_given_up_and_stays_so_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stuck = with_deed(tmp_path, "time.sleep(3600)", monkeypatch, block_timeout_s=20.0)
     result = run(stuck, tmp_path / "run", search_path=(str(tmp_path),))

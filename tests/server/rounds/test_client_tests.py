@@ -139,6 +139,7 @@ def test_finetuned_clients_are_judged_and_the_run_is_the_same(
 
 
 @pytest.mark.slow
+@pytest.mark.short(mode="star")
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_clients_are_judged_alike_by_any_number_of_workers(
     mode: str, cluster: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]

@@ -13,7 +13,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgen import Experiment, Result, resume, run
+from fedgen import Experiment, Result
 from fedgen.clients.peers import Messages
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -227,38 +227,6 @@ def test_a_recorded_trace_replays_to_the_same_bits(
     for task, items, shared, results in reversed(pool.trace):
         for item, result in zip(items, results, strict=True):
             assert fingerprint(task(other, shared, item)) == fingerprint(result)
-
-
-# One hash.
-
-
-def hashes(result: Result) -> tuple[str, str | None]:
-    assert result.state == "completed"
-    return result.sha256, result.client_sha256
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("aggregation", [CORRECTED, ROBUST], ids=["corrected", "median"])
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_resumed_runs_have_the_hash_of_whole_ones(variant: str, aggregation: dict[str, Any], tmp_path: Path) -> None:
-    tables = {"aggregation": aggregation, "byzantine": {"attack": "sign_flip", "clients": 2}}
-    experiment = ticking(variant, **tables)
-    expected = hashes(run(experiment, tmp_path / "whole"))
-    run(experiment.replace(federation={"rounds": 10}), tmp_path / "resumed")
-    loaded = load_newest(tmp_path / "resumed")
-    assert loaded is not None
-    assert len(loaded[0].loop_state["deliveries"]) > 0, "deliveries are under way"
-    assert hashes(resume(tmp_path / "resumed", rounds=TICKS)) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 2, 4])
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_any_number_of_workers_has_the_hash_of_none(variant: str, workers: int, cluster: None, tmp_path: Path) -> None:
-    experiment = ticking(variant, aggregation=CORRECTED)
-    expected = hashes(run(experiment, tmp_path / "serial"))
-    spread = experiment.replace(runtime={"backend": "ray", "workers": workers})
-    assert hashes(run(spread, tmp_path / "ray")) == expected
 
 
 # Lies and errors.

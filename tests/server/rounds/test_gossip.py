@@ -235,6 +235,7 @@ def test_lies_are_about_the_model_that_is_sent(run_in: Callable[..., Result]) ->
 
 
 @pytest.mark.slow
+@pytest.mark.short(rule="median")
 @pytest.mark.parametrize("attack", registry.members("attack"))
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_every_attack_runs_on_a_graph(attack: str, rule: str, run_in: Callable[..., Result]) -> None:
@@ -415,60 +416,6 @@ def test_rounds_in_which_nobody_merges_are_skipped_and_degrade(tmp_path: Path) -
     assert result.state == "degraded"
     assert "no peer received enough messages to merge" in result.message
     assert any(record.skipped for record in result.records)
-
-
-# One hash.
-
-VARIANTS: dict[str, dict[str, Any]] = {
-    "mean": {},
-    "weighted": {"aggregation": {"weights": "samples"}},
-    "median": {"aggregation": {"rule": "median", "f": 1, "slice": 64}, "byzantine": {"attack": "ipm", "clients": 2}},
-    "memory": {
-        "aggregation": {"rule": "centred_clipping", "slice": 64},
-        "byzantine": {"attack": {"name": "free_rider", "noise": 0.01}, "clients": 2, "redraw": True},
-    },
-    "corrected": {"aggregation": {"wrappers": ["variance_correction"]}},
-    "corrected median": {"aggregation": {"rule": "median", "wrappers": ["nnm", "variance_correction"], "slice": 64}},
-    "lossy": {
-        "faults": {"loss": 0.3, "churn": 0.1, "away": 2},
-        "aggregation": {"wrappers": ["variance_correction"]},
-    },
-    "epidemic": {"gossip": {"topology": "epidemic", "protocol": "push_pull"}},
-    "forged": {"byzantine": {"attack": "forged", "clients": 2}},
-}
-
-
-def hashes(result: Result) -> tuple[str, str | None]:
-    assert result.state == "completed"
-    assert result.client_sha256 is not None
-    return result.sha256, result.client_sha256
-
-
-@pytest.mark.extra_cases
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_resumed_runs_have_the_hash_of_whole_ones(variant: str, tmp_path: Path) -> None:
-    experiment = gossip(**VARIANTS[variant])
-    expected = hashes(run(experiment, tmp_path / "whole"))
-    run(experiment.replace(federation={"rounds": 1}), tmp_path / "resumed")
-    assert hashes(resume(tmp_path / "resumed", rounds=ROUNDS)) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", ["corrected"])
-def test_two_workers_have_the_hash_of_none(variant: str, cluster: None, tmp_path: Path) -> None:
-    experiment = gossip(**VARIANTS[variant])
-    expected = hashes(run(experiment, tmp_path / "serial"))
-    assert hashes(run(experiment.replace(runtime={"backend": "ray", "workers": 2}), tmp_path / "ray")) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.parametrize("workers", [1, 2, 4])
-def test_any_number_of_workers_has_the_hash_of_none(variant: str, workers: int, cluster: None, tmp_path: Path) -> None:
-    experiment = gossip(**VARIANTS[variant])
-    expected = hashes(run(experiment, tmp_path / "serial"))
-    spread = experiment.replace(runtime={"backend": "ray", "workers": workers})
-    assert hashes(run(spread, tmp_path / "ray")) == expected
 
 
 # Exchanges of what is no model.

@@ -145,6 +145,7 @@ def test_it_loads_without_data_ray_and_flower_and_gives_the_samples_of_the_run(
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="servergen")
 @pytest.mark.parametrize(
     ("method", "mode", "discriminators"),
     [

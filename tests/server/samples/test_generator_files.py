@@ -91,6 +91,7 @@ def drawn(generators: Generators) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="fedsyn")
 @pytest.mark.parametrize("method", ["fedsyn", "servergen", "gossip"])
 def test_the_model_files_hold_the_generator_that_is_judged(method: str, played: Played) -> None:
     """The running mean, which is not the generator of the last round; in gossip the mean of the peers'."""
@@ -109,6 +110,7 @@ def test_the_model_files_hold_the_generator_that_is_judged(method: str, played: 
 
 
 @pytest.mark.slow
+@pytest.mark.short(method="fedsyn")
 @pytest.mark.parametrize("method", ["fedsyn", "servergen", "own", "gossip"])
 def test_the_best_round_is_sampled_and_exported(method: str, played: Played, tmp_path: Path) -> None:
     """As the run had it when it ended there."""

@@ -78,6 +78,7 @@ def blocks_of(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.short(form="star")
 @pytest.mark.parametrize("form", FORMS)
 def test_samples_are_those_of_fedgen(form: str, exported: Callable[[str], Path]) -> None:
     """For the same seed, which gives the same noise and labels."""
@@ -90,6 +91,7 @@ def test_samples_are_those_of_fedgen(form: str, exported: Callable[[str], Path])
 
 
 @pytest.mark.slow
+@pytest.mark.short(form="star")
 @pytest.mark.parametrize("form", ["star", "gossip", "chosen and varied"])
 def test_the_lines_of_the_card_draw_without_fedgen(form: str, exported: Callable[[str], Path]) -> None:
     folder = exported(form)
@@ -141,6 +143,7 @@ def test_pixels_are_those_of_the_pictures(exported: Callable[[str], Path]) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.short(objective="acgan")
 @pytest.mark.parametrize("objective", ["acgan", "projection", "unconditional"])
 def test_juries_of_every_objective_are_programs(objective: str, tmp_path: Path) -> None:
     settings = experiment(CHOSEN, model={"objective": objective})

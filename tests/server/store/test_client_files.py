@@ -85,6 +85,7 @@ def test_a_run_moves_to_files_and_its_folder_to_another_place(
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.slow
+@pytest.mark.short(mode="star")
 def test_a_killed_run_resumes_to_the_hash(mode: str, in_files: None, tmp_path: Path) -> None:
     rounds = killed_run(tables(mode), tmp_path / "killed", after=9, more=3, before=IN_FILES)
     resumed = resume(tmp_path / "killed")

@@ -107,7 +107,10 @@ def test_a_rule_that_cannot_run_is_reported_beside_the_others(file):
     "tables",
     [
         {"model": {"name": "mlp", "hidden": [8], "norm": "batch"}, "federation": {"cohort": 6}},
-        {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}, "aggregation": {"f": 2}},
+        pytest.param(
+            {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}, "aggregation": {"f": 2}},
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["sampled cohorts", "gossip"],
 )

@@ -1,0 +1,269 @@
+"""The experiments of tests/server/run/test_one_hash.py: one or more for every feature that keeps state or draws."""
+
+from dataclasses import dataclass
+from itertools import product
+
+from fedgen import Experiment, registry
+from fedgen.native.library import missing
+
+BASE = {
+    "experiment": {"seed": 3},
+    "data": {"clients": 12},
+    "model": {},
+    "training": {"steps": 2, "batch_size": 8, "block": 3},
+    "federation": {"rounds": 4, "cohort": 8, "evaluate_every": 2},
+    "aggregation": {"slice": 64},
+    "tracking": {"report": False},
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    """An experiment, and the backends on which CI runs it. `SLOW=1` runs it on all."""
+
+    layers: tuple[dict, ...]
+    in_ci: str
+
+    def experiment(self):
+        """Merge the layers of tables into `BASE`, with a checkpoint after half of the rounds."""
+        tables = {}
+        for layer in (BASE, *self.layers):
+            tables |= {name: tables.get(name, {}) | keys for name, keys in layer.items()}
+        if "name" not in tables["model"]:
+            tables["model"] = {"hidden": [8], **tables["model"]}
+        if tables["federation"].get("mode") == "gossip":
+            del tables["federation"]["cohort"]
+        runtime = {"backend": "serial", "checkpoint_every": tables["federation"]["rounds"] // 2}
+        return Experiment(**tables, runtime=runtime)
+
+
+def case(*layers, in_ci="serial", **tables):
+    return Case((*layers, tables), in_ci)
+
+
+def attacked(attack, **more):
+    attack = {"name": attack} if isinstance(attack, str) else attack
+    return {"byzantine": {"attack": attack, "clients": 2, **more}}
+
+
+def rule(name, *wrappers, f=1):
+    return {"aggregation": {"rule": name, "wrappers": list(wrappers), "f": f}}
+
+
+MOMENTUM = {"name": "sgd", "momentum": 0.5}
+KEPT = {"training": {"optimizer": MOMENTUM, "keep_optimizer": True}, "federation": {"server_optimizer": MOMENTUM}}
+GOSSIP = {"federation": {"mode": "gossip"}, "training": {"optimizer": MOMENTUM, "block": 5}}
+EVENTS = {"federation": {"mode": "gossip", "rounds": 20, "evaluate_every": 10}, "gossip": {"clock": "events"}}
+CORRECTED = {"aggregation": {"wrappers": ["variance_correction"]}}
+BATCH_NORM = {"model": {"norm": "batch"}}
+SPSA = {"training": {"method": "spsa", "steps": None, "block": 3}}
+SEARCHED_ALIE = {"name": "alie", "optimize": True}
+REMEMBERING = {"name": "free_rider", "noise": 0.01}
+
+RULES = {
+    **{
+        f"{name} under {attack}": case(KEPT, rule(name), attacked(attack), in_ci=in_ci)
+        for name, attack, in_ci in (
+            ("mean", "none", "serial ray"),
+            ("mean", "sign_flip", ""),
+            ("mean", "ipm", ""),
+            ("median", "none", ""),
+            ("median", "sign_flip", "serial ray"),
+            ("median", "ipm", ""),
+            ("trimmed_mean", "none", ""),
+            ("trimmed_mean", "sign_flip", ""),
+            ("trimmed_mean", "ipm", ""),
+            ("krum", "forged", ""),
+        )
+    },
+    "krum under searched alie": case(KEPT, rule("krum"), attacked(SEARCHED_ALIE), in_ci="ray"),
+    "krum under an attack with a memory": case(KEPT, rule("krum"), attacked(REMEMBERING), in_ci=""),
+    "root update": case(rule({"name": "fltrust", "root_samples": 40}, "arc"), attacked(SEARCHED_ALIE), in_ci="ray"),
+}
+
+ATTACKS = {
+    "-".join(["redrawn", attack["name"], *list(attack)[1:]]): case(KEPT, rule("median"), attacked(attack, redraw=True))
+    for attack in (
+        *({"name": name} for name in registry.members("attack")),
+        SEARCHED_ALIE,
+        {"name": "ipm", "optimize": True},
+    )
+}
+
+SCHEDULED = {"training": {"keep_optimizer": True, "schedule": {"name": "cosine", "rounds": 10}, "block": 5}}
+OPTIMIZERS = {"sgd": "sgd", "nesterov": MOMENTUM | {"nesterov": True}, "adam": {"name": "adam", "lr": 0.01}}
+ENGINES = [name for name in registry.members("engine") if name != "native" or not missing()]
+PERSONAL = {"data": {"partition": "iid", "client_test": 0.2}, "model": {"norm": "layer"}}
+
+TRAINING = {
+    **{
+        f"{method} with {name} on {engine}": case(
+            SCHEDULED, training={"method": method, "optimizer": OPTIMIZERS[name], "engine": engine}
+        )
+        for (method, name), engine in product([*product(["sgd"], OPTIMIZERS), ("scaffold", "sgd")], ENGINES)
+    },
+    "worker momentum": case(
+        SCHEDULED, training={"wrappers": ["worker_momentum"], "proximal": 0.1, "clip_norm": 1.0}, in_ci="serial ray"
+    ),
+    **{
+        method: case(PERSONAL, rule("median", f=2), attacked("garbage"), training={"method": method})
+        for method in ("fednova", "feddyn", "ditto", "fedrep")
+    },
+    "fedbn": case(PERSONAL, BATCH_NORM, rule("median", f=2), attacked("garbage"), training={"method": "fedbn"}),
+    "unlearning": case(
+        data={"validation": 0.2}, aggregation={"unlearning_samples": 100}, federation={"rounds": 2}, in_ci="processes"
+    ),
+}
+
+PEERS = {
+    "gossip": case(GOSSIP),
+    "gossip, weighted": case(GOSSIP, aggregation={"weights": "samples"}),
+    "gossip, median": case(GOSSIP, rule("median"), attacked("ipm")),
+    "gossip, memories": case(GOSSIP, rule("centred_clipping", f=0), attacked(REMEMBERING, redraw=True)),
+    "gossip, corrected": case(GOSSIP, CORRECTED, in_ci="serial ray"),
+    "gossip, corrected median": case(GOSSIP, rule("median", "nnm", "variance_correction", f=0)),
+    "gossip, lossy": case(GOSSIP, CORRECTED, faults={"loss": 0.3, "churn": 0.1, "away": 2}),
+    "gossip, epidemic": case(GOSSIP, gossip={"topology": "epidemic", "protocol": "push_pull"}),
+    "gossip, forged": case(GOSSIP, attacked("forged")),
+}
+
+PROTOCOLS = {
+    "push": {},
+    "pull": {"gossip": {"protocol": "pull"}, "virtual_time": {"delay": [0, 3], "training_ticks": [2, 5]}},
+    "push_pull": {
+        "gossip": {"protocol": "push_pull"},
+        "virtual_time": {"delay": [1, 6], "training_ticks": [1, 4]},
+        "faults": {"loss": 0.2},
+    },
+    "epidemic": {
+        "gossip": {"topology": "epidemic"},
+        "virtual_time": {"inbox": 0.5, "training_ticks": [1, 9]},
+        "faults": {"churn": 0.02, "away": 7},
+    },
+}
+TICKS_IN_CI = {("push", "corrected"): "ray", ("push_pull", "median"): "serial"}
+TICKS = {
+    f"ticks, {protocol}, {name}": case(
+        GOSSIP, EVENTS, PROTOCOLS[protocol], merge, attacked("sign_flip"), in_ci=TICKS_IN_CI.get((protocol, name), "")
+    )
+    for protocol, (name, merge) in product(PROTOCOLS, {"corrected": CORRECTED, "median": rule("median")}.items())
+}
+
+LOSSY = {"faults": {"loss": 0.2, "churn": 0.2, "away": 1}}
+DELAYED = {"virtual_time": {"delay": [0, 5]}, "faults": {"churn": 0.05, "away": 3}}
+DELTA_SUM = {"name": "delta_sum", "scale": 0.5}, "variance_correction"
+DELTAS = {
+    "delta sum": case(GOSSIP, LOSSY, rule("mean", *DELTA_SUM, f=0), in_ci="ray"),
+    "delta sum, median": case(GOSSIP, LOSSY, rule("median", *DELTA_SUM, f=0), in_ci=""),
+    "delta sum in ticks": case(EVENTS, DELAYED, rule("mean", *DELTA_SUM, f=0), in_ci=""),
+    "delta sum in ticks, median": case(EVENTS, DELAYED, rule("median", *DELTA_SUM, f=0)),
+}
+
+COMPRESSION = {
+    "power_sgd": case(
+        attacked("alie"), training={"compression": "power_sgd", "method": "scaffold"}, in_ci="processes ray"
+    ),
+    "qsgd": case(BATCH_NORM, training={"compression": "qsgd", "method": "fedbn"}, in_ci="processes"),
+    "random_k in gossip": case(
+        GOSSIP,
+        attacked("ipm"),
+        training={"compression": "random_k"},
+        aggregation={"wrappers": ["delta_sum"]},
+        faults={"loss": 0.2, "late": 0.2, "churn": 0.1, "away": 1},
+        in_ci="processes",
+    ),
+    "sign in ticks": case(
+        EVENTS,
+        federation={"rounds": 4},
+        training={"compression": "sign"},
+        virtual_time={"training_ticks": [1, 2], "delay": [0, 1], "inbox": 0.5},
+        in_ci="processes",
+    ),
+}
+
+SLOW_DEVICES = {
+    "federation": {"rounds": 8, "cohort": 4},
+    "model": {"hidden": [4]},
+    "training": {"steps": 1},
+    "virtual_time": {
+        "step_s": "log_normal",
+        "uplink_mbps": {"name": "uniform", "low": 0.01, "high": 0.1},
+        "availability": 0.7,
+        "availability_period_s": 9.0,
+    },
+    "faults": {"dropout": 0.15},
+}
+DEADLINE = {"virtual_time": {"deadline_s": 3.0}}
+
+
+def timed(*layers, in_ci="processes", **tables):
+    return case(SLOW_DEVICES, *layers, in_ci=in_ci, **tables)
+
+
+CLOCKS = {
+    "timed oort": timed(DEADLINE, federation={"selection": "oort", "over_selection": 0.5}),
+    "timed spsa": timed(SPSA, federation={"over_selection": 0.5}),
+    "timed buffer": timed(
+        federation={"buffer": 1, "concurrency": 6, "selection": "power_of_choice"},
+        training={"method": "scaffold", "compression": "power_sgd"},
+        in_ci="processes ray",
+    ),
+    "timed buffer under alie": timed(
+        BATCH_NORM,
+        rule("fltrust"),
+        attacked("alie"),
+        federation={"buffer": 4, "concurrency": 8, "server_optimizer": "adam"},
+        training={"method": "fedbn", "compression": "top_k"},
+    ),
+    "timed gossip": timed(DEADLINE, federation={"mode": "gossip"}, training={"compression": "sign"}),
+    "timed flooding": timed(SPSA, federation={"mode": "gossip"}),
+    "timed ticks": timed(federation={"mode": "gossip"}, gossip={"clock": "events"}, virtual_time={"inbox": 0.3}),
+}
+
+
+def ggeur(**parameters):
+    return {
+        "data": {"clients": 8, "partition": {"name": "label_skew", "beta": 0.1}},
+        "training": {"wrappers": [{"name": "ggeur", "target": 30, "start": "none", **parameters}]},
+        "federation": {"cohort": 5},
+    }
+
+
+RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
+GGEUR = {
+    "ggeur, summed": case(ggeur(start="lda"), model={"name": "logistic"}, in_ci="serial ray"),
+    "ggeur, gathered": case(ggeur(prototypes=4, precision="float16", mode="paper")),
+    "ggeur, gathered under ipm": case(
+        ggeur(prototypes=4, precision="float16", mode="code"), rule("median"), attacked("ipm"), in_ci="ray"
+    ),
+    "ggeur, bounded, flag": case(ggeur(pooling="bounded", minimum_count=1), rule("flag"), attacked("ipm")),
+    "ggeur, trimmed mean": case(
+        ggeur(), rule("trimmed_mean"), attacked("ipm"), federation={"server_optimizer": "adam"}
+    ),
+    "ggeur in gossip": case(ggeur(mode="code", minimum_count=1), RING),
+    "ggeur in ticks": case(ggeur(minimum_count=1), RING, gossip={"clock": "events"}),
+}
+
+
+def gan(networks, method, **parameters):
+    return {
+        "data": {"clients": 6},
+        "model": {"name": "gan", "networks": networks, "latent": 8, "augment": ["translate"]},
+        "training": {"method": {"name": method, "classifiers": ["knn"], "judged": 50, **parameters}, "block": 2},
+        "federation": {"cohort": 5, "evaluate_every": 4},
+    }
+
+
+MLP, GAUSSIAN = {"name": "mlp", "hidden": [16]}, {"name": "gaussian_residual", "channels": 4}
+CLIPPED = rule("centred_clipping"), attacked("ipm")
+GENERATORS = {
+    "fedsyn": case(gan(MLP, "fedsyn"), *CLIPPED, in_ci="ray"),
+    "fedsyn, shared generator": case(gan(MLP, "fedsyn", sync="generator"), *CLIPPED, in_ci=""),
+    "fedsyn, shared discriminator": case(gan(MLP, "fedsyn", sync="discriminator"), *CLIPPED, in_ci=""),
+    "servergen": case(gan(MLP, "servergen"), *CLIPPED, in_ci="ray"),
+    "fedsyn, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), federation={"rounds": 2}, in_ci=""),
+    "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}, in_ci=""),
+    "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}, in_ci="ray"),
+}
+
+CASES = RULES | ATTACKS | TRAINING | PEERS | TICKS | DELTAS | COMPRESSION | CLOCKS | GGEUR | GENERATORS

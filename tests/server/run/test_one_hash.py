@@ -1,0 +1,111 @@
+"""An experiment has one result on every backend, with any number of workers, and after an interruption.
+
+The experiments are in tests/helpers/hash_cases.py. Each has one serial reference run, which all its tests share.
+"""
+
+import shutil
+from functools import cache
+
+import pytest
+from hash_cases import CASES, RULES
+from toy_app_folder import write_app
+
+from fedgen import resume, run
+from fedgen.federation import Federation
+from fedgen.server.experiment_file import load_experiment
+from fedgen.server.store.checkpoint import load_newest
+
+pytestmark = pytest.mark.usefixtures("brief_features")
+
+QUICK = {("ditto", "serial"), ("gossip, corrected", "serial")}
+"""The cases that `make test` runs."""
+
+
+def parameters():
+    for name, case in CASES.items():
+        for backend in ("serial", "processes", "ray"):
+            marks = [pytest.mark.ray] if backend == "ray" else []
+            if (name, backend) not in QUICK:
+                marks.append(pytest.mark.extra if backend in case.in_ci.split() else pytest.mark.slow)
+            yield pytest.param(name, backend, marks=marks)
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    """reference(name) -> the result of an undisturbed serial run."""
+    return cache(lambda name: run(CASES[name].experiment(), tmp_path_factory.mktemp("reference") / "run"))
+
+
+def outcome(result):
+    """Return all that must be equal: the hashes, and the metrics, traffic and simulated time of every round."""
+    rounds = [repr((each.metrics, each.bytes, each.clients, each.simulated_s)) for each in result.records]
+    clients = result.folder / "clients.csv"
+    return result.state, result.sha256, result.client_sha256, rounds, clients.exists() and clients.read_text()
+
+
+def interrupt(folder, rounds):
+    """Leave the folder as a run does that is killed before its last checkpoint. Return the state that remains."""
+    (folder / "result.json").unlink()
+    (folder / "clients.csv").unlink(missing_ok=True)
+    max((folder / "checkpoints").glob("round-*.safetensors")).unlink()
+    run_state, *_ = load_newest(folder)
+    assert run_state.round == rounds // 2
+    return run_state
+
+
+@pytest.mark.parametrize(("name", "backend"), list(parameters()))
+def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
+    expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"
+    assert expected.state == "completed"
+    assert sum(record.clients.admitted for record in expected.records) >= 8
+    if backend == "serial":
+        shutil.copytree(expected.folder, folder)
+    else:
+        assert outcome(run(experiment.replace(runtime={"backend": backend, "workers": 2}), folder)) == outcome(expected)
+    run_state = interrupt(folder, experiment.federation.rounds)
+    if name.startswith("ticks"):
+        assert len(run_state.loop_state["deliveries"]), "messages are in flight"
+    assert outcome(resume(folder)) == outcome(expected)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    "name", ["median under sign_flip", "gossip, lossy", "ticks, push_pull, median", "ggeur, summed"]
+)
+def test_a_completed_run_that_is_given_more_rounds_equals_the_longer_run(name, reference, tmp_path):
+    experiment = CASES[name].experiment()
+    run(experiment.replace(federation={"rounds": 1}), tmp_path / "run")
+    longer, expected = resume(tmp_path / "run", rounds=experiment.federation.rounds), reference(name)
+    assert (longer.sha256, longer.client_sha256) == (expected.sha256, expected.client_sha256)
+
+
+@pytest.mark.slow
+@pytest.mark.ray
+@pytest.mark.short(name="median under sign_flip")
+@pytest.mark.parametrize("name", CASES)
+def test_the_number_of_workers_may_change_with_a_resume(name, reference, tmp_path):
+    experiment, expected = CASES[name].experiment(), outcome(reference(name))
+    assert outcome(run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run")) == expected
+    interrupt(tmp_path / "run", experiment.federation.rounds)
+    assert outcome(resume(tmp_path / "run", overrides={"runtime.workers": 4})) == expected
+
+
+def test_the_work_is_spread_over_blocks():
+    assert len(Federation(CASES["mean under none"].experiment()).cohort(0, everyone=False)) == 3
+
+
+@pytest.mark.extra
+def test_different_experiments_have_different_hashes(reference):
+    assert len({reference(name).sha256 for name in RULES}) == len(RULES)
+
+
+@pytest.mark.extra
+@pytest.mark.ray
+def test_a_flower_app(tmp_path, monkeypatch):
+    app = write_app(tmp_path / "app", monkeypatch)
+    settings = {"training.method.run_config": {"noise": 0.1, "fraction": 0.8}, "tracking.report": False}
+    here, there = (
+        run(load_experiment(app, settings | runtime), tmp_path / str(len(runtime)), search_path=[str(app)])
+        for runtime in ({"runtime.backend": "serial"}, {"runtime.backend": "ray", "runtime.workers": 1})
+    )
+    assert (there.state, there.sha256) == ("completed", here.sha256)
