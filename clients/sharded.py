@@ -120,7 +120,11 @@ def _assemble_table(
     order = np.argsort(page, kind="stable")
     numbers, starts = np.unique(page[order], return_index=True)
     for number, places in zip(numbers.tolist(), np.split(order, starts[1:]), strict=False):
-        if number != ZEROS:
+        if number == ZEROS:
+            continue
+        if (np.diff(places) == 1).all():  # index_copy_ takes three times as long
+            table[places[0] : places[-1] + 1] = rows_of(number, places)
+        else:
             table.index_copy_(0, torch.from_numpy(places.copy()).to(device), rows_of(number, places))
     return table
 

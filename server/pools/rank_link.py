@@ -15,11 +15,13 @@ from time import monotonic
 from typing import NoReturn, TypeVar
 from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
+from fedgen.parameters import Array
 from fedgen.server.pools.process_groups import GroupBroken, ProcessGroups
 from fedgen.server.pools.rank_messages import as_bytes, decode, encode
 
@@ -32,6 +34,9 @@ FIELDS = struct.Struct("<4Q")
 
 SHORT_BYTES = HEADER_BYTES - SIGNATURE_BYTES - FIELDS.size
 """A record up to this size is in the header. A longer one follows the host's tensors, and the header has its hash."""
+
+STEP_BYTES_PER_RANK = 1 << 16
+"""A step of an all-to-all costs an empty message for every rank, so only larger messages than this get their own."""
 
 FAILURE = "failure"
 
@@ -114,15 +119,14 @@ class Link:
             for at, device in enumerate(self._devices)
         ]
         tables = self.gather(step, {rank: (message.record, message.sizes) for rank, message in messages.items()})
-        nothing = b"", (0, 0)
-        buffers = []
-        for at, sent in enumerate(own):
-            sizes = [table.get(self.rank, nothing)[1][at] for table in tables]
-            received = self._empty(sum(sizes), sent.device)
-            if any(entry[1][at] for table in tables for entry in table.values()):
-                outgoing = [tables[self.rank].get(rank, nothing)[1][at] for rank in range(self.size)]
-                self._all_to_all(received, sent, sizes, outgoing)
-            buffers.append(received.split(sizes))
+        sizes = np.zeros((self.size, self.size, len(own)), np.int64)
+        for sender, table in enumerate(tables):
+            for receiver, (_, of_message) in table.items():
+                sizes[sender, receiver] = of_message
+        buffers = [
+            self._all_to_all(sent, sizes[..., at]).split(sizes[:, self.rank, at].tolist())
+            for at, sent in enumerate(own)
+        ]
         arrived = zip(tables, *buffers, strict=True)
         return [decode(table[self.rank][0], bodies) for table, *bodies in arrived if self.rank in table]
 
@@ -140,10 +144,7 @@ class Link:
         labels = self.gather(step, (rows, tables[0].dtype if tables else None, label))
         dtype = next(dtype for _, dtype, _ in labels if dtype is not None)
         counts = [count for count, _, _ in labels]
-        sizes = [count * widths[self.rank] * dtype.itemsize for count in counts]
-        received = self._empty(sum(sizes), device)
-        if any(counts):
-            self._all_to_all(received, sent, sizes, [rows * columns * dtype.itemsize for columns in widths])
+        received = self._all_to_all(sent, np.outer(counts, widths) * dtype.itemsize)
         shape = sum(counts), widths[self.rank]
         stripe = received.view(dtype).view(shape) if len(received) else received.new_empty(shape, dtype=dtype)
         return stripe, [(count, label) for count, _, label in labels]
@@ -206,11 +207,22 @@ class Link:
         self.transfer_s += monotonic() - began
         return bodies
 
-    def _all_to_all(self, received: Tensor, sent: Tensor, incoming: list[int], outgoing: list[int]) -> None:
-        began = monotonic()
-        self._groups.run("alltoall_base", sent.device, received, sent, incoming, outgoing)
+    def _all_to_all(self, sent: Tensor, sizes: Array) -> Tensor:
+        """Return the bytes for this rank in the order of their senders, given all sizes[sender, receiver]."""
+        incoming, outgoing = sizes[:, self.rank].tolist(), sizes[self.rank].tolist()
+        received, began = self._empty(sum(incoming), sent.device), monotonic()
+        if sent.device == HOST and _is_faster_in_steps(sizes):
+            inboxes, outboxes = received.split(incoming), sent.split(outgoing)
+            inboxes[self.rank].copy_(outboxes[self.rank])
+            for step in range(1, self.size):
+                source, target = (self.rank - step) % self.size, (self.rank + step) % self.size
+                splits = _only(incoming, source), _only(outgoing, target)
+                self._groups.run("alltoall_base", HOST, inboxes[source], outboxes[target], *splits)
+        elif sizes.any():
+            self._groups.run("alltoall_base", sent.device, received, sent, incoming, outgoing)
         self.moved_bytes += len(received) + len(sent) - 2 * incoming[self.rank]
         self.transfer_s += monotonic() - began
+        return received
 
     def _join(self, parts: Sequence[Tensor], device: torch.device) -> Tensor:
         return torch.cat(list(parts)) if parts else self._empty(0, device)
@@ -222,6 +234,23 @@ class Link:
             return torch.empty(size, dtype=torch.uint8, device=device)
         except RuntimeError as error:
             raise GroupBroken(f"a worker has too little memory to receive {size:,} bytes") from error
+
+
+def _is_faster_in_steps(sizes: Array) -> bool:
+    """Return whether rank r should send to r + 1, then to r + 2 and so on, given the sizes[sender, receiver].
+
+    Gloo sends to all ranks at once, and the competing TCP connections then take a third longer than the links need.
+    But a step lasts as long as its largest message, so steps only pay if the messages are large and of similar size.
+    """
+    ranks = np.arange(len(sizes))
+    by_step = sizes[ranks, (ranks + ranks[1:, None]) % len(sizes)]
+    busiest_link = (np.maximum(sizes.sum(0), sizes.sum(1)) - sizes.diagonal()).max()
+    is_large = busiest_link > STEP_BYTES_PER_RANK * len(sizes) * len(by_step)
+    return bool(is_large and by_step.max(1).sum() < 4 / 3 * busiest_link)
+
+
+def _only(sizes: list[int], rank: int) -> list[int]:
+    return [size if at == rank else 0 for at, size in enumerate(sizes)]
 
 
 def _by_stripe(tables: Sequence[Tensor], rows: int, size: int, width: int, device: torch.device) -> Tensor:
