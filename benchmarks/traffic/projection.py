@@ -9,6 +9,7 @@ from functools import cache
 
 from fedgen.server.pools.placement import partition_graph, stripe_width
 from fedgen.settings.experiment import Experiment
+from fedgen.topology.graph import Matrix
 from fedgen.topology.network import network_of
 
 LINK_BYTES_PER_S = 25e9 / 8
@@ -69,10 +70,16 @@ COLUMNS = "model", "nodes", "clients", "case", "links, ms", "arithmetic, ms", "o
 
 
 @cache
-def moved_in_gossip(peers: int, nodes: int) -> int:
-    """The most models that one node sends or receives in a round, as fedgen places the default graph of degree 4."""
+def placed_graph(peers: int, nodes: int) -> tuple[Matrix, list[str]]:
+    """Return the default graph of degree 4, and the node on which fedgen places each peer."""
     in_weights = network_of(Experiment(data={"clients": peers}, federation={"mode": "gossip"})).graph(0).in_weights
-    homes, edges = partition_graph(in_weights, [str(node) for node in range(nodes)]), in_weights.tocoo()
+    return in_weights, partition_graph(in_weights, [str(node) for node in range(nodes)])
+
+
+def moved_in_gossip(peers: int, nodes: int) -> int:
+    """The most models that one node sends or receives in a round."""
+    in_weights, homes = placed_graph(peers, nodes)
+    edges = in_weights.tocoo()
     moves = {(sender, homes[receiver]) for receiver, sender in zip(edges.row, edges.col, strict=True)}
     crossing = [(homes[sender], node) for sender, node in moves if homes[sender] != node]
     return max(max(Counter(ends).values()) for ends in zip(*crossing, strict=True))

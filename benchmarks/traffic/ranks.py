@@ -23,10 +23,12 @@ import numpy as np
 
 from benchmarks.harness import ROOT
 from benchmarks.traffic.cases import sized
+from benchmarks.traffic.projection import placed_graph
 from fedgen import Observer, RoundRecord, run
 from fedgen.server.pools import process_groups
 from fedgen.server.pools.process_groups import ProcessGroups
 from fedgen.server.pools.rank import Rank
+from fedgen.server.rounds import tables
 from fedgen.training.trainer import Trainer
 
 sys.path.append(str(ROOT / "tests" / "helpers"))
@@ -98,6 +100,9 @@ def rank_cost(case: str, ranks: int, clients: int, rounds: int = 7) -> RankCost:
         groups = forking(lambda *target: stack.enter_context(patch.object(*target)))
         stack.enter_context(patch.object(Trainer, "train", _timed_train))
         _take_turns(stack)
+        if case == "gossip":  # else all ranks would compute it in turn, before the first round
+            homes = placed_graph(clients, ranks)[1]
+            stack.enter_context(patch.object(tables, "partition_graph", lambda *_: homes))
         # Ranks that share two cores wait for seconds, in which they would poll far more often than on a cluster.
         stack.enter_context(patch.object(process_groups, "POLL", timedelta(seconds=60)))
         gc.freeze()  # else each rank's collector would copy the pages of this process
