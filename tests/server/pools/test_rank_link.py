@@ -4,6 +4,7 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from ray._private.utils import psutil
@@ -12,7 +13,7 @@ from fedgen.machine.device import HOST
 from fedgen.machine.generator import secret_bytes, shared_secret
 from fedgen.server.pools import process_groups
 from fedgen.server.pools.process_groups import GroupBroken, Membership, ProcessGroups, interface_of, nccl_group
-from fedgen.server.pools.rank_link import Diverged, Link, StepFailed
+from fedgen.server.pools.rank_link import Diverged, Link, StepFailed, _is_faster_in_steps
 
 KEY = bytes(32)
 
@@ -63,6 +64,33 @@ def test_a_transpose_gives_each_rank_its_columns_of_all_rows(size, width):
     for rank, (stripe, labels) in enumerate(results):
         assert torch.equal(stripe, rows[:, rank * width : (rank + 1) * width])
         assert labels == [(4, 0), (0, 1), (2, 2)]
+
+
+@pytest.mark.parametrize(
+    ("lengths", "collectives"),
+    [([[9, 6e5, 7e5], [6e5, 0, 6e5], [7e5, 0, 1]], 2), ([[900] * 3] * 3, 1), ([[0, 9e5, 0], [0] * 3, [0, 0, 0]], 2)],
+    ids=["large", "small", "one message"],
+)
+def test_large_messages_move_in_one_step_per_other_rank(lengths, collectives, fingerprint):
+    def message(sender, receiver):
+        return torch.arange(int(lengths[sender][receiver])).add(3 * sender + receiver).to(torch.uint8)
+
+    def work(link, groups):
+        plain, names = groups[link.rank].run, []
+        groups[link.rank].run = lambda name, *arguments: (names.append(name), plain(name, *arguments))
+        received = link.swap("step", {rank: message(link.rank, rank).repeat(2) for rank in range(3)})
+        return received, names.count("alltoall_base")
+
+    for rank, (received, count) in enumerate(on_ranks(work)):
+        assert fingerprint(received) == fingerprint([message(sender, rank).repeat(2) for sender in range(3)])
+        assert count == collectives
+
+
+def test_steps_are_not_taken_if_they_would_leave_links_idle():
+    sizes = np.zeros((4, 4), np.int64)
+    sizes[0, 1] = sizes[1, 3] = 1 << 30  # at once, these use different links
+    assert not _is_faster_in_steps(sizes)
+    assert not _is_faster_in_steps(np.full((1, 1), 1 << 30))
 
 
 @pytest.mark.parametrize("diverges", [False, True])
