@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, ClassVar, Self, TypeVar
 
 import torch
@@ -28,7 +29,7 @@ Form = tuple[tuple[int, ...], torch.dtype]
 """The shape and the dtype of a tensor."""
 
 METADATA = frozenset(
-    {"shape", "dtype", "device", "ndim", "nbytes", "itemsize", "dim", "size", "numel", "element_size", "__len__"}
+    {"shape", "dtype", "device", "ndim", "nbytes", "itemsize", "dim", "size", "numel", "element_size"}
     | {"new_empty", "new_zeros", "new_ones", "new_full", "is_floating_point", "__hash__"}
 )
 """Attributes and methods of a tensor that need none of its values."""
@@ -64,16 +65,27 @@ def move_tensor(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor if isinstance(tensor, Remote) else canonical(tensor.to(device))
 
 
+@lru_cache(maxsize=256)
+def _unallocated(form: Form) -> Tensor:
+    shape, dtype = form
+    return torch.empty((), dtype=dtype).expand(shape)
+
+
 class Remote(Tensor):
     """A read-only tensor of the host whose values are elsewhere. With `fetches_rows`, a few rows cost less than all."""
 
     fetches_rows: ClassVar[bool] = False
+    form: Form
 
     @classmethod
     def blank(cls, form: Form) -> Self:
         """Create an instance of this shape and dtype, which takes no memory."""
-        shape, dtype = form
-        return torch.empty((), dtype=dtype).expand(shape).as_subclass(cls)
+        tensor = _unallocated(form).as_subclass(cls)
+        tensor.form = form
+        return tensor
+
+    def __len__(self) -> int:
+        return self.form[0][0]
 
     def fetch(self) -> Tensor:
         """Fetch the values to this process's host, or raise `WorkLost` if they were lost with a node."""

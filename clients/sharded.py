@@ -130,7 +130,7 @@ def _assemble_table(
 
 
 def form_of(tensor: Tensor) -> Form:
-    return tuple(tensor.shape), tensor.dtype
+    return tensor.form if isinstance(tensor, Remote) else (tuple(tensor.shape), tensor.dtype)
 
 
 def as_sharded(table: Tensor) -> Sharded:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from random import Random
 
 import numpy as np
@@ -33,7 +34,7 @@ def groups_of(costs: Array, workers: int, most_blocks: int) -> list[Subtree]:
     >>> [list(group.leaves(12)) for group in groups_of(np.array([4, 4, *[1] * 10]), workers=1, most_blocks=12)]
     [[0], [1], [2, 3], [4, 5, 6, 7], [8, 9, 10, 11]]
     """
-    before = np.concatenate([[0], np.cumsum(costs)])
+    before = [0, *accumulate(costs.tolist())]
     limit = before[-1] / (GROUPS_PER_WORKER * workers)
 
     def cut(subtree: Subtree) -> Iterator[Subtree]:
@@ -56,12 +57,16 @@ def plans_of(nodes: Mapping[int, str], costs: Array, workers: Sequence[str], mos
     by_node = defaultdict(list)
     for number, node in nodes.items():
         by_node[node].append(number)
-    plans = []
+    plans, cost_of, workers_on = [], costs.tolist(), Counter(workers)
     for node, numbers in by_node.items():
-        middles = (np.cumsum(costs[numbers]) - costs[numbers] / 2) / costs[numbers].sum()
-        turns = (middles * PLANS_PER_WORKER * max(1, workers.count(node))).astype(int)
-        for plan in np.split(numbers, np.flatnonzero(np.diff(turns)) + 1):
-            plans += [part.tolist() for part in np.array_split(plan, -(-len(plan) // max(1, most_blocks)))]
+        ends = list(accumulate(cost_of[number] for number in numbers))
+        turns = PLANS_PER_WORKER * max(1, workers_on[node])
+        by_turn = defaultdict(list)
+        for number, end in zip(numbers, ends, strict=True):
+            by_turn[int((end - cost_of[number] / 2) / ends[-1] * turns)].append(number)
+        for plan in by_turn.values():
+            parts = -(-len(plan) // max(1, most_blocks))
+            plans += [plan] if parts == 1 else [part.tolist() for part in np.array_split(plan, parts)]
     return sorted(plans)
 
 
@@ -91,8 +96,11 @@ def in_ranges(costs: Array, workers: Sequence[str], holders: Sequence[str] = ())
 
 def most_common(nodes: Iterable[str]) -> str:
     """The node that is named most often; "" if none is."""
-    counts = Counter(filter(None, nodes))
-    return max(counts, key=counts.__getitem__, default="")
+    named = [*filter(None, nodes)]
+    if len(named) < 2:  # the usual case, which is called for every block
+        return "".join(named)
+    counts = Counter(named)
+    return max(counts, key=counts.__getitem__)
 
 
 def round_robin(count: int, workers: Sequence[str]) -> list[str]:

@@ -80,7 +80,9 @@ class _Encoder(pickle.Pickler):
 def _inline_tensor(data: bytearray, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
     if not data:
         return torch.empty(shape, dtype=dtype)
-    values = torch.frombuffer(data, dtype=dtype).clone()  # into aligned memory
+    values = torch.frombuffer(data, dtype=dtype)
+    if len(data) > dtype.itemsize:  # the bits of a vectorised sum may depend on the alignment
+        values = values.clone()
     return values if len(shape) == 1 else values.view(shape)
 
 
@@ -91,10 +93,17 @@ def _tensor_at(
     return buffer[offset : offset + size].view(dtype).view(shape) if size else buffer.new_empty(shape, dtype=dtype)
 
 
+_GLOBALS: dict[tuple[str, str], Any] = {}
+"""The classes and functions that records have named. Pickle would repeat the import for every rank's record."""
+
+
 class _Decoder(pickle.Unpickler):
     buffers: Sequence[Tensor]
 
     def find_class(self, module: str, name: str) -> Any:
         """Supply the first argument of `_tensor_at`, which the record lacks."""
-        found = super().find_class(module, name)
+        if (found := _GLOBALS.get((module, name))) is None:
+            found = super().find_class(module, name)
+            if module.startswith(("fedgen.", "torch")):  # a user's module may be imported again
+                _GLOBALS[module, name] = found
         return partial(_tensor_at, self.buffers) if found is _tensor_at else found
