@@ -6,15 +6,18 @@ import json
 import os
 import random
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from itertools import groupby, islice, product
 from operator import itemgetter
 from pathlib import Path
 from threading import Timer
+from typing import Any
 
 from benchmarks.harness import table
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, undisturbed, verdict
+from benchmarks.survival.pace import Pace
 from benchmarks.traffic.cases import TRANSPORTS
 from benchmarks.traffic.cluster import HEAD, Machines, cluster, start
 from fedgen import Experiment, Observer, Plan, RoundRecord, RunFailed, run
@@ -25,7 +28,7 @@ from fedgen.server.store import file_names
 from fedgen.server.store.journal import read_lines
 
 ROUNDS, PASSES = 12, 8
-FROZEN_S = 10.0
+FROZEN_S, ROUND_S = 10.0, 0.5
 
 
 class Fault(Observer):
@@ -79,8 +82,8 @@ def signals(seeds: list[int], tiny: bool) -> str:
     return table(("transport", "signal", "runs that had to recover", "equal runs"), rows)
 
 
-def _events(folder: Path, kind: str) -> list[str]:
-    return [line["reason"] for line in read_lines(folder / file_names.EVENTS) if line["event"] == kind]
+def _events(folder: Path, kind: str) -> list[dict[str, Any]]:
+    return [line for line in read_lines(folder / file_names.EVENTS) if line["event"] == kind]
 
 
 def nodes(seeds: list[int], tiny: bool) -> str:
@@ -97,6 +100,7 @@ def nodes(seeds: list[int], tiny: bool) -> str:
                     rounds, *_ = found = outcome(folder / "run")
                     same = found == undisturbed(chosen.replace(federation={"rounds": rounds}), folder / "whole")
                 rows.append([transport, mode, f"{stalled_s:.0f}", rounds, verdict(same, 1)])
+                print(*rows[-1], file=sys.stderr)
     return table(("transport", "mode", "s until the next round", "rounds", "equal runs"), sorted(rows))
 
 
@@ -104,13 +108,18 @@ def _lose_and_join(machines: Machines, chosen: Experiment, transport: str, victi
     """Return the seconds from the loss until the run has logged it, which it does with its next round."""
     from networks import connect, end, wait_for
 
-    spread = chosen.replace(runtime={"backend": "ray", "address": HEAD, "transport": transport})
+    pace = {"name": f"{Pace.__module__}:Pace", "round_s": ROUND_S, "clock": str(folder / "clock")}
+    runtime = {"backend": "ray", "address": HEAD, "transport": transport}
+    spread = chosen.replace(runtime=runtime, tracking={"observers": [pace]})
     (folder / "experiment.toml").write_text(experiment_file.dump(spread))
     process = machines.run("run", str(folder / "experiment.toml"), "--out", str(folder / "run"), "--json")
 
+    def running() -> int:
+        return [3, *(event.get("running") for event in _events(folder / "run", "workers"))][-1]
+
     def wait_for_rounds() -> None:
         """Wait until all three workers run, and then for some rounds."""
-        wait_for(lambda: (_events(folder / "run", "workers") or ["all 3"])[-1].startswith("all 3"), 600)
+        wait_for(lambda: running() == 3, 600)
         rounds = len(read_lines(folder / "run" / file_names.METRICS)) + 10
         wait_for(lambda: len(read_lines(folder / "run" / file_names.METRICS)) > rounds, 600)
 
@@ -121,7 +130,7 @@ def _lose_and_join(machines: Machines, chosen: Experiment, transport: str, victi
     wait_for(lambda: _events(folder / "run", "retried"), 600)
     stalled_s = time.monotonic() - began
     end(victim)
-    wait_for(lambda: (_events(folder / "run", "workers") or [""])[-1].startswith("all 2"), 600)
+    wait_for(lambda: running() == 2, 600)
     connect(victim, True)
     start(machines, victim)
     wait_for_rounds()
