@@ -1,110 +1,125 @@
-"""FedSyn with the networks gaussian_residual on CIFAR-10, beside one Gaussian per class and the real images."""
+"""FedSyn with the networks gaussian_residual on CIFAR-10, beside the Gaussian baseline and the real images."""
 
 from __future__ import annotations
 
-import sys
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
+import torch
 from PIL import Image
 
-from benchmarks.cifar.setting import SCRATCH, subset, timed_run
+from benchmarks.cifar.sample_scores import Figures, cnn_accuracy, images_of, kept_figures, resnet_accuracy, to_pixels
+from benchmarks.cifar.setting import home, subset
 from benchmarks.harness import ROOT, spread, table
-from fedgen import Result, sample
+from benchmarks.kept_runs import kept_run
+from fedgen import Result, load_experiment, sample
+from fedgen.judging.baselines import sample_gaussians
 
-PARTITIONS = {
-    "Dirichlet 0.3": {"name": "dirichlet", "alpha": 0.3},
-    "two classes each": {"name": "classes", "per_client": 2},
+Changes = Mapping[str, object]
+
+TWO_CLASSES: Changes = {"data.partition": {"name": "classes", "per_client": 2}}
+FREQUENT: Changes = {
+    "training.steps": 5,
+    "training.compression": "none",
+    "training.method.ema": 0.96,
+    "federation.rounds": 280,
 }
-SHORT = {"rounds": 280, "ema": 0.96, "networks": {"name": "gaussian_residual"}}
-LONG = {
-    "rounds": 1300,
-    "ema": 0.98,
-    "networks": {"name": "gaussian_residual", "channels": 40, "deep": True, "anchor": 3.0},
+LONG: Changes = {
+    **FREQUENT,
+    "model.networks": {"name": "gaussian_residual", "channels": 40, "deep": True, "anchor": 3.0},
+    "training.method.ema": 0.98,
+    "federation.rounds": 1300,
 }
+GENERATORS: dict[str, Changes] = {
+    "FedSyn": {},
+    "FedSyn, two classes each": TWO_CLASSES,
+    "FedSyn, 280 rounds of 5 steps": FREQUENT,
+    "FedSyn, 32 axes": {"model.latent": 32},
+}
+BASELINES = ("real images", "Gaussian baseline")
+COLUMNS = ("CNN", "ResNet-8", "CPU s", "MB per client")
 
 
 def fedsyn(seeds: list[int], tiny: bool) -> str:
-    """5 clients share 10,000 images. TSTR: accuracy in % of a CNN trained on 5,000 samples, on 2,000 test images."""
-    rows = []
-    for partition in PARTITIONS:
-        runs = [train(subset(tiny, 1000, 200), partition, seed, tiny, **SHORT) for seed in seeds]
-        rows.append((partition, *(spread(cells) for cells in zip(*(figures(*run) for run in runs), strict=True))))
-    return table(("partition", *COLUMNS), rows)
+    """examples/fedsyn-cifar.toml on 10,000 images. Accuracy in % on 2,000 test images of a CNN trained on 5,000
+    samples, and of a ResNet-8 trained on 20,000 for 2,000 steps. The row of real images uses all 10,000."""
+    rows = [_row(name, [baseline_figures(name, seed, tiny) for seed in seeds]) for name in BASELINES]
+    rows += [_row(name, [figures(changes, seed, tiny) for seed in seeds]) for name, changes in GENERATORS.items()]
+    return table(("trained on", *COLUMNS), rows)
 
 
 def fedsyn_hour(seeds: list[int], tiny: bool) -> str:
-    """5 clients share all 50,000 images (Dirichlet 0.3), with the first seed. A ResNet-8 is trained on 50,000 samples,
-    or on the real images. Accuracy in % on 10,000 test images."""
-    dataset = subset(tiny, 5000, 1000)
-    result, seconds = train(dataset, "Dirichlet 0.3", seeds[0], tiny, **LONG)
+    """Larger networks on all 50,000 images, with the first seed. Accuracy in % on 10,000 test images of a CNN trained
+    on 5,000 samples, and of a ResNet-8 trained on 50,000 for 4,000 steps."""
+    rows = [_row(name, [baseline_figures(name, seeds[0], tiny, whole=True)]) for name in BASELINES]
+    rows.append(_row("FedSyn", [figures(LONG, seeds[0], tiny, whole=True)]))
     if not tiny:
-        save_grid(result, ROOT / "docs/images/fedsyn-cifar.png")
-    x, y = sample(result, 60 if tiny else 50_000, "balanced")
-    path, real = Path(SCRATCH.name, "synthetic.npz"), np.load(dataset["path"])
-    np.savez(path, x_train=to_pixels(x), y_train=y, x_test=real["x_test"], y_test=real["y_test"])
-    accuracies = [resnet_accuracy(each, tiny) for each in ({"name": "images", "path": str(path)}, dataset)]
-    cells = [f"{value:.1f}" for value in (*accuracies, *figures(result, seconds))]
-    return table(("ResNet-8 on samples", "ResNet-8 on real images", *COLUMNS), [cells])
+        save_grid(generator(LONG, seeds[0], tiny, whole=True), ROOT / "docs/images/fedsyn-cifar.png")
+    return table(("trained on", *COLUMNS), rows)
 
 
-def train(
-    dataset: dict[str, str], partition: str, seed: int, tiny: bool, rounds: Any, ema: Any, networks: Any
-) -> tuple[Result, float]:
-    evaluation: dict[str, Any] = {"classifiers": ["cnn"], "judged": 60 if tiny else 5000}
-    result, seconds = timed_run(
-        seed,
-        data={"dataset": dataset, "clients": 5, "partition": PARTITIONS[partition], "validation": 0.0},
-        model={"name": "gan", "networks": networks},
-        training={
-            "method": {"name": "fedsyn", "ema": ema, **evaluation},
-            "optimizer": {"name": "adam", "lr": 1e-3, "beta1": 0.5, "beta2": 0.99},
-            "schedule": "cosine",
-            "steps": 5,
-            "batch_size": 16,
-        },
-        federation={"rounds": 1 if tiny else rounds, "cohort": 1.0, "evaluate_every": rounds},
-    )
-    print(partition, seed, dict(zip(COLUMNS, figures(result, seconds), strict=True)), file=sys.stderr, flush=True)
-    return result, seconds
+def _row(name: str, by_seed: Sequence[Figures]) -> list[str]:
+    return [name, *(spread([each[column] for each in by_seed]) if column in by_seed[0] else "" for column in COLUMNS)]
 
 
-COLUMNS = ("TSTR", "before training", "Gaussian baseline", "real images", "recall, %", "CPU s", "MB per client")
+def _dataset(tiny: bool, whole: bool) -> dict[str, str]:
+    return subset(tiny, 5000, 1000) if whole else subset(tiny, 1000, 200)
 
 
-def figures(result: Result, seconds: float) -> list[float]:
-    last, start = result.metrics, result.records[0].metrics
-    shares = [last["tstr_cnn_accuracy"], start["tstr_cnn_accuracy"]]
-    shares += [last["baseline_gaussian_cnn_accuracy"], last["baseline_real_cnn_accuracy"], last["recall"]]
-    traffic = sum(record.bytes.up + record.bytes.down for record in result.records if record.bytes is not None)
-    return [*(100 * (share or 0) for share in shares), seconds, traffic / result.records[0].clients.admitted / 1e6]
+def generator(changes: Changes, seed: int, tiny: bool, whole: bool = False) -> Result:
+    """Run the example with these changes, and with hardly any evaluation of its own."""
+    common = {
+        "experiment.seed": seed,
+        "data.dataset": _dataset(tiny, whole),
+        "data.validation": 0.0,
+        "training.method.classifiers": [],
+        "training.method.judged": 60,
+        "federation.evaluate_every": 10_000,
+        "runtime.backend": "serial",
+        "runtime.checkpoint_every": 10_000,
+        "tracking.report": False,
+    }
+    short = {"federation.rounds": 1, "training.steps": 1} if tiny else {}
+    return kept_run(load_experiment(ROOT / "examples/fedsyn-cifar.toml", {**common, **changes, **short}), home(tiny))
 
 
-def resnet_accuracy(dataset: dict[str, str], tiny: bool) -> float:
-    """Train ResNet-8 for 4,000 steps of 32 images with crop and flip, and return its test accuracy in %."""
-    rounds = 1 if tiny else 40
-    data = {"dataset": dataset, "clients": 1, "partition": "iid", "validation": 0.0}
-    result, _ = timed_run(
-        0,
-        data={**data, "standardise": True, "augment": ["crop", "flip"]},
-        model={"name": "resnet", "depth": 8, "norm": "batch"},
-        training={
-            "optimizer": {"name": "adam", "lr": 5e-3},
-            "keep_optimizer": True,
-            "schedule": "cosine",
-            "steps": 1 if tiny else 100,
-            "batch_size": 32,
-        },
-        federation={"rounds": rounds, "cohort": 1.0, "evaluate_every": rounds},
-    )
-    print(result.metrics, file=sys.stderr, flush=True)
-    return 100 * (result.metrics["accuracy"] or 0)
+def figures(changes: Changes, seed: int, tiny: bool, whole: bool = False) -> Figures:
+    """Train a generator, and measure its cost and the use of its samples."""
+
+    def measure() -> Figures:
+        start = time.process_time()
+        result = generator(changes, seed, tiny, whole)
+        seconds = time.process_time() - start
+        traffic = sum(record.bytes.up + record.bytes.down for record in result.records if record.bytes is not None)
+        x, y = map(torch.from_numpy, sample(result, _count(tiny, whole), "balanced", seed))
+        cost = {"CPU s": seconds, "MB per client": traffic / result.records[0].clients.admitted / 1e6}
+        return _accuracies(x, y, 5000, seed, tiny, whole) | cost
+
+    return kept_figures(tiny, (changes, seed, whole), measure)
 
 
-def to_pixels(x: np.ndarray) -> np.ndarray:
-    """x[s, 3, 32, 32] from 0 to 1 -> uint8[s, 32, 32, 3]."""
-    return (255 * x).round().astype(np.uint8).transpose(0, 2, 3, 1)
+def baseline_figures(name: str, seed: int, tiny: bool, whole: bool = False) -> Figures:
+    """Measure the use of the real training images, or of samples of the Gaussian baseline."""
+
+    def measure() -> Figures:
+        x, y = images_of(_dataset(tiny, whole), "train")
+        if name == "real images":
+            return _accuracies(x, y, len(y), seed, tiny, whole)
+        return _accuracies(*sample_gaussians(x, y, _count(tiny, whole), seed), 5000, seed, tiny, whole)
+
+    return kept_figures(tiny, (name, seed, whole), measure)
+
+
+def _count(tiny: bool, whole: bool) -> int:
+    return 60 if tiny else 50_000 if whole else 20_000
+
+
+def _accuracies(x: torch.Tensor, y: torch.Tensor, for_cnn: int, seed: int, tiny: bool, whole: bool) -> Figures:
+    dataset, steps = _dataset(tiny, whole), 1 if tiny else 4000 if whole else 2000
+    cnn = cnn_accuracy(x[:for_cnn], y[:for_cnn], dataset, seed)
+    return {"CNN": cnn, "ResNet-8": resnet_accuracy(x, y, dataset, seed, steps)}
 
 
 def save_grid(result: Result, path: Path, columns: int = 16) -> None:
