@@ -7,26 +7,47 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedgen.geometry.shapes import geometry_of
-from fedgen.geometry.statistics import statistics_of
 from fedgen.judging.classifiers import nearest
+from fedgen.machine.generator import own_generator, seed_generator
 
-RANK, FITTED = 128, 1000
-"""The principal axes of the baseline's Gaussians, and the most samples of a class to which one is fitted."""
+OWN_AXES, SHARED_AXES = 24, 104
+"""The principal axes of each class in the Gaussian baseline, and those that all classes share."""
+
+FITTED, POOLED = 1000, 10_000
+"""The most samples to which the axes of a class are fitted, and about the most for the shared axes."""
 
 
 def sample_gaussians(x: Tensor, y: Tensor, count: int, seed: int) -> tuple[Tensor, Tensor]:
-    """Draw `count` labelled samples from one Gaussian per class of x[s, ...], y[s], clamped to the range of x."""
-    random = torch.Generator().manual_seed(seed)
-    labels = y[torch.randint(len(y), (count,), generator=random)]
-    samples = x.new_empty(count, x[0].numel())
-    for label in labels.unique().tolist():
-        own = (y == label).nonzero()[:, 0]
-        own = own[torch.randperm(len(own), generator=random)[:FITTED]]
-        geometry = geometry_of(statistics_of(x[own].flatten(1), torch.zeros_like(own), 1), rank=RANK)
-        noise = torch.randn(int((labels == label).sum()), geometry.roots.shape[1], generator=random)
-        samples[labels == label] = geometry.means[0] + noise @ geometry.roots[0]
+    """Draw `count` labelled samples from one Gaussian per class of x[s, ...], y[s], clamped to the range of x.
+
+    A class has its own mean and first principal axes. The covariance that these leave unexplained is pooled over all
+    classes, because the later axes of a single class fit its samples rather than its distribution.
+    """
+    with own_generator():
+        seed_generator(seed)
+        labels, classes = y[torch.randint(len(y), (count,))], y.unique().tolist()
+        samples, residuals = x.new_empty(count, x[0].numel()), []
+        for label in classes:
+            members = (y == label).nonzero()[:, 0]
+            rows = x[members[torch.randperm(len(members))[:FITTED]]].flatten(1)
+            centred = rows - rows.mean(0)
+            deviations, axes = leading_axes(centred, OWN_AXES)
+            noise = torch.randn(int((labels == label).sum()), len(axes))
+            samples[labels == label] = rows.mean(0) + noise * deviations @ axes
+            pooled = centred[: -(-POOLED // len(classes))]
+            residuals.append(pooled - pooled @ axes.mT @ axes)
+        deviations, axes = leading_axes(torch.cat(residuals), SHARED_AXES)
+        samples.addmm_(torch.randn(count, len(axes)) * deviations, axes)
     return samples.clamp_(x.min(), x.max()).view(count, *x.shape[1:]), labels
+
+
+def leading_axes(centred: Tensor, rank: int) -> tuple[Tensor, Tensor]:
+    """Return the standard deviations [r] along the first r <= rank principal axes [r, d] of centred[s, d].
+
+    The decomposition is randomised, and draws from torch's global generator.
+    """
+    _, values, vectors = torch.svd_lowrank(centred, min(rank + 10, *centred.shape), niter=3)
+    return values[:rank] / len(centred) ** 0.5, vectors.mT[:rank]
 
 
 @dataclass(frozen=True, eq=False)

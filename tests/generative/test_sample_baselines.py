@@ -11,7 +11,7 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.fedsyn.exhibits import copying_items
-from fedgen.judging.baselines import Neighbours, sample_gaussians
+from fedgen.judging.baselines import OWN_AXES, Neighbours, sample_gaussians
 from fedgen.server.screen.run_view import end_line
 
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8}
@@ -26,6 +26,32 @@ def test_the_baseline_has_the_mean_and_covariance_of_each_class():
         real, drawn = x[y == label].numpy(), samples[labels == label].numpy()
         np.testing.assert_allclose(drawn.mean(0), real.mean(0), atol=0.1)
         np.testing.assert_allclose(np.cov(drawn.T), np.cov(real.T), atol=0.05 * real.var(0).max())
+
+
+def test_the_classes_of_the_baseline_share_the_variance_beyond_their_own_axes():
+    y = torch.arange(2000) % 2
+    x = torch.randn(2000, 40, generator=torch.Generator().manual_seed(0))
+    x[:, :OWN_AXES] *= 10 + 10 * y[:, None]
+    x[:, OWN_AXES:] *= y[:, None]  # only one class varies there
+    samples, labels = sample_gaussians(x, y, 10_000, 0)
+    for label in (0, 1):
+        variances = samples[labels == label].var(0)
+        assert variances[:OWN_AXES].mean() == pytest.approx(100 * (1 + label) ** 2, rel=0.1)
+        assert variances[OWN_AXES:].mean() == pytest.approx(0.5, rel=0.1)
+
+
+@pytest.mark.parametrize("shape", [(1,), (1, 8, 8), (3, 17, 22)])
+@pytest.mark.parametrize("counts", [[1], [1, 2, 0, 3], [2] * 150, [60, 1]], ids=["one", "few", "many", "skewed"])
+def test_the_baseline_fits_any_shape_and_number_of_samples(shape, counts):
+    y = torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
+    x = torch.rand(len(y), *shape, generator=torch.Generator().manual_seed(0))
+    before = torch.get_rng_state()
+    samples, labels = sample_gaussians(x, y, 50, 0)
+    assert samples.shape == (50, *shape)
+    assert x.min() <= samples.min() <= samples.max() <= x.max()
+    assert torch.isin(labels, y).all()
+    assert torch.equal(before, torch.get_rng_state())
+    assert torch.equal(samples, sample_gaussians(x, y, 50, 0)[0])
 
 
 @pytest.mark.extra
