@@ -8,8 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgen.judging.roc import Scores
 from fedgen.machine.libraries import sparse
-from fedgen.tables.audit.findings import Guessed, Scores
+from fedgen.tables.audit.findings import Guessed
 from fedgen.tables.audit.membership_inference import Coded, Density
 from fedgen.tables.synthetic.bins import Bins, Pairs
 from fedgen.tables.synthetic.grid import ColumnGrid, Whole

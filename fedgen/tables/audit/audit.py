@@ -13,6 +13,7 @@ import torch
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
+from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.parameters import Array
 from fedgen.server.run.loops import loop_of
@@ -24,7 +25,7 @@ from fedgen.server.store.file_names import AUDIT, AUDIT_PAGE
 from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.tables.audit.counts import CountsRelease, NoiseLevels, attack_counts, secrets_of
-from fedgen.tables.audit.findings import MODEL, AttackFinding, Copies, Scores, copies, of_membership
+from fedgen.tables.audit.findings import MODEL, AttackFinding, Copies, copies, of_membership
 from fedgen.tables.audit.membership_inference import nearness
 from fedgen.tables.audit.page import render
 from fedgen.tables.audit.record import FEW, Attacked, Audit, Groups, People, Released

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError, suggest
+from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.server.samples.trained import RunGenerators
 from fedgen.tables.audit.attribute_inference import Secret, looks_sensitive, of_column, of_label, reconstruct
@@ -23,7 +24,6 @@ from fedgen.tables.audit.findings import (
     Guessed,
     MeasuredNoise,
     Planted,
-    Scores,
     epsilon_shown,
     estimate_multiplier,
     most_shown,

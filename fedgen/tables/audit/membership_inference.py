@@ -14,8 +14,8 @@ from torch.nn.functional import embedding_bag
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.judging.classifiers import nearest
+from fedgen.judging.roc import Scores
 from fedgen.parameters import Array
-from fedgen.tables.audit.findings import Scores
 from fedgen.tables.synthetic.bins import Bins, Pairs
 from fedgen.tables.synthetic.fit import Mixture
 from fedgen.tables.synthetic.grid import ColumnGrid, Whole

@@ -15,19 +15,12 @@ from paths import ROOT
 from sklearn.metrics import roc_auc_score
 
 from fedgen.federation import Federation
+from fedgen.judging.roc import estimate_auc, true_positive_rate
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 from fedgen.tables.audit.attribute_inference import Secret, reconstruct
 from fedgen.tables.audit.counts import NoiseSampler, planted_record
-from fedgen.tables.audit.findings import (
-    Guessed,
-    copies,
-    estimate_auc,
-    estimate_multiplier,
-    of_membership,
-    of_secret,
-    true_positive_rate,
-)
+from fedgen.tables.audit.findings import Guessed, copies, estimate_multiplier, of_membership, of_secret
 from fedgen.tables.audit.membership_inference import Coded, Density, Surprise, infer_property, nearness, of_pairs
 from fedgen.tables.synthetic.bins import Pairs
 from fedgen.tables.synthetic.method import Marginals
