@@ -256,6 +256,7 @@ def _export(parsed: argparse.Namespace) -> int:
     from fedgen.server.samples.trained import REVEALING, notice_of_rows
     from fedgen.server.store.file_names import CARD, CODE, KIND, README
     from fedgen.server.store.run_folder import read_object
+    from fedgen.server.words import printable
 
     folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
     if (folder / CODE).exists():
@@ -273,4 +274,6 @@ def _export(parsed: argparse.Namespace) -> int:
     privacy = "Privacy: none, samples may reveal training data." if privacy == REVEALING else privacy
     alone = f" with torch alone, as {folder / README} says, or" if card.get("programs") else ""
     print(f"Wrote {folder}. {privacy} Draw from it{alone}: {again}")
+    if isinstance(membership := card.get("membership"), dict):
+        print(printable(membership["summary"]))
     return 0

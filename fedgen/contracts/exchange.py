@@ -214,6 +214,7 @@ class ReportContext:
         names: The names of the clients, if they have any.
         metrics: The metrics of the round.
         common: The names of the state's tensors that all peers share, and that have no dimension of peers.
+        training: int64[s], the positions in `dataset` of the samples that participants hold; none with real sites.
     """
 
     round: int
@@ -226,6 +227,7 @@ class ReportContext:
     names: tuple[str, ...] = ()
     metrics: Mapping[str, float | None] = field(default_factory=dict)
     common: frozenset[str] = frozenset()
+    training: Tensor = field(default_factory=lambda: torch.zeros(0, dtype=torch.int64))
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

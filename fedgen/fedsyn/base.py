@@ -17,7 +17,15 @@ from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, Run
 from fedgen.contracts.method import CLIENT, EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
 from fedgen.exhibits import ReportItem, Text
-from fedgen.fedsyn.exhibits import SECTION, baseline_table, class_table, copying_items, describe_exchange, sample_grid
+from fedgen.fedsyn.exhibits import (
+    SECTION,
+    baseline_table,
+    class_table,
+    copying_items,
+    describe_exchange,
+    membership_items,
+    sample_grid,
+)
 from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
 from fedgen.generative.gan import is_image
 from fedgen.generative.gaussian import gaussian_buffer_names
@@ -267,6 +275,8 @@ class Generative(Method):
             generators = join_generators(parts)
         words = describe_exchange(len(generators.rows), self.training_broadcast(state), context)
         exhibits: list[ReportItem] = [Text("generated-words", "Generated samples", words, section=SECTION)]
+        if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
+            exhibits += membership_items(generators, context)
         seed = self.facts.streams.seed_for("judged")
         if is_image(dataset.input_shape):
             exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))

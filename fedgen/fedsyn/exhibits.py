@@ -18,6 +18,7 @@ from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Generators, gan_of
 from fedgen.judging.faults import CopyCheck, describe_copying
 from fedgen.judging.judge import SampleEvaluator
+from fedgen.judging.membership import audit_generator
 from fedgen.models.model import Model
 
 SECTION = "Generated samples"
@@ -95,7 +96,8 @@ def baseline_table(classifiers: Sequence[str], context: ReportContext) -> Table:
         "Accuracy on real test samples, beside the baselines",
         ("trained on", *map(in_words, classifiers)),
         tuple((row, *(_per_cent(context.metrics.get(each[row])) for each in columns)) for row in columns[0]),
-        caption="The baseline fits one Gaussian per class to the pooled training data, and needs no training.",
+        caption="The baseline fits one Gaussian per class to the pooled training data, and needs no training. Its "
+        "classes share the covariance beyond their first principal axes.",
         section=SECTION,
     )
 
@@ -132,6 +134,14 @@ def copying_items(samples: Tensor, dataset: Dataset) -> list[ReportItem]:
     pixels = pixels_of(pairs, float(pairs.min()), float(pairs.max()))
     title = "The generated samples that are most like copies, above their nearest training samples"
     return [words, table, Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)]
+
+
+def membership_items(generators: Generators, context: ReportContext) -> list[ReportItem]:
+    """State whether the generator's class statistics identify training samples; nothing if it holds none."""
+    audit = audit_generator(generators.constants, context.dataset, context.training)
+    if audit is None:
+        return []
+    return [Text("generated-membership", "Membership audit", audit.summary, section=SECTION)]
 
 
 def _per_cent(value: Tensor | float | None) -> str:

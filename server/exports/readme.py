@@ -85,6 +85,7 @@ def page_of(
             "`card.json` has all of them.\n",
             "## Limits\n",
             f"- {card['notice']}",
+            *([f"- {_text(card['membership']['summary'])}"] if "membership" in card else []),
             f"- {_text(_guarantee(card['privacy']))}",
             *(f"- {_text(line)}" for line in _by_server(card.get("by_server"))),
             *([f"- {limit}"] if metrics else []),

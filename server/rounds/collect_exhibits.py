@@ -36,6 +36,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         names=federation.owners,
         metrics=record.metrics,
         common=federation.common_state,
+        training=federation.real_numbers,
     )
     rule_memory = run_state.rule_memory | flat(run_state.memories.rule)
     attack_memory = run_state.attack_memory | flat(run_state.memories.attack)

@@ -244,6 +244,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         "fedgen": __version__,
         "privacy": privacy or "none",
         "notice": _notice(source, bool(privacy)),
+        **({} if source.membership is None else {"membership": source.membership.to_json()}),
         "classes": list(trained.classes),
         "table": table,
         "label_law": valid_distribution(trained.label_distribution).tolist(),

@@ -23,7 +23,8 @@ from fedgen.contracts.table import RowCondition, TableSchema, Where
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.generative.gan import is_image, range_of
-from fedgen.generative.sampling import LIKE_DATA, Labels, asked_labels, drawn_labels
+from fedgen.generative.sampling import LIKE_DATA, Generators, Labels, asked_labels, drawn_labels
+from fedgen.judging.membership import MembershipAudit, audit_generator
 from fedgen.machine.process import one_thread, process_kept
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Tensors
@@ -258,6 +259,13 @@ class RunGenerators:
         return TrainedGenerator(
             sampler, label_distribution, names, self.origin, shown=shown, schema=schema, notice=notice
         )
+
+    @lazy_property
+    def membership(self) -> MembershipAudit | None:
+        """The audit of the class statistics that the generators hold; None if they hold none."""
+        if not isinstance(self.generators, Generators):
+            return None
+        return audit_generator(self.generators.constants, self.federation.dataset, self.federation.real_numbers)
 
     @property
     def rounds(self) -> int:

@@ -23,6 +23,8 @@ from fedgen.generative.objectives.adc import Adc
 from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
+from fedgen.judging.membership import audit_generator
+from fedgen.server.cli import main
 from fedgen.server.samples import alone
 from fedgen.server.samples.trained import generators_of_run
 
@@ -148,16 +150,34 @@ def test_an_epsilon_is_refused_with_the_networks_to_use(gan, run_in, privacy):
     ids=["servergen", "gossip", "local-generators", "lora"],
 )
 def test_a_run_resumes_and_exports_its_statistics_once(gan, run_in, tmp_path, method, mode, model):
-    whole = run_in(gan(method, mode, model=model), "whole")
+    whole = run_in(gan(method, mode, model=model, tracking={"report": True}), "whole")
     assert whole.state == "completed"
     assert whole.metrics["tstr_knn_accuracy"] > 0.85
     assert "exhibits_failed" not in {event["event"] for event in events(whole)}
     assert fedgen.resume(run_in(gan(method, mode, 1, model), "half").folder, rounds=2).sha256 == whole.sha256
     folder = fedgen.export(whole.folder, tmp_path / "export")
     assert torch.equal(load_file(folder / "generator.safetensors")["axes"], constants(whole)["generator.axes"])
+    membership = fedgen.load_generator(folder).card["membership"]
+    assert membership["verdict"]["outcome"] == "fails"
+    for page in (whole.report, folder / "README.md"):
+        assert f"AUC of {membership['auc']:.2f}" in page.read_text()
     expected = fedgen.sample(whole.folder, 20, "balanced").x
     np.testing.assert_allclose(fedgen.load_generator(folder).sample(20, "balanced").x, expected, atol=1e-5)
     np.testing.assert_allclose(alone.load(folder).sample(20, "balanced")[0], expected, atol=1e-5)
+
+
+@pytest.mark.extra
+def test_every_command_that_describes_a_release_states_the_membership_audit(gan, run_in, tmp_path, capsys):
+    data = {"validation": 0.5, "standardise": True}
+    result = run_in(gan(rounds=0, data=data, model={"output": "linear"}, tracking={"report": True}))
+    run = generators_of_run(result.folder)
+    assert run.membership.auc > 0.75  # validation samples would dilute it, if they counted as members
+    assert run.membership.summary in (result.folder / "exhibits.jsonl").read_text().replace("\\u00b1", "±")
+    assert main(["export", str(result.folder), "--out", str(tmp_path / "export")]) == 0
+    assert run.membership.summary in capsys.readouterr().out
+    assert any(run.membership.summary in remark for remark in fedgen.audit(result.folder).remarks)
+    at_sites = audit_generator(run.generators.constants, run.federation.dataset, torch.zeros(0, dtype=torch.int64))
+    assert at_sites.verdict.untested
 
 
 def test_clients_train_with_the_pooled_statistics(gan):

@@ -107,6 +107,9 @@ def _on_generators(run: RunGenerators, groups: Groups, columns: Sequence[str]) -
         attacks = attack_counts(run, run.generators, groups, columns)
     else:
         attacks = by_samples(run, groups, columns)
+    if run.membership is not None:
+        remark = f"The verdicts cover samples only; an export also has class statistics. {run.membership.summary}"
+        attacks = replace(attacks, remarks=(*attacks.remarks, remark))
     return replace(attacks, copies=copies_among(run.trained, groups))
 
 

@@ -1,0 +1,187 @@
+"""Membership inference against the class means and principal axes that a generator holds.
+
+The axes of a class are combinations of its training samples. The fine detail of a member therefore lies closer to
+their span than that of another sample of the class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from math import sqrt
+
+import torch
+from torch import Tensor
+from torch.nn.functional import normalize
+
+from fedgen.basics.duplicates import fingerprints, is_first
+from fedgen.basics.json_types import Json
+from fedgen.basics.verdict import Verdict
+from fedgen.contracts.dataset import Dataset
+from fedgen.judging.baselines import Neighbours, leading_axes
+from fedgen.judging.roc import WIDEST, estimate_auc, true_positive_rate
+from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.parameters import Tensors
+
+COMPARED, FEWEST = 4000, 40
+"""The most and the fewest test samples that serve as non-members."""
+
+COMMON_AXES = 256
+"""The most principal axes of non-members that the attacker suppresses, to leave the fine detail."""
+
+CLASS_SIGMAS, FEWEST_PER_CLASS = 4.0, 12
+"""The significance threshold for a single class, and the members and non-members with which it can be reached."""
+
+SPANNED = 1e-4
+"""The share of a sample's detail outside the axes below which half precision, rather than membership, decides."""
+
+MOST_COPIES = 0.25
+"""The share of non-members that may be near copies of members before a comparison of the two shows nothing."""
+
+ADVICE = "Every client and every export has these statistics; a lower model.latent reveals less."
+
+
+@dataclass(frozen=True)
+class MembershipAudit:
+    """The verdict on "the class statistics identify no training sample", with the attack's figures if it could run.
+
+    `true_positive_rate` is taken at 1 % false positives, and needs 100 non-members.
+    """
+
+    verdict: Verdict
+    auc: float | None = None
+    true_positive_rate: float | None = None
+
+    @property
+    def summary(self) -> str:
+        """The verdict as the report and the model card state it."""
+        reason = self.verdict.reason
+        if self.verdict.fails:
+            return f"The generator's class statistics identify training samples: {reason}. {ADVICE}"
+        if self.verdict.untested:
+            return f"Whether the generator's class statistics identify training samples could not be tested: {reason}."
+        return f"One attack on the generator's class statistics found no leak, which is no guarantee: {reason}."
+
+    def to_json(self) -> dict[str, Json]:
+        return {**asdict(self), "summary": self.summary}
+
+
+def audit_generator(constants: Tensors, dataset: Dataset, training: Tensor) -> MembershipAudit | None:
+    """Audit a generator by its shared buffers, or return None if they hold no class statistics.
+
+    training int64[s] has the positions in the data set of the samples that participants hold.
+    """
+    if "generator.axes" not in constants:
+        return None
+    if not len(training):
+        return _untested("the training samples stay at the sites; audit a simulation of the experiment")
+    means, axes = (constants[f"generator.{name}"].cpu().float() for name in ("means", "axes"))
+    members, others = (dataset.x[training], dataset.y[training]), (dataset.test_x[:], dataset.test_y)
+    return audit_statistics(means, axes, members, others, dataset.classes)
+
+
+def audit_statistics(
+    means: Tensor, axes: Tensor, members: tuple[Tensor, Tensor], others: tuple[Tensor, Tensor], classes: Sequence[str]
+) -> MembershipAudit:
+    """Attack means[C, d] and axes[C, r, d], to tell the labelled samples `members` from `others`."""
+    if not (means.isfinite().all() and axes.isfinite().all()):
+        return _untested("they are not finite")
+    with own_generator():
+        seed_generator(0)
+        x, y = _distinct(*members)
+        other_x, other_y = (each[:COMPARED] for each in _distinct(*others, without=x))
+        if len(other_y) < FEWEST:
+            return _untested(f"that needs {FEWEST} test samples that are not training samples, and got {len(other_y)}")
+        scores = _scores_by_class(means, axes, x, y, other_x, other_y)
+    if not scores:
+        return _untested("the attack needs test samples outside the span of their class's axes, and no class has any")
+    inside, outside = torch.cat([*scores.values()], 1).double().numpy()
+    auc, caught = estimate_auc(inside, outside), true_positive_rate(inside, outside)
+    found = f"membership inference on {len(inside):,} training and as many test samples has an AUC of {auc.value:.2f}"
+    found += f" ± {auc.margin:.2f} (guessing: 0.50)"
+    if caught is not None:
+        found += f", and finds {100 * caught.share:.0f} % of the training samples at 1 % false positives"
+    exposed = [label for label, pairs in scores.items() if _sigmas(pairs) > CLASS_SIGMAS]
+    untried = [label for label in y.unique().tolist() if label not in scores or len(scores[label].T) < FEWEST_PER_CLASS]
+    if auc.value - auc.margin > 0.5 or (caught is not None and caught.sure):
+        verdict = Verdict("fails", found)
+    elif exposed:
+        verdict = Verdict("fails", f"the class {classes[exposed[0]]!r} is exposed, although over all classes {found}")
+    elif auc.value + auc.margin > 0.5 + WIDEST:
+        verdict = Verdict("untested", f"the samples are too few to rule out an AUC of {0.5 + WIDEST}; {found}")
+    elif auc.value + auc.margin < 0.5:
+        verdict = Verdict("untested", f"test and training samples come from different distributions; {found}")
+    elif untried:
+        verdict = Verdict("untested", f"the class {classes[untried[0]]!r} has too few samples to compare; {found}")
+    elif Neighbours.of(other_x[:200], x).copies() > MOST_COPIES:
+        verdict = Verdict("untested", f"many test samples are near copies of training samples; {found}")
+    else:
+        verdict = Verdict("holds", found)
+    return MembershipAudit(verdict, auc.value, None if caught is None else caught.share)
+
+
+def _untested(reason: str) -> MembershipAudit:
+    return MembershipAudit(Verdict("untested", reason))
+
+
+def _distinct(x: Tensor, y: Tensor, without: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """Return the distinct samples that are not in `without`, as shuffled rows x[s, d] and y[s] on the host."""
+    x = x.flatten(1).cpu().float()
+    keys = fingerprints(x)
+    kept = is_first(keys) if without is None else is_first(keys) & ~torch.isin(keys, fingerprints(without))
+    places = kept.nonzero()[torch.randperm(int(kept.sum())), 0]
+    return x[places], y.cpu()[places]
+
+
+def _scores_by_class(
+    means: Tensor, axes: Tensor, x: Tensor, y: Tensor, other_x: Tensor, other_y: Tensor
+) -> dict[int, Tensor]:
+    """Return {class: scores[2, n]} of n members and n non-members. A higher score suggests membership.
+
+    Each half of the non-members is scored with the common axes of the other half. Scores are standardised within a
+    class, in which both groups are equally large, so that the class itself says nothing about membership.
+    """
+    scores: dict[int, list[Tensor]] = {}
+    for half in (0, 1):
+        detail = FineDetail.of(other_x[1 - half :: 2])
+        for label in other_y[half::2].unique().tolist():
+            groups = x[half::2][y[half::2] == label], other_x[half::2][other_y[half::2] == label]
+            if not (count := min(map(len, groups))):
+                continue
+            centred = torch.stack([group[:count] for group in groups]) - means[label]
+            outside = _share_outside(detail(centred), detail(axes[label]))
+            if SPANNED < outside[1].median() < 1:
+                score = -outside.clamp_min(SPANNED).log()
+                scores.setdefault(label, []).append((score - score.mean()) / score.std().clamp_min(1e-6))
+    return {label: torch.cat(halves, 1) for label, halves in sorted(scores.items())}
+
+
+@dataclass(frozen=True, eq=False)
+class FineDetail:
+    """Suppresses coarse structure: it scales the components along axes[r, d] by gains[r], their inverse variances."""
+
+    axes: Tensor
+    gains: Tensor
+
+    @classmethod
+    def of(cls, x: Tensor) -> FineDetail:
+        """Fit the map to x[s, d]. The gain of the last axis is 1, like that of all other directions."""
+        deviations, axes = leading_axes(x - x.mean(0), min(COMMON_AXES, len(x) // 4, x.shape[1] // 4))
+        kept = deviations > 0.01 * deviations[:1]
+        return cls(axes[kept], (deviations[kept][-1:] / deviations[kept]).square())
+
+    def __call__(self, x: Tensor) -> Tensor:
+        return x - (x @ self.axes.mT * (1 - self.gains)) @ self.axes
+
+
+def _share_outside(x: Tensor, axes: Tensor) -> Tensor:
+    """Return the share [...] of the squared norm of x[..., d] outside the span of axes[r, d], which may have zeros."""
+    _, values, basis = torch.linalg.svd(axes, full_matrices=False)
+    inside: Tensor = normalize(x, dim=-1) @ basis[values > 1e-5 * values[0]].mT
+    return 1 - inside.square().sum(-1)
+
+
+def _sigmas(scores: Tensor) -> float:
+    """Return the z-score of the Mann-Whitney test that the members in scores[2, n] rank above the non-members."""
+    count = scores.shape[1]
+    return (estimate_auc(*scores.double().numpy()).value - 0.5) / sqrt((2 * count + 1) / (12 * count**2))
