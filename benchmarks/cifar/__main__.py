@@ -2,18 +2,26 @@
 
 python -m benchmarks.cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: gossip, ggeur (needs the extra "hub"), fedsyn, hour (writes docs/images/fedsyn-cifar.png), synthetic.
+Parts: gossip, ggeur (needs the extra "hub"), fedsyn, membership, hour (writes docs/images/fedsyn-cifar.png), synthetic.
+The generators and their figures are kept in runs/cifar; empty it when the code has changed.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 """
 
 from __future__ import annotations
 
-from benchmarks.cifar.gans import fedsyn, fedsyn_hour
+from benchmarks.cifar.gans import fedsyn, fedsyn_hour, membership
 from benchmarks.cifar.methods import ggeur, gossip
 from benchmarks.cifar.synthetic import synthetic
 from benchmarks.harness import run_benchmark
 
-PARTS = {"gossip": gossip, "ggeur": ggeur, "fedsyn": fedsyn, "hour": fedsyn_hour, "synthetic": synthetic}
+PARTS = {
+    "gossip": gossip,
+    "ggeur": ggeur,
+    "fedsyn": fedsyn,
+    "membership": membership,
+    "hour": fedsyn_hour,
+    "synthetic": synthetic,
+}
 
 if __name__ == "__main__":
     run_benchmark("cifar", ("torch", "numpy"), PARTS, PARTS, seeds=3)

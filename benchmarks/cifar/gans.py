@@ -16,6 +16,7 @@ from benchmarks.harness import ROOT, spread, table
 from benchmarks.kept_runs import kept_run
 from fedgen import Result, load_experiment, sample
 from fedgen.judging.baselines import sample_gaussians
+from fedgen.server.samples.trained import generators_of_run
 
 Changes = Mapping[str, object]
 
@@ -58,6 +59,28 @@ def fedsyn_hour(seeds: list[int], tiny: bool) -> str:
     if not tiny:
         save_grid(generator(LONG, seeds[0], tiny, whole=True), ROOT / "docs/images/fedsyn-cifar.png")
     return table(("trained on", *COLUMNS), rows)
+
+
+def membership(seeds: list[int], tiny: bool) -> str:
+    """The membership audit of the class statistics, after the setup exchange of examples/fedsyn-cifar.toml."""
+    rows = []
+    for whole, axes in ((False, 128), (False, 32), (False, 8), (True, 128), (True, 32)):
+        audits = [audit_figures(axes, seed, tiny, whole) for seed in seeds]
+        aucs, found = ([each[name] for each in audits] for name in ("AUC", "found"))
+        rows.append(("50,000" if whole else "10,000", axes, spread(aucs, 2), spread(found)))
+    return table(("training images", "axes per class", "AUC", "found at 1 % false positives, %"), rows)
+
+
+def audit_figures(axes: int, seed: int, tiny: bool, whole: bool) -> Figures:
+    """Pool this many axes per class, and attack them."""
+
+    def measure() -> Figures:
+        result = generator({"model.latent": axes, "federation.rounds": 0}, seed, tiny, whole)
+        audit = generators_of_run(result.folder).membership
+        assert audit is not None
+        return {"AUC": audit.auc or 0, "found": 100 * (audit.true_positive_rate or 0)}
+
+    return kept_figures(tiny, ("audit", axes, seed, whole), measure)
 
 
 def _row(name: str, by_seed: Sequence[Figures]) -> list[str]:

@@ -76,7 +76,8 @@ def test_tiny_preset_of_cifar_prints_its_tables() -> None:
             "variance correction",
             "GGEUR, fedgen's defaults",
             "two classes each |",
-            "ResNet-8 on samples",
+            "CNN | ResNet-8",
+            "axes per class | AUC",
             "FedProx",
         ),
     )
