@@ -26,7 +26,7 @@ class Variant:
 
 
 UNCORRECTED, MEAN = {"aggregation.wrappers": []}, {"aggregation.rule": "mean"}
-SHORT = {"experiment.name": "gradients", "data.synthetic": {}, "data.dataset.images": 1600, **UNCORRECTED}
+SHORT = {"experiment.name": "gradients", "data.synthetic": {}, **UNCORRECTED}
 SHORT |= {"federation.rounds": 16, "federation.evaluate_every": 1}
 LAST_LAYER = {**SHORT, "model.trained": "head"}
 VARIANTS = {

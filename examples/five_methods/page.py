@@ -1,101 +1,106 @@
-"""Writes the page of the example: the generator's samples, accuracy against bytes, and the table of variants."""
+"""Writes the page of the example: each stage beside its baseline and with its warnings, and the table of variants."""
 
-from html import escape
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, stdev
 
 import numpy as np
-from domains import Domain
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter
-from stages import Stages
+from figures import draw_figure, image_strip, rule_weights, sent, settings_of
+from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from fedgen import Result, load_experiment, sample
-from fedgen.data.dataset import Dataset
-from fedgen.files.folders import data_folder
+from fedgen import Result, sample
+from fedgen.basics.amounts import human_bytes
+from fedgen.exhibits import Text
+from fedgen.federation.samples import load_dataset
+from fedgen.server.report.header import STATE_WORDS, state_words
+from fedgen.server.report.run_record import RunFolder
+from fedgen.server.words import upper_first
 
-HEADS = ("variant", "after stage 2, %", "shifted domain, %", "after stage 3, %", "sent per peer in stage 3, kB")
+MOST_CLASSES, REAL, GENERATED = 20, 3, 9
+"""The size of the table of samples."""
+
+VERDICTS = "generated-copying", "generated-membership"
+"""The items of the generator's report that say what it reveals."""
 
 Variants = dict[str, list[tuple[Result, Result]]]
 """The classifier and the adapted model of each seed, by variant."""
 
 
-def sent(result: Result) -> np.ndarray:
-    """Return the bytes that a peer has sent by the end of each record, on average."""
-    peers = load_experiment(result.folder / "resolved.toml").data.clients
-    return np.cumsum([record.bytes.up for record in result.records]) / peers
+@dataclass(frozen=True)
+class Runs:
+    """The three stages, and the `baseline` of the classifier, which has no generated samples."""
+
+    generator: Result
+    classifier: Result
+    baseline: Result
+    adapted: Result
 
 
-def accuracy(result: Result) -> float:
-    return 100 * (result.metrics["accuracy"] or 0)
+def per_cent(share: float | None) -> str:
+    return "not measured" if share is None else f"{100 * share:.1f} %"
 
 
-def accuracy_on(data: Dataset, classifier: Result) -> float:
-    """Return a classifier's accuracy in % on the test images of a domain."""
-    predicted = classifier.predict(data.test_x.numpy()).probabilities.argmax(1)
-    return 100 * float((predicted == data.test_y.numpy()).mean())
+def sample_rows(generator: Result) -> list[tuple[str, str, str]]:
+    """Return the name of each class, with a strip of real and one of generated images."""
+    data = load_dataset(settings_of(generator)).dataset
+    rows = []
+    for label, name in enumerate(data.classes[:MOST_CLASSES]):
+        real = data.x[(data.y == label).nonzero().flatten()[:REAL]]
+        real = real if data.scaling is None else data.scaling.restored(real)
+        generated = sample(generator, GENERATED, name, seed=label).x
+        rows.append((name, image_strip(real.numpy()) if len(real) else "", image_strip(generated)))
+    return rows
 
 
-def draw_samples(axes: Axes, generator: Result) -> None:
-    labels = np.arange(10).repeat(10)
-    images = sample(generator, len(labels), labels, seed=0).x.reshape(10, 10, -1)
-    side = round(images.shape[2] ** 0.5)
-    axes.imshow(images.reshape(10, 10, side, side).swapaxes(1, 2).reshape(10 * side, -1), "gray_r", vmin=0, vmax=1)
-    axes.set_axis_off()
-    axes.set_title(f"1. Generator ({EngFormatter('B', 0)(sent(generator)[-1])} per peer)")
+def warnings_of(result: Result) -> list[str]:
+    """Return what a stage's report says about its state, its notes, and what its generator reveals."""
+    run = RunFolder.read(result.folder)
+    state = state_words(run)
+    found = [] if state == STATE_WORDS["completed"].format(member=run.members[:-1]) else [state]
+    found.append(upper_first(result.message))
+    found += [upper_first(event["reason"]) for event in run.events if event["event"] == "note"]
+    items = [shown.exhibit for shown in run.exhibits if shown.exhibit.name in VERDICTS]
+    found += [f"{item.title}: {item.text}" for item in items if isinstance(item, Text)]
+    return list(dict.fromkeys(filter(None, [*found, *run.notices])))
 
 
-def draw_curve(axes: Axes, result: Result, start: float | None = None) -> None:
-    evaluated = [record.evaluated for record in result.records]
-    x, y = sent(result)[evaluated], 100 * result.history["accuracy"][evaluated]
-    axes.plot(*((x, y) if start is None else ([0, *x], [start, *y])), marker=".")
-    axes.set(xlabel="sent per peer", ylabel="test accuracy of the honest peers, %")
-    axes.xaxis.set_major_formatter(EngFormatter("B"))
-    axes.locator_params("x", nbins=5)
-    axes.grid(alpha=0.3)
+def summary_of(result: Result) -> dict[str, object]:
+    """Return what the page shows of every stage."""
+    weights = [rule_weights(result, group)[1] for group in ("honest", "byzantine")]
+    return {
+        "rule": settings_of(result).aggregation.rule.name,
+        "weights": [f"{np.mean(each):.2f}" for each in weights if each],
+        "sent": human_bytes(sent(result)[-1]),
+        "warnings": warnings_of(result),
+        "report": result.report and f"{result.folder.name}/{result.report.name}",
+    }
 
 
-def table(variants: Variants, shifted: Dataset) -> str:
-    rows = ["".join(f"<th>{head}</th>" for head in HEADS)]
+def variant_rows(variants: Variants) -> list[list[str]]:
+    rows = []
     for title, runs in variants.items():
-        by_seed = [(accuracy(first), accuracy_on(shifted, first), accuracy(last)) for first, last in runs]
-        cells = [f"{mean(values):.1f} ± {stdev(values):.1f}" for values in zip(*by_seed, strict=True)]
-        cells.append(f"{mean(sent(last)[-1] for _, last in runs) / 1000:,.0f}")
-        rows.append("".join(f"<td>{cell}</td>" for cell in (escape(title), *cells)))
-    caption = "<caption>Test accuracy: mean and standard deviation of three seeds</caption>"
-    return "\n".join(["<table>", caption, *(f"<tr>{row}</tr>" for row in rows), "</table>"])
+        by_seed = [(first.metrics, last.initial_metrics, last.metrics) for first, last in runs]
+        columns = [[100 * (each["accuracy"] or 0) for each in column] for column in zip(*by_seed, strict=True)]
+        cells = [f"{mean(values):.1f} ± {stdev(values):.1f}" for values in columns]
+        rows.append([title, *cells, f"{mean(sent(last)[-1] for _, last in runs) / 1000:,.0f}"])
+    return rows
 
 
-def write_page(stages: Stages, generator: Result, classifier: Result, adapted: Result, variants: Variants) -> Path:
-    """Write figure.png and index.html, and return the page's path."""
-    shifted = Domain(domain=stages.domains[1]).load(data_folder(stages.changes.get("runtime.data_dir")))
-    before = accuracy_on(shifted, classifier)
-    figure = Figure((11, 3.6), layout="constrained")
-    left, middle, right = figure.subplots(1, 3, width_ratios=(4, 5, 5))
-    draw_samples(left, generator)
-    draw_curve(middle, classifier)
-    draw_curve(right, adapted, before)
-    middle.set_title(f"2. Classifier ({stages.domains[0]})")
-    right.set_title(f"3. Adaptation with SPSA ({stages.domains[1]})")
-    figure.savefig(stages.out / "figure.png", dpi=100)
-
-    reports = [each for each in (generator, classifier, adapted) if each.report]
-    links = ", ".join(f'<a href="{each.folder.name}/report.html">{each.folder.name}</a>' for each in reports)
-    page = stages.out / "index.html"
-    page.write_text(
-        f"""<!doctype html>
-<html lang="en"><meta charset="utf-8"><title>Five methods, one system</title>
-<style>body {{ font-family: sans-serif; max-width: 70em; margin: auto }} td, th {{ padding: 0.2em 0.8em }}</style>
-<h1>Five methods, one system</h1>
-<p>Peers with skewed labels, some of them Byzantine, trained a generator and a classifier without a server. The
-classifier reaches {accuracy(classifier):.1f} % on its own domain, and {before:.1f} % on the shifted one. After
-adaptation with one byte per direction, it reaches {accuracy(adapted):.1f} % there.</p>
-<img src="figure.png" width="100%" alt="Unselected samples by class, and the accuracy of stages 2 and 3 against bytes">
-{table(variants, shifted) if variants else ""}
-<p>{f"Reports: {links}" if links else ""}</p>
-</html>
-""",
-        encoding="utf-8",
+def write_page(out: Path, runs: Runs, variants: Variants, changes: Sequence[str]) -> Path:
+    """Write figure.png and index.html, and return the page's path. `changes` are the values of --set."""
+    draw_figure(out / "figure.png", runs.generator, runs.classifier, runs.baseline, runs.adapted)
+    templates = Environment(loader=FileSystemLoader(Path(__file__).parent), autoescape=True, undefined=StrictUndefined)
+    templates.filters["per_cent"] = per_cent
+    text = templates.get_template("page.html.jinja").render(
+        runs=runs,
+        settings=settings_of(runs.classifier),
+        changes=changes,
+        stages=[summary_of(each) for each in (runs.generator, runs.classifier, runs.adapted)],
+        samples=sample_rows(runs.generator),
+        most_classes=MOST_CLASSES,
+        variants=variant_rows(variants),
     )
+    page = out / "index.html"
+    page.write_text(text, encoding="utf-8")
     return page

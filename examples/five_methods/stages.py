@@ -1,11 +1,16 @@
-"""Runs the three stages, each from the result of the one before."""
+"""Checks and runs the three stages, each from the result of the one before."""
 
+import hashlib
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import fedgen
+from fedgen.data.dataset import Dataset, sample_hashes
+from fedgen.federation.samples import load_dataset
+from fedgen.server.run.loops import check_federation
+from fedgen.server.screen.run_view import view_for
 
 HERE = Path(__file__).resolve().parent
 GENERATOR, CLASSIFIER, ADAPTATION = (HERE / f"{name}.toml" for name in ("1-generator", "2-classifier", "3-adaptation"))
@@ -16,29 +21,82 @@ Changes = dict[str, Any]
 
 @dataclass(frozen=True)
 class Stages:
-    """The stages' runs below `out`. `domains` are those before and after the shift, and `changes` apply to all."""
+    """The stages' runs below `out`.
+
+    Attributes:
+        domains: The changes to `data.dataset` before the shift, and after it.
+        changes: The user's changes to every stage, which take precedence over `domains`.
+    """
 
     out: Path
-    domains: tuple[str, str]
+    domains: tuple[Changes, Changes]
     changes: Changes
 
+    def check(self) -> None:
+        """Raise SettingError if a stage could not begin, or if the data of the two domains do not fit together."""
+        before, after = self.domains
+        datasets = []
+        for file, domain in ((GENERATOR, before), (CLASSIFIER, before), (ADAPTATION, after)):
+            experiment = self._load(file, domain, {"data.synthetic": {}, "model.weights": None})
+            try:
+                datasets.append(check_federation(experiment, begins=True).dataset)
+            except fedgen.SettingError as error:
+                raise fedgen.SettingError(f"{file.name}: {error}") from error
+        check_shift(datasets[0], datasets[-1])
+
     def generator(self, changes: Changes) -> fedgen.Result:
-        return self.run(GENERATOR, {"data.dataset.domain": self.domains[0], **changes})
+        return self._run(self._load(GENERATOR, self.domains[0], changes))
 
     def classifier(self, generator: fedgen.Result | None, changes: Changes) -> fedgen.Result:
-        source = {"data.synthetic.generator": str(generator.folder)} if generator else {"data.synthetic": {}}
-        return self.run(CLASSIFIER, {"data.dataset.domain": self.domains[0], **source, **changes})
+        if generator is None:
+            return self._run(self._load(CLASSIFIER, self.domains[0], {"data.synthetic": {}, **changes}))
+        start = {**self.domains[0], "data.synthetic.generator": str(generator.folder)}
+        return self._run(self._load(CLASSIFIER, start, changes))
 
     def adaptation(self, classifier: fedgen.Result, changes: Changes, file: Path = ADAPTATION) -> fedgen.Result:
-        start = {"data.dataset.domain": self.domains[1], "model.weights": str(classifier.folder)}
-        return self.run(file, start | changes)
+        """Run stage 3, or another `file` on its data."""
+        start = {**self.domains[1], "model.weights": str(classifier.folder)}
+        if file != ADAPTATION:
+            dataset = self._load(ADAPTATION, self.domains[1], {}).data.dataset
+            start |= {f"data.dataset.{key}": value for key, value in dataset.model_dump().items()}
+        return self._run(self._load(file, start, changes))
 
-    def run(self, file: Path, changes: Changes) -> fedgen.Result:
-        """Run a stage in a folder that is named after its settings. An earlier run there is reused, or resumed."""
-        experiment = fedgen.load_experiment(file, self.changes | changes)
-        folder = self.out / f"{experiment.experiment.name}-{experiment.identity[:8]}-{experiment.federation.rounds}"
-        if not folder.exists():
-            print(f"running {folder}", file=sys.stderr)
-            return fedgen.run(experiment, folder, search_path=[str(HERE)])
-        result = fedgen.Result.open(folder)
-        return result if result.state in ("completed", "degraded") else fedgen.resume(folder)
+    def _load(self, file: Path, inputs: Changes, changes: Changes) -> fedgen.Experiment:
+        return fedgen.load_experiment(file, merge_changes(inputs, self.changes, changes))
+
+    def _run(self, experiment: fedgen.Experiment) -> fedgen.Result:
+        """Run a stage in a folder that is named after its settings and data. An earlier run is reused, or resumed."""
+        data = load_dataset(experiment).dataset
+        contents = (sample_hashes(data.x), sample_hashes(data.test_x), data.y.numpy(), data.test_y.numpy())
+        digest = hashlib.sha256(b"".join([experiment.identity.encode(), *(each.tobytes() for each in contents)]))
+        folder = self.out / f"{experiment.experiment.name}-{digest.hexdigest()[:8]}-{experiment.federation.rounds}"
+        if folder.exists() and (result := fedgen.Result.open(folder)).state in ("completed", "degraded"):
+            return result
+        with view_for(sys.stderr) as view:
+            if folder.exists():
+                return fedgen.resume(folder, observers=[view])
+            return fedgen.run(experiment, folder, observers=[view], search_path=[str(HERE)])
+
+
+def merge_changes(*layers: Changes) -> Changes:
+    """Merge changes by dotted key. A later one replaces the earlier ones of its key, and of the keys below it."""
+    merged: Changes = {}
+    for layer in layers:
+        below = tuple(f"{key}." for key in layer)
+        merged = {key: value for key, value in merged.items() if not key.startswith(below)} | layer
+    return merged
+
+
+def check_shift(before: Dataset, after: Dataset) -> None:
+    """Raise SettingError unless one classifier can serve both domains."""
+    if len(before.classes) < 2:
+        raise fedgen.SettingError(f"{before.name} has only one class; a classifier needs a folder for each of several")
+    for one, other in ((before, after), (after, before)):
+        if missing := [name for name in one.classes if name not in other.classes]:
+            raise fedgen.SettingError(
+                f"both domains need the same classes, but {other.name} lacks {', '.join(map(repr, missing[:5]))}"
+                f"{' and others' * (len(missing) > 5)}; add or rename its class folders"
+            )
+    if before.input_shape != after.input_shape:
+        shapes = " and ".join(str(list(each.input_shape)) for each in (before, after))
+        raise fedgen.SettingError(f"both domains need images of one shape, and have {shapes}")

@@ -4,11 +4,14 @@ import importlib
 import os
 import subprocess
 import sys
+from html import escape, unescape
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from heads import ray_head
 from paths import ROOT
+from PIL import Image
 
 import fedgen
 
@@ -42,7 +45,7 @@ def test_a_ray_cluster_gives_the_same_hashes_and_a_page(tmp_path):
         assert run_script(tmp_path / "cluster", "--address", address) == alone
     out = tmp_path / "cluster/runs/five-methods"
     folders = [file.parent for file in out.glob("*/result.json")]
-    assert sorted(fedgen.Result.open(folder).sha256 for folder in folders) == sorted(alone)
+    assert {fedgen.Result.open(folder).sha256 for folder in folders if "baseline" not in folder.name} == set(alone)
     assert all(address in (folder / "resolved.toml").read_text() for folder in folders)
     assert 'src="figure.png"' in (out / "index.html").read_text()
     assert (out / "figure.png").read_bytes().startswith(b"\x89PNG")
@@ -64,7 +67,7 @@ def test_a_variant_is_tuned_on_validation_data_and_gets_a_row(example, tmp_path,
     leave_out = example("leave_out")
     monkeypatch.setattr(leave_out, "SEEDS", (0, 1))
     monkeypatch.setattr(leave_out, "FACTORS", (1e-6, 1))
-    stages = example("stages").Stages(tmp_path, ("upright", "slanted"), {**SHORT, "runtime.backend": "serial"})
+    stages = example("stages").Stages(tmp_path, ({}, {}), {**SHORT, "runtime.backend": "serial"})
     runs = leave_out.run_variant(stages, leave_out.VARIANTS["without FedSyn: GGEUR's Gaussians"])
 
     classifiers = {folder: fedgen.load_experiment(folder / "resolved.toml") for folder in tmp_path.glob("classifier-*")}
@@ -73,9 +76,9 @@ def test_a_variant_is_tuned_on_validation_data_and_gets_a_row(example, tmp_path,
     assert runs[0][0].metrics["validation_accuracy"] == max(each.metrics["validation_accuracy"] for each in tried)
     assert len({classifiers[classifier.folder].training.optimizer.params["lr"] for classifier, _ in runs}) == 1
 
-    shifted = example("domains").Domain(domain="slanted").load(tmp_path)
     mean = 50 * sum(adapted.metrics["accuracy"] for _, adapted in runs)
-    assert f"<td>{mean:.1f} ± " in example("page").table({"a row": runs}, shifted)
+    ((title, _, _, after, _),) = example("page").variant_rows({"a row": runs})
+    assert (title, after.split()[0]) == ("a row", f"{mean:.1f}")
 
 
 def test_tuning_chooses_by_validation_accuracy(example):
@@ -89,17 +92,82 @@ def test_tuning_chooses_by_validation_accuracy(example):
 
 
 @pytest.mark.extra
-def test_the_page_has_the_accuracy_and_the_bytes_of_a_run(example, tmp_path):
-    stages, page = example("stages"), example("page")
-    changes = {**SHORT, "data.clients": 10, "runtime.backend": "serial"}
-    runs = stages.Stages(tmp_path, ("upright", "slanted"), changes)
+def test_another_file_adapts_on_the_data_of_stage_3_and_its_bytes_are_counted(example, tmp_path):
+    stages = example("stages")
+    runs = stages.Stages(tmp_path, ({}, {}), {**SHORT, "data.clients": 10, "runtime.backend": "serial"})
     classifier = runs.classifier(None, {})
     parameters = 8 * (9 + 1) + 16 * (8 * 9 + 1) + 64 * (16 * 4 + 1) + 10 * (64 + 1)
-    assert page.sent(classifier).tolist() == [rounds * 8 * 4 * parameters for rounds in (1, 2)]  # 8 neighbours
+    assert example("figures").sent(classifier).tolist() == [n * 8 * 4 * parameters for n in (1, 2)]  # 8 neighbours
 
-    adapted = runs.adaptation(classifier, {})  # all peers end with the model that the page evaluates
-    shifted = example("domains").Domain(domain="slanted").load(tmp_path)
-    assert page.accuracy_on(shifted, adapted) == pytest.approx(page.accuracy(adapted))
+    adapted = runs.adaptation(classifier, {"data.synthetic": {}}, stages.CLASSIFIER)
+    dataset = example("figures").settings_of(adapted).data.dataset
+    assert dataset.params == {"domain": "slanted", "images": 1600}
+
+
+def write_images(folder, classes, mode="RGB", size=(8, 8), count=120):
+    """Write noisy images whose brightness gives their class."""
+    random = np.random.default_rng(len(mode))
+    for label, name in enumerate(classes):
+        (folder / name).mkdir(parents=True)
+        for number in range(count):
+            pixels = random.integers(0, 100, (*size, 3), np.uint8) + np.uint8(60 * label)
+            Image.fromarray(pixels).convert(mode).save(folder / name / f"{number}.png")
+    return folder
+
+
+@pytest.mark.slow
+def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights_and_warnings(example, tmp_path):
+    classes = "<b>cat", "dog $x$", "Käfer"
+    folders = write_images(tmp_path / "day", classes), write_images(tmp_path / "night", classes, "L", (9, 12))
+    run_script(tmp_path, "--images", "day", "--shifted", "night", "--set", "runtime.backend=serial")
+    out = tmp_path / "runs/five-methods"
+    results = {
+        file.parent.name.rsplit("-", 2)[0]: fedgen.Result.open(file.parent) for file in out.glob("*/result.json")
+    }
+    page = (out / "index.html").read_text("utf-8")
+    rows = {
+        "generated samples": results["generator"].metrics["tstr_knn_accuracy"],
+        "baseline: own samples only": results["classifier-baseline"].metrics["accuracy"],
+        "baseline: the classifier of stage 2": results["adaptation"].initial_metrics["accuracy"],
+        "after adaptation": results["adaptation"].metrics["accuracy"],
+    }
+    assert all(f"<td>{name}</td><td>{100 * value:.1f} %" in page for name, value in rows.items())
+    assert all(f"<td>{escape(name)}</td>" in page for name in classes)
+    assert page.count("data:image/png") == 2 * len(classes)
+    honest = np.mean([record.aggregation["honest"] for record in results["classifier"].records])
+    assert f"mean weight of {honest:.2f}" in page
+    assert all(each.message[1:] in unescape(page) for each in results.values())
+
+    stages = example("stages").Stages(out, example("domains").own_domains(*folders), SHORT)
+    assert stages.adaptation(results["classifier"], {}).folder == results["adaptation"].folder
+    Image.new("L", (12, 9)).save(folders[1] / "Käfer" / "0.png")
+    assert stages.adaptation(results["classifier"], {}).folder != results["adaptation"].folder
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("classes", "shifted_classes", "count", "message"),
+    [
+        ("ab", "ac", 120, "night lacks 'b'"),
+        ("a", "a", 240, "only one class"),
+        ("ab", "ab", 9, "3-adaptation.toml: data.clients = 16 .* 'night'"),
+        ("ab", "", 0, "night is no folder"),
+    ],
+)
+def test_folders_that_cannot_work_are_refused_before_training(
+    example, tmp_path, classes, shifted_classes, count, message
+):
+    folders = write_images(tmp_path / "day", classes, count=240 // len(classes)), tmp_path / "night"
+    write_images(folders[1], shifted_classes, count=count)
+    with pytest.raises(fedgen.SettingError, match=message):
+        example("stages").Stages(tmp_path / "out", example("domains").own_domains(*folders), {}).check()
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_later_change_replaces_the_keys_below_it(example):
+    inputs = {"data.dataset.domain": "mnist", "data.datasets": 1, "model.weights": "a"}
+    merged = example("stages").merge_changes(inputs, {"data.dataset": "digits"}, {"model.weights": "b"})
+    assert merged == {"data.datasets": 1, "data.dataset": "digits", "model.weights": "b"}
 
 
 def test_the_built_in_domains_have_all_classes_and_share_no_training_image(example, tmp_path, monkeypatch):
