@@ -161,7 +161,7 @@ _ARGUMENTS = {
 
 OLD = (
     *(OldName("function", f"fedgen.{home}", *pair) for home, names in _RENAMED.items() for pair in names.items()),
-    OldName("function", "fedgen", "judge", "evaluate_samples"),
+    OldName("attribute", "fedgen", "judge", "evaluate_samples"),
     OldName("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
     OldName("function", _OPTIMIZERS, "opened", "initial_server_state"),
     OldName("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),

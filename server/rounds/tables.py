@@ -64,7 +64,7 @@ class LocalTables:
         return LocalRows(table if whole else select_rows(table, peers), self.components.slice_width)
 
     def table(self, updates: Rows, peers: Tensor) -> Tensor:
-        """The inverse of `updates`: [n, d] of peers[n]."""
+        """The inverse of `rows`: [n, d] of peers[n]."""
         return updates.collect()
 
     def put(self, updates: Rows, places: Tensor, table: Tensor) -> Rows:

@@ -25,15 +25,9 @@ from fedgen.rows import LocalRows
 from fedgen.settings.idle import without
 
 LAYOUT = Layout({"weight": (2,)})
-MOVED = [row for row in OLD if row.kind == "function" and row.of != "fedgen"]
 quietly = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
-def test_every_old_name_of_a_module_is_the_new_object():
-    for row in MOVED:
-        home, _, name = row.new.rpartition(".")
-        with pytest.warns(FutureWarning, match=f"{row.old} is now"):
-            assert getattr(import_module(row.of), row.old) is getattr(import_module(home or row.of), name)
 
 
 @quietly

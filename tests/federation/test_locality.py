@@ -65,7 +65,7 @@ def experiment(training: dict[str, Any], mode: str) -> Experiment:
             tracking={"report": False},
         )
     model: dict[str, Any] = {"name": "mlp", "hidden": [8], "norm": "layer"}
-    if declared.alternating:
+    if declared.traits.alternating:
         model = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
     elif "wrappers" in training:
         model = {"name": "logistic"}

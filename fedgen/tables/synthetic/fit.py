@@ -96,7 +96,7 @@ class MixtureTask:
         """Add noisy rank products, combined with their estimate from the counts of `Pairs.matrices`."""
         cut = torch.eye(len(self.between)) if self.cut is None else self.cut
         tensors = (each.double().numpy() for each in (self.of_parts, cut, self.columns, self.rows))
-        return replace(self, products=products.certain(counts, self.deviation, *tensors))
+        return replace(self, products=products.denoise(counts, self.deviation, *tensors))
 
     def start(self, kinds: int, seed: int) -> tuple[Tensor, Tensor]:
         """Return the initial (logits, shares): random components that are the same in all groups."""

@@ -47,6 +47,7 @@ PREFIX = "marginals."
 """The prefix of this method's tensors in a state."""
 
 MIXTURE = ("weights", "laws")
+"""The names under which checkpoints store the weights and the distributions of the mixture."""
 SCHEMA, EDITION = "schema", "edition"
 """Further state tensors besides the sketch. The edition decides how the budget is divided and bins are made."""
 
@@ -288,12 +289,13 @@ class Marginals(Method):
         with one_thread():
             mixture = counting.mixture(sketch, counts, FitSettings(kinds), seed)
         rows = mixture.weights.sum(1).to(state["model"]).expand(*state["model"].shape[:-1], -1).contiguous()
-        return {**state, "model": rows, **_with_prefix(vars(mixture))}
+        stored = dict(zip(MIXTURE, (mixture.weights, mixture.distributions), strict=True))
+        return {**state, "model": rows, **_with_prefix(stored)}
 
     # Evaluation.
 
     def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        """Return no metrics, as a generator is evaluated by its rows in `evaluator`."""
+        """Return no metrics, as a generator is evaluated by its rows in `state_evaluator`."""
         return {}
 
     def state_evaluator(self) -> Evaluator:

@@ -39,10 +39,14 @@ class Products:
     sums: Tensor
     variance: Tensor
 
-    def certain(
+    def denoise(
         self, counts: Numbers, deviation: float, of_parts: Numbers, cut: Numbers, columns: Numbers, rows: Numbers
     ) -> Products:
-        """Average the sums with their estimate from `Pairs.matrices`, and denoise them. See `MixtureTask`."""
+        """Average the noisy sums with their estimate from the pair counts, and shrink them towards independence.
+
+        `counts` are the noisy pair counts (`Pairs.matrices`), and `deviation` is the standard deviation of their noise.
+        The other arguments are the fields of `MixtureTask` with the same names.
+        """
         scores, sums, variance = (each.double().numpy() for each in (self.scores, self.sums, self.variance))
         own = columns @ columns.T @ np.abs(scores) > 0
         means = of_parts @ scores / (of_parts @ own).clip(TINY)
@@ -51,8 +55,8 @@ class Products:
         weight = variance / (variance + uncertain)
         related = (weight * guessed + (1 - weight) * (sums - unrelated)) * (1 - np.eye(len(variance)))
         variance = weight * uncertain
-        certain = unrelated + _without_noise(related, variance, rows)
-        return replace(self, sums=torch.from_numpy(certain).float(), variance=torch.from_numpy(variance).float())
+        denoised = unrelated + _without_noise(related, variance, rows)
+        return replace(self, sums=torch.from_numpy(denoised).float(), variance=torch.from_numpy(variance).float())
 
     def pull(self, distributions: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
         """Return half the gradient [groups, K, D] of the rank loss with respect to distributions[groups, K, D].

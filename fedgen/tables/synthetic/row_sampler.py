@@ -85,7 +85,7 @@ class RowGenerator(GeneratorState):
         """Return the generator with these wider bins."""
         columns = zip(self._distributions, self.bins, bins, strict=True)
         wider = [
-            label_distribution @ torch.eye(own.size)[part.within(own)] for label_distribution, part, own in columns
+            each @ torch.eye(own.size)[part.within(own)] for each, part, own in columns
         ]
         return replace(self, bins=bins, mixture=replace(self.mixture, distributions=torch.cat(wider, 2)))
 
@@ -95,7 +95,7 @@ class RowGenerator(GeneratorState):
     @lazy_property
     def ready(self) -> RowSampler:
         weights = self.mixture.weights.double().numpy()
-        distributions = [label_distribution.double().numpy() for label_distribution in self._distributions]
+        distributions = [each.double().numpy() for each in self._distributions]
         drawer = Drawer(self.grids, self.bins, weights, distributions, self.features, self.even)
         return RowSampler(drawer, self.schema)
 
@@ -166,7 +166,7 @@ class Drawer:
     @lazy_property
     def _ends(self) -> list[Numbers]:
         """Each column's cumulative distributions per component."""
-        sums = [label_distribution.cumsum(2) for label_distribution in self.distributions]
+        sums = [each.cumsum(2) for each in self.distributions]
         return [ends / np.maximum(ends[:, :, -1:], 1e-300) for ends in sums]
 
     @lazy_property
