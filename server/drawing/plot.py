@@ -23,7 +23,6 @@ from fedgen.server.drawing.canvas import (
     TextLine,
     abbreviate,
     breadth,
-    short,
 )
 
 MOST_MARKS, MOST_NAMES = 7, 12
@@ -291,8 +290,7 @@ def legend_above(canvas: Canvas, keys: Sequence[Key], first: float = GAP) -> flo
     left = first
     line = 0
     most = int((canvas.width - first - 34) / breadth("0"))
-    for key in keys:
-        name = short(key.name, most)
+    for key, name in zip(keys, abbreviate([key.name for key in keys], most), strict=True):
         width = 23 + breadth(name) + 14
         if left > first and left + width > canvas.width:
             left = first

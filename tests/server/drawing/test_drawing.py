@@ -128,3 +128,12 @@ def test_a_legend_stays_within_the_picture(names: list[str]) -> None:
     written = [shape for shape in canvas.shapes if isinstance(shape, TextLine)]
     assert max(text.x + breadth(text.words) for text in written) <= canvas.width
     assert max(text.y for text in written) < height < canvas.height / 3
+
+
+def test_long_names_in_a_legend_stay_distinct() -> None:
+    canvas, names = (
+        Canvas(300, 200),
+        [f"own_attack:clip_layers_and_more, own_attack:{end}" for end in ("alie", "rewind")],
+    )
+    legend_above(canvas, [Key(name, "blue", ()) for name in names])
+    assert all(f"{end}<" in canvas.svg() for end in ("alie", "rewind"))
