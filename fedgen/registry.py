@@ -70,13 +70,19 @@ HOMES = {
 FUNCTIONS = {
     "loss": "",
     "metric": "",
-    "rule": "fedgen.aggregation.aggregate:FunctionRule",
+    "rule": "fedgen.aggregation.function:FunctionRule",
+    "attack": "fedgen.attacks.function:FunctionAttack",
     "selection": "fedgen.scheduling.selection:FunctionSelection",
     "augmentation": "fedgen.generative.augmentations.function:ImageFunction",
 }
 """Kinds whose components may be plain functions -> the class that wraps one, or "" if it is used as it is."""
 
-ADAPTED = {"dataset": "fedgen.data.imported:source_of", "model": "fedgen.models.factory:factory_of"}
+ADAPTED = {
+    "dataset": "fedgen.data.imported:source_of",
+    "model": "fedgen.models.factory:factory_of",
+    "rule": "fedgen.aggregation.function:rule_of",
+    "attack": "fedgen.attacks.function:attack_of",
+}
 """Kinds for which a user may name another type of object -> the function that adapts it."""
 
 PLUGINS = {

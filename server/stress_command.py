@@ -27,7 +27,11 @@ def add_stress(add: Add) -> None:
         help="rules to compare, such as median, nnm+krum, mine:Rule or '{name = \"flag\", iterations = 1}' (default: "
         "the file's rule)",
     )
-    stress.add_argument("--attacks", metavar="NAME[,NAME...]", help="run only these attacks of the suite")
+    stress.add_argument(
+        "--attacks",
+        metavar="NAME[,NAME...]",
+        help="run only these: attacks of the suite, your own as mine:attack, and 'suite' for the whole suite",
+    )
     stress.add_argument("--seeds", metavar="N", help="number of seeds, counted from 0, or a list such as 5,7")
     stress.add_argument(
         "--split", choices=("test", "validation"), default="test", help="the data on which runs are scored"
@@ -53,7 +57,7 @@ def _stress(parsed: argparse.Namespace) -> int:
     from fedgen.settings.experiment import parse_override, parse_values
 
     rules = [rule for text in parsed.rules for rule in parse_values(f"aggregation.rule={text}")[1]]
-    attacks = [] if parsed.attacks is None else [name.strip() for name in parsed.attacks.split(",")]
+    attacks = [] if parsed.attacks is None else parse_values(f"byzantine.attack={parsed.attacks}")[1]
     seeds = None if parsed.seeds is None else parse_seeds(parsed.seeds)
     overrides = dict(map(parse_override, parsed.set)) | ({"runtime.address": parsed.address} if parsed.address else {})
     at_once = parse_runs_at_once(parsed.runs_at_once)

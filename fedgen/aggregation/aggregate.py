@@ -13,9 +13,8 @@ from torch import Tensor
 
 from fedgen import conformity, registry
 from fedgen.aggregation.base import BaseRule
-from fedgen.basics.own_code import format_exception
-from fedgen.contracts import Aggregation, Columns, Context, Rows
-from fedgen.errors import FedgenError, SettingError
+from fedgen.contracts import Aggregation, Context, Rows
+from fedgen.errors import SettingError
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.settings.explain import validate_params
@@ -197,41 +196,3 @@ def _table(what: str, value: str | Mapping[str, object]) -> tuple[str, dict[str,
 def _build_checked(kind: str, name: str, parameters: Mapping[str, object], **inner: object) -> Any:
     checked = validate_params(registry.parameters(registry.find(kind, name)), parameters, of=name)
     return registry.build(kind, name, checked, **inner)
-
-
-@dataclass(frozen=True)
-class FunctionRule(BaseRule):
-    """A rule from a function (updates[n, d], f) -> [d], which gets all rows in memory. Weights are ignored.
-
-    >>> from fedgen import aggregate
-    >>> aggregate([[0.0, 1.0], [2.0, 9.0], [4.0, 5.0]], lambda updates, f: updates.median(0).values, f=1).aggregate
-    tensor([2., 5.], dtype=torch.float64)
-    """
-
-    function: Callable[[Tensor, int], Any]
-
-    def __post_init__(self) -> None:
-        try:
-            inspect.signature(self.function).bind(None, 0)
-        except TypeError as error:
-            raise SettingError(f"aggregation.rule {self.name!r} must be called as rule(updates, f): {error}") from error
-
-    @property
-    def name(self) -> str:
-        return getattr(self.function, "__name__", type(self.function).__name__)
-
-    def gathered_columns(self, slices: Sequence[Columns]) -> int:
-        return int(slices[-1].stop)
-
-    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
-        matrix = updates.collect().clone()  # which the function may write to
-        try:
-            aggregate = torch.as_tensor(self.function(matrix, context.f)).detach().to(matrix.device)
-        except Exception as error:
-            raise FedgenError(f"aggregation.rule {self.name!r} failed ({format_exception(error)})") from error
-        if aggregate.shape != matrix.shape[1:] or aggregate.is_complex():
-            raise FedgenError(
-                f"aggregation.rule {self.name!r} must return [{matrix.shape[1]}] numbers for updates "
-                f"{list(matrix.shape)}; it returned {list(aggregate.shape)} of {aggregate.dtype}"
-            )
-        return Aggregation(aggregate.to(matrix.dtype))

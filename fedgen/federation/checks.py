@@ -20,10 +20,9 @@ from fedgen.settings.experiment import Experiment
 def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
     if kind in ("loss", "metric"):
         return declared_traits(part).target_types
-    assert isinstance(part, type)
-    based = conformity.of_kind(kind, name, part)
+    based = conformity.of_kind(kind, name, part) if isinstance(part, type) else registry.declared_class(kind, name)
     assert issubclass(based, Partition | Method | Attack)
-    return based.target_types
+    return tuple(based.target_types)
 
 
 def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:

@@ -18,6 +18,7 @@ from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.engines.trial import parameters_without_gradient
 from fedgen.federation import Federation
+from fedgen.federation.attack_probe import reads_honest_updates
 from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.models.kept import IN_MEMORY
@@ -50,6 +51,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _cache_note,
         _without_weights,
         _unused_aggregate,
+        _undeclared_omniscience,
     ]
     first = filter(None, [_scale(federation)] if of_training_samples else [])  # which spoils a run
     if of_training_samples and not federation.declared.traits.own_data:
@@ -100,6 +102,24 @@ def _unused_aggregate(federation: Federation) -> str:
             remedy = "define batched() to return None" if batched else "set linear = False in the class"
             return f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; {remedy}"
     return ""
+
+
+def _undeclared_omniscience(federation: Federation) -> str:
+    """Name a custom attack that reads honest updates, although it receives only those of its own block."""
+    section, attack = federation.experiment.byzantine, federation.attack
+    if (
+        not section.clients
+        or ":" not in section.attack.name
+        or attack.omniscient
+        or federation.attacks_inboxes("train")
+    ):
+        return ""
+    if not reads_honest_updates(attack, federation.rule, federation.method.layout):
+        return ""
+    return (
+        f"byzantine.attack {section.attack.name!r} uses honest updates, but sees only those of its own block, which "
+        "weakens it; set omniscient = True in the class"
+    )
 
 
 def _auto_rule_note(federation: Federation) -> str:

@@ -15,13 +15,13 @@ from pydantic import AfterValidator, Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.state_tree import read_tree, write_trees
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.contracts.method import Traits
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.methods.sgd import LocalSgd
 from fedgen.registry import register
 from fedgen.training.fit import module_at, tensors_of
-from fedgen.training.state_tree import read_tree, write_trees
 
 
 def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

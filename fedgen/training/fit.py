@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import is_random, read_ahead
+from fedgen.basics.state_tree import read_tree, write_trees
 from fedgen.contracts import Block
 from fedgen.errors import FedgenError
 from fedgen.machine.device import computing_in, gpu_errors
@@ -22,7 +23,6 @@ from fedgen.training.augment import Augmenter
 from fedgen.training.batches import batches_per_epoch
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import client_batches
-from fedgen.training.state_tree import read_tree, write_trees
 from fedgen.training.trainer import Trained, Trainer
 
 

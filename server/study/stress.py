@@ -31,7 +31,7 @@ from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
 from fedgen.server.study.plan import id_of
 from fedgen.server.study.stress_app import Schedule, note_about, refusal_of
-from fedgen.server.study.stress_suite import MEAN, QUICK_ROUNDS, VERSION, Cases, cases_of, check_names
+from fedgen.server.study.stress_suite import MEAN, QUICK_ROUNDS, VERSION, WHOLE_SUITE, Cases, cases_of, split_attacks
 from fedgen.server.study.study import NotebookStudyView, Study
 from fedgen.server.study.sweep import AtOnce, study_of, tables_from
 from fedgen.server.study.table import SEED, parse_sweep
@@ -51,7 +51,7 @@ def stress(
     experiment: Experiment | str | Path,
     *,
     rules: Sequence[object] = (),
-    attacks: Sequence[str] = (),
+    attacks: Sequence[object] = (),
     seeds: int | Sequence[int] | None = None,
     split: Split = "test",
     quick: bool = False,
@@ -68,7 +68,8 @@ def stress(
         rules: The rules to compare. Each is a name, with wrappers as "nnm+median"; a class or function; a table such
             as {"name": "flag", "iterations": 1}; or a table of dotted settings with a "label". Default: the
             experiment's rule and wrappers.
-        attacks: The names of the suite's attacks to run; "none" alone runs no attack. Default: all that apply.
+        attacks: The attacks to run: names of the suite's attacks, "suite" for all that apply (the default), and custom
+            ones as "module:attack", a class, a function, or a table with parameters. "none" alone runs no attack.
         seeds: The number of seeds, counted from 0, or a list of seeds. Default: the experiment's seed.
         split: The samples on which the runs are scored. Both splits use the same runs.
         quick: Run about half of the suite, for at most 60 rounds.
@@ -100,7 +101,7 @@ class StressRequest:
     """The arguments of `stress` that decide what is run and shown."""
 
     rules: Sequence[object]
-    attacks: Sequence[str]
+    attacks: Sequence[object]
     seeds: int | Sequence[int] | None
     split: Split
     quick: bool
@@ -147,7 +148,7 @@ def run_stress(
 
     schedule = None
     if has_own_rounds:
-        check_names(request.attacks)
+        split_attacks(request.attacks)  # refuses an unknown name before the first run
         _, first = run_cases({("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}, True)
         if broken := [run for run in first["", ATTACK_FREE] if not run.counts]:
             raise FedgenError(f"the app does not run without an attack: {broken[0].message}")
@@ -274,7 +275,7 @@ def _result(
         baselines=baselines,
         scores=scores,
         skipped=cases.skipped,
-        partial=request.quick or bool(request.attacks),
+        partial=request.quick or (bool(request.attacks) and WHOLE_SUITE not in request.attacks),
         state="completed" if all(run.counts for run in needed) else "failed",
         inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
         undefended=undefended,

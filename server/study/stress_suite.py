@@ -28,6 +28,9 @@ from fedgen.settings.sections import AggregationSection
 VERSION = 1
 """The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the two baselines needs a new one."""
 
+WHOLE_SUITE = "suite"
+"""Stands for all attacks of the suite, so that custom ones can be named beside them."""
+
 QUICK_ROUNDS = 60
 """The largest number of rounds of a quick test."""
 
@@ -104,29 +107,46 @@ class Cases:
     schedule: Schedule | None = None
 
 
-def check_names(attacks: Sequence[str]) -> None:
-    """Raise SettingError if the suite lacks one of these attacks."""
-    for name in attacks:
-        if name not in (*SUITE, NO_ATTACK):
-            raise SettingError(f"attacks: the suite has no {name!r}; {suggest(name, [*SUITE, NO_ATTACK])}")
+def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry]]:
+    """Return the names that refer to the suite, and the custom attacks by their labels. Raises SettingError."""
+    names: list[str] = []
+    custom: dict[str, Entry] = {}
+    known = (*SUITE, WHOLE_SUITE, NO_ATTACK)
+    for attack in map(by_path, attacks):
+        table = dict(attack) if isinstance(attack, Mapping) else {"name": attack}
+        label, name = table.pop("label", ""), table.get("name")
+        if isinstance(name, str) and ":" in name:
+            label = str(label or _label(table))
+            if label in (*known, *custom, ATTACK_FREE, HONEST_ONLY):
+                raise SettingError(f'attacks: {label!r} is given twice or reserved; name the attack with label = "..."')
+            registry.find("attack", name)
+            custom[label] = Entry(name, {key: value for key, value in table.items() if key != "name"})
+        elif isinstance(attack, str) and attack in known:
+            names.append(attack)
+        else:
+            near = suggest(attack, known) if isinstance(attack, str) else "its attacks have fixed parameters"
+            raise SettingError(f"attacks: the suite has no {attack!r}; {near}; write your own as 'module:attack'")
+    return names, custom
 
 
 def cases_of(
     experiment: Experiment,
     rules: Sequence[object],
-    attacks: Sequence[str],
+    attacks: Sequence[object],
     quick: bool,
     schedule: Schedule | None = None,
 ) -> Cases:
     """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
-    check_names(attacks)
+    names, custom = split_attacks(attacks)
     threat = Threat.of(experiment, schedule)
     defences = _defences(experiment, rules, threat, schedule)
-    tables = {name: _attack_table(entry, experiment, threat) for name, entry in SUITE.items()}
+    tables = {name: _attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
     unfit = _unfit(experiment, tables, schedule)
-    if refused := [f"attacks: {name} does not apply: {unfit[name]}" for name in attacks if name in unfit]:
+    if refused := [f"attacks: {name} does not apply: {unfit[name]}" for name in (*names, *custom) if name in unfit]:
         raise SettingError("\n".join(refused))
-    wanted = [name for name, entry in SUITE.items() if (name in attacks if attacks else entry.quick or not quick)]
+    is_whole = WHOLE_SUITE in names or not attacks
+    wanted = [name for name, entry in SUITE.items() if name in names or (is_whole and (entry.quick or not quick))]
+    wanted += custom
     attackers: Table = {"byzantine.clients": threat.clients}
     if threat.per_cohort is not None:
         attackers["byzantine.per_cohort"] = threat.per_cohort
@@ -242,10 +262,14 @@ def _settings(rule: Any) -> Table:
         if "label" not in rule:
             raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
         return {"label": rule["label"], **dict(flat(table))}
-    parameters = ", ".join(f"{key}={value}" for key, value in table.items() if key != "name")
-    label = rule.get("label", _name(table) + (f"({parameters})" if parameters else ""))
+    label = rule.get("label", _label(table))
     named = _settings(str(table["name"]))
     return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}
+
+
+def _label(table: Mapping[str, object]) -> str:
+    parameters = ", ".join(f"{key}={value}" for key, value in table.items() if key != "name")
+    return _name(table) + (f"({parameters})" if parameters else "")
 
 
 def _name(rule: Any) -> str:

@@ -247,7 +247,7 @@ def short(updates, f):
 def broken(updates, f):
     raise ValueError("no idea")
 
-def lonely(updates):
+def lonely(updates, f, weights):
     return updates[0]
 """
 
@@ -278,7 +278,7 @@ def test_a_function_that_fails_is_named(
         run_in(tiny(aggregation={"rule": f"rules:{name}"}))
 
 
-def test_a_function_of_one_argument_is_refused_before_the_run(
+def test_a_function_with_unknown_arguments_is_refused_before_the_run(
     tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("rules", RULES)

@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedgen
+from fedgen.basics.state_tree import read_tree, write_trees
 from fedgen.training.batches import draw_batches
-from fedgen.training.state_tree import read_tree, write_trees
 
 SEEN = []
 

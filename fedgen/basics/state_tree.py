@@ -1,4 +1,4 @@
-"""Stores the nested dictionaries that custom training code keeps between rounds as tensors of the client state."""
+"""Stores the nested dictionaries that custom code keeps between rounds as named tensors, with a row per client."""
 
 from __future__ import annotations
 

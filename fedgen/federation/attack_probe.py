@@ -1,0 +1,36 @@
+"""Finds a custom attack that reads the honest updates without declaring it."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts import Attack, AttackContext, Context, Rule
+from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.parameters import Layout
+from fedgen.rows import LocalRows
+
+HONEST, MOST_COLUMNS = 6, 1 << 22
+
+
+def reads_honest_updates(attack: Attack, rule: Rule, layout: Layout) -> bool:
+    """Return whether what an attacker sends changes with the honest rows beside it. False if the trial fails."""
+    layout = layout if layout.size <= MOST_COLUMNS else Layout({"weight": (8, 8)})
+    byzantine = torch.arange(HONEST + 1) == HONEST
+
+    def sent(seed: int) -> Tensor:
+        seed_global_generators(seed)
+        rows = seed * torch.randn(HONEST + 1, layout.size) + seed
+        seed_global_generators(0)
+        rows[HONEST] = torch.randn(layout.size)
+        view = AttackContext(byzantine, torch.ones(HONEST + 1).double(), Context.of_rows(rows, 1, layout), rule)
+        return deepcopy(attack).corrupt(LocalRows(rows), view)[0].collect()[HONEST].nan_to_num()
+
+    try:
+        with own_global_generators():
+            first, again, other = sent(1), sent(1), sent(2)
+    except Exception:  # the run reports what is wrong with the attack
+        return False
+    return torch.equal(first, again) and not torch.equal(first, other)

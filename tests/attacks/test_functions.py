@@ -1,0 +1,261 @@
+"""Attacks and rules from plain functions and callable objects, those of ByzFL included."""
+
+import re
+import runpy
+import sys
+from dataclasses import fields
+from importlib import import_module
+
+import numpy as np
+import pytest
+import torch
+from paths import ROOT
+
+import fedgen
+from fedgen import FedgenError, SettingError, registry
+from fedgen.aggregation.mean import Mean
+from fedgen.attacks.function import FunctionAttack
+from fedgen.contracts import AttackContext, Context
+from fedgen.federation import Federation
+from fedgen.federation.notes import notes
+from fedgen.parameters import Layout
+from fedgen.rows import LocalRows
+
+MINE = """
+import numpy as np
+import torch
+
+from fedgen.attacks.base import BaseAttack, Distort, Replace
+
+
+def flip(honest, own):
+    return -own
+
+
+def remembering(honest, memory, round):
+    memory["total"] = memory.get("total", 0) + honest.mean(0)
+    memory["rounds"] = [*memory.get("rounds", []), round]
+    return -memory["total"] / len(memory["rounds"]) + 0.01 * torch.from_numpy(np.random.randn(honest.shape[1]))
+
+
+class Scaled:
+    def __init__(self, factor=1.0):
+        self.factor = factor
+
+    def __call__(self, honest):
+        return -self.factor * honest.mean(0)
+
+
+class Smoothed:
+    def __init__(self, f=0):
+        self.f, self.last = f, None
+
+    def __call__(self, updates):
+        mean = updates.sort(0).values[self.f : len(updates) - self.f].mean(0)
+        self.last = mean if self.last is None else (self.last + mean) / 2
+        return self.last
+
+
+class Forgetful(BaseAttack):
+    def corrupt(self, updates, view):
+        return updates.map(Replace.of(view, lambda chunk, _: -chunk[~view.byzantine].mean(0))), view.weights, {}
+
+
+class Declared(Forgetful):
+    omniscient = True
+
+
+class Blind(BaseAttack):
+    def corrupt(self, updates, view):
+        return updates.map(Distort.of(view, lambda chunk, _: chunk * torch.rand(chunk.shape))), view.weights, {}
+"""
+
+ROWS = torch.randn(9, 12, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture
+def attacked(tiny, user_module):
+    user_module("mine", MINE)
+
+    def experiment(attack, rounds=4, mode="star", **tables):
+        federation = {"rounds": rounds, "mode": mode, "cohort": 1.0 if mode == "star" else None}
+        federation = {key: value for key, value in federation.items() if value is not None}
+        base = tiny(byzantine={"attack": attack, "clients": 2}).model_dump()
+        return fedgen.Experiment(**(base | {"federation": federation} | tables))
+
+    return experiment
+
+
+@pytest.mark.parametrize("mode", ["star", "gossip"])
+def test_a_function_gives_the_result_of_the_built_in_attack(attacked, run_in, mode):
+    own, ours = (run_in(attacked(name, mode=mode), name[:4]) for name in ("mine:flip", "sign_flip"))
+    assert own.metrics["loss"] == pytest.approx(ours.metrics["loss"], rel=1e-5)
+
+
+def test_a_function_gets_the_parameters_and_leaves_the_statistics():
+    layout = Layout({"weight": (2, 3), "running_mean": (2,)}, statistics=frozenset({"running_mean"})).extended(c=(4,))
+    seen = {}
+
+    def attack(honest, *, own, round, shapes):
+        seen.update(honest=honest.clone(), own=own.clone(), round=round, shapes=shapes)
+        honest.zero_()
+        return np.arange(20.0).reshape(2, 10)
+
+    byzantine, parameters = torch.arange(9) % 5 == 1, [*range(6), *range(8, 12)]
+    view = AttackContext(byzantine, torch.ones(9), Context.of_rows(ROWS, 2, layout, round=7), Mean())
+    rows, _, memory = FunctionAttack(attack).corrupt(LocalRows(ROWS.clone(), 4), view)
+    expected = ROWS.clone()
+    expected[torch.tensor([[1], [6]]), parameters] = torch.arange(20.0).view(2, 10)
+    assert torch.equal(rows.collect(), expected)
+    assert torch.equal(seen.pop("honest"), ROWS[~byzantine][:, parameters])
+    assert torch.equal(seen.pop("own"), ROWS[byzantine][:, parameters])
+    assert (seen, memory) == ({"round": 7, "shapes": {"weight": (2, 3), "c": (4,)}}, {})
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [{}, {"mode": "gossip", "byzantine": {"attack": "mine:remembering", "clients": 2, "per_neighbour": True}}],
+    ids=["star", "inboxes"],
+)
+def test_memory_attributes_and_random_numbers_survive_a_resume(attacked, run_in, tables):
+    tables = {"aggregation": {"rule": "mine:Smoothed", "f": 1}, **tables}
+    whole = run_in(attacked("mine:remembering", **tables), "whole")
+    half = run_in(attacked("mine:remembering", rounds=2, **tables), "half")
+    assert fedgen.resume(half.folder, rounds=4).sha256 == whole.sha256 != half.sha256
+
+
+def test_an_object_gets_f_and_keeps_its_attributes_in_the_memory(user_module):
+    user_module("mine", MINE)
+    first = fedgen.aggregate(ROWS, "mine:Smoothed", f=2)
+    trimmed = fedgen.aggregate(ROWS, "trimmed_mean", f=2).aggregate
+    torch.testing.assert_close(first.aggregate, trimmed)
+    torch.testing.assert_close(
+        fedgen.aggregate(3 * ROWS, "mine:Smoothed", f=2, memory=first.memory).aggregate, 2 * trimmed
+    )
+    torch.testing.assert_close(fedgen.aggregate(ROWS, {"name": "mine:Smoothed", "f": 0}, f=2).aggregate, ROWS.mean(0))
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        lambda *arguments: arguments[0][arguments[1]],
+        lambda updates, bound=0: updates[bound],
+        lambda updates, f, /: updates[f],
+        lambda updates, shapes, f: updates[f].view(shapes["row"]),
+        lambda updates: updates[2],
+    ],
+    ids=["any", "another name", "positional", "keyword", "without"],
+)
+def test_a_rule_receives_f_by_position_or_by_name(rule):
+    assert torch.equal(fedgen.aggregate(ROWS, rule, f=2).aggregate, ROWS[2])
+
+
+class Noisy:
+    def __init__(self):
+        self.generator = np.random.default_rng(0)
+
+    def __call__(self, honest):
+        return self.generator.normal(size=honest.shape[1])
+
+
+@pytest.mark.parametrize(
+    ("attack", "message"),
+    [
+        (lambda honest: honest, r"must return \[12\] numbers, or \[2, 12\].*returned \[7, 12\]"),
+        (lambda honest: None, "'<lambda>' failed"),
+        (lambda honest, victim: honest, "may take own, round, shapes, memory.*'victim'"),
+        (Noisy(), "cannot keep its state.*'generator'"),
+    ],
+    ids=["shape", "no result", "argument", "state"],
+)
+def test_a_wrong_function_is_named_with_its_fault(attack, message):
+    with pytest.raises(FedgenError, match=message):
+        FunctionAttack(attack)(ROWS, byzantine=[0, 1])
+
+
+@pytest.mark.parametrize(("name", "is_noted"), [("Forgetful", True), ("Declared", False), ("Blind", False)])
+def test_a_class_that_reads_honest_updates_without_saying_so_gets_a_note(attacked, name, is_noted):
+    assert any("omniscient = True" in note for note in notes(Federation(attacked(f"mine:{name}")))) == is_noted
+
+
+@pytest.mark.extra
+def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path):
+    experiment = attacked("none", byzantine={})
+    attacks = ["sign_flip", import_module("mine").flip, {"name": "mine:Scaled", "factor": 50}]
+    result = fedgen.stress(experiment, rules="median", attacks=attacks, out=tmp_path / "stress", runs_at_once=1)
+    assert set(result.attacks) == {"sign_flip", "mine:flip", "mine:Scaled(factor=50)"}
+    scores = result.scores["median"]
+    assert scores["mine:flip"].value == pytest.approx(scores["sign_flip"].value)
+    assert result.undefended["mine:Scaled(factor=50)"].value < result.undefended["mine:flip"].value
+
+
+def test_the_whole_suite_can_be_named_beside_a_custom_attack(attacked):
+    from fedgen.server.study.stress_suite import cases_of
+
+    def attacks(*given):
+        return {attack for _, attack in cases_of(attacked("none", byzantine={}), [], given, True).settings}
+
+    assert attacks("suite", "mine:flip") == attacks() | {"mine:flip"}
+    with pytest.raises(SettingError, match="has no 'absent'"):
+        attacks("mine:absent")
+
+
+@pytest.fixture
+def byzfl(monkeypatch):
+    """Import ByzFL with the stub of torchvision, which other tests must not find afterwards."""
+    monkeypatch.syspath_prepend(ROOT / "benchmarks" / "peers" / "stubs")
+    yield pytest.importorskip("byzfl")
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("byzfl", "torchvision")]:
+        del sys.modules[name]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("theirs", "parameters", "ours", "our_parameters"),
+    [
+        ("InnerProductManipulation", {"tau": 3}, "ipm", {"epsilon": 3.0}),
+        ("ALittleIsEnough", {"tau": 1.5}, "alie", {"z": 1.5 * (7 / 6) ** 0.5}),  # theirs divides the variance by h - 1
+        ("Mimic", {"epsilon": 4}, "mimic", {"client": 4}),
+    ],
+)
+def test_byzfl_attacks_equal_ours(byzfl, theirs, parameters, ours, our_parameters):
+    sent = registry.build("attack", f"byzfl:{theirs}", parameters)(ROWS, byzantine=[7, 8])
+    torch.testing.assert_close(sent, registry.build("attack", ours, our_parameters)(ROWS, byzantine=[7, 8]))
+    assert not torch.equal(sent, ROWS)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        ("byzfl:TrMean", "trimmed_mean"),
+        ("byzfl:Median", "median"),
+        (
+            {"name": "byzfl:CenteredClipping", "tau": 0.01},
+            {"name": "centred_clipping", "radius": 0.01, "centre": "last"},
+        ),
+    ],
+)
+def test_byzfl_aggregators_equal_ours_over_several_rounds(byzfl, attacked, run_in, theirs, ours):
+    tables = (
+        {"aggregation": {"rule": rule, "f": 1, "weights": "equal"}, "federation": {"rounds": 3, "cohort": 5}}
+        for rule in (theirs, ours)
+    )
+    first, second = (run_in(attacked("byzfl:SignFlipping", **each), str(at)) for at, each in enumerate(tables))
+    assert first.metrics["loss"] == pytest.approx(second.metrics["loss"], rel=1e-5)
+
+
+def test_the_reference_lists_every_field_that_a_class_receives():
+    text = (ROOT / "docs/reference/rules-and-attacks.md").read_text()
+    for heading, kind in (("context", Context), ("view", AttackContext)):
+        table = text.partition(f"| `{heading}.` |")[2].partition("\n\n")[0]
+        assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [each.name for each in fields(kind)]
+
+
+def test_the_example_clips_each_layer_and_remembers_the_trend():
+    example = runpy.run_path(ROOT / "examples" / "own_attack.py")
+    updates = [{"a": torch.tensor([a]), "b": torch.tensor([0.0, b])} for a, b in ((1.0, 90.0), (2.0, 3.0), (50.0, 3.0))]
+    aggregate = fedgen.aggregate(updates, example["clip_layers"]).aggregate
+    torch.testing.assert_close(aggregate, {"a": torch.tensor([5 / 3]), "b": torch.tensor([0.0, 3.0])})
+    memory = {}
+    assert [float(example["rewind"](torch.ones(2, 1), memory)) for _ in range(2)] == pytest.approx([-0.5, -0.95])
