@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import pickle
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache, partial
@@ -119,9 +119,9 @@ class OwnCallable:
         except FedgenError as error:
             raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
 
-    def _restore(self, attributes: Mapping[str, object], f: int) -> Callable[..., Any]:
+    def _restore(self, attributes: Mapping[str, object], f: int) -> Any:
         """Return the function, or a new object with the attributes that its earlier calls have changed."""
-        function: Callable[..., Any] = self._given
+        function = self._given
         if self._has_state:
             function = deepcopy(function.build(f) if isinstance(function, Constructor) else function)
             for name, value in attributes.items():

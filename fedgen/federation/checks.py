@@ -22,7 +22,8 @@ def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[Tar
         return declared_traits(part).target_types
     based = conformity.of_kind(kind, name, part) if isinstance(part, type) else registry.declared_class(kind, name)
     assert issubclass(based, Partition | Method | Attack)
-    return tuple(based.target_types)
+    kinds: tuple[TargetKind, ...] = based.target_types
+    return kinds
 
 
 def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:

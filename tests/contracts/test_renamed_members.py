@@ -1,7 +1,6 @@
 """Code that uses the old name of a class, member, field or argument still works, and its overrides take effect."""
 
 from dataclasses import dataclass, replace
-from importlib import import_module
 
 import pytest
 import torch
@@ -19,7 +18,6 @@ from fedgen.federation import Federation
 from fedgen.federation.checks import target_types
 from fedgen.federation.notes import notes
 from fedgen.methods.sgd import LocalSgd
-from fedgen.old_names import OLD
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.rows import LocalRows
 from fedgen.settings.idle import without

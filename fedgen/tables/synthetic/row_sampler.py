@@ -84,9 +84,7 @@ class RowGenerator(GeneratorState):
     def joined(self, bins: Sequence[Bins]) -> RowGenerator:
         """Return the generator with these wider bins."""
         columns = zip(self._distributions, self.bins, bins, strict=True)
-        wider = [
-            each @ torch.eye(own.size)[part.within(own)] for each, part, own in columns
-        ]
+        wider = [each @ torch.eye(own.size)[part.within(own)] for each, part, own in columns]
         return replace(self, bins=bins, mixture=replace(self.mixture, distributions=torch.cat(wider, 2)))
 
     def sampler(self, model: Model) -> StandaloneGenerator:
