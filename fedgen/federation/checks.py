@@ -20,10 +20,12 @@ from fedgen.settings.experiment import Experiment
 def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
     if kind in ("loss", "metric"):
         return declared_traits(part).target_types
-    based = conformity.of_kind(kind, name, part) if isinstance(part, type) else registry.declared_class(kind, name)
+    if not isinstance(part, type):  # a function, for which an adapter declares them
+        part = registry.declared_class(kind, name)
+    assert isinstance(part, type)
+    based = conformity.of_kind(kind, name, part)
     assert issubclass(based, Partition | Method | Attack)
-    kinds: tuple[TargetKind, ...] = based.target_types
-    return kinds
+    return based.target_types
 
 
 def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:
