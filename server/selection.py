@@ -8,7 +8,7 @@ from typing import Any
 
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
-from fedgen.server.words import finite, format_count, human_metric, in_round, round_name
+from fedgen.server.words import after_rounds, finite, format_count, human_metric, in_round, round_name
 
 Directions = Mapping[str, bool]
 """{reported metric: whether a lower value is better}, of metrics that declare it."""
@@ -37,6 +37,10 @@ class SelectedRound:
 
     def words(self, metric: str) -> str:
         return f"{human_metric(metric, self.value)} {in_round(self.round)}, chosen by {in_words(self.by)}"
+
+    def progress_words(self, metric: str) -> str:
+        """Describe the round beside a progress counter, which counts rounds from 1."""
+        return f"best model by {in_words(self.by)}: {human_metric(metric, self.value)} {after_rounds(self.round + 1)}"
 
 
 def best(points: Iterable[tuple[int, float]], lower: bool) -> tuple[int, float]:

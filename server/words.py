@@ -117,6 +117,10 @@ def in_round(round: int) -> str:
     return round_name(round) if round < 0 else f"in {round_name(round)}"
 
 
+def after_rounds(count: int) -> str:
+    return f"after {format_count(count, 'round')}" if count > 0 else "before training"
+
+
 def members_of(mode: object) -> str:
     return "peers" if mode == "gossip" else "clients"
 
@@ -213,9 +217,14 @@ def plain_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value)
 
 
+WITHOUT_SPLIT = {"consensus_distance": "consensus distance", "finite": "fraction of finite samples"}
+"""The names of the metrics that are not measured on held-out samples."""
+
+
 def metric_words(name: str) -> str:
+    """Name a metric with its split, such as "test accuracy"."""
     metric = MetricName.of(name)
-    return f"{metric.split} {in_words(metric.base)}"
+    return WITHOUT_SPLIT.get(name) or f"{metric.split} {in_words(metric.base)}"
 
 
 def meaning(name: str) -> str:

@@ -156,7 +156,7 @@ def _draw(heat_map: HeatMap, scale: tuple[float, float], width: float) -> Canvas
     for (row, column), value in np.ndenumerate(values):
         words = heat_map.words.get((row, column), "" if np.isnan(value) else _format_cell(value))
         at = column + apart / cell * (column == worst_at)
-        plot.text(at, row, words, "muted" if np.isnan(value) else "ink", bold=column == worst_at)
+        plot.text(at, row, words, "muted" if np.isnan(value) else "ink")
     return canvas
 
 

@@ -140,7 +140,6 @@ class TextLine:
     fill: str = "ink"
     anchor: str = "start"
     size: float = FONT_SIZE
-    bold: bool = False
     turned: bool = False
 
     def svg(self) -> str:
@@ -150,7 +149,6 @@ class TextLine:
         style = f"fill: {colour(self.fill)}"
         style += "" if self.anchor == "start" else f"; text-anchor: {self.anchor}"
         style += "" if self.size == FONT_SIZE else f"; font-size: {self.size:g}px"
-        style += "; font-weight: bold" if self.bold else ""
         return f'<text {place} style="{style}">{escape(printable(self.words))}</text>'
 
 

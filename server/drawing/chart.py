@@ -140,7 +140,7 @@ def _draw(axes: Axes, shape: Path | Dots | TextLine | Image, scale: float) -> No
         case TextLine():
             axes.text(
                 shape.x, shape.y, printable(shape.words), color=colour(shape.fill), fontsize=scale * shape.size,
-                fontweight="bold" if shape.bold else "normal", ha=ANCHORS[shape.anchor], va="baseline",
+                ha=ANCHORS[shape.anchor], va="baseline",
                 rotation=90 if shape.turned else 0, rotation_mode="anchor",
             )  # fmt: skip
         case Image():

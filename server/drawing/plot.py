@@ -267,12 +267,10 @@ class Plot:
         width, height = np.ptp(ends, axis=0)
         self.canvas.add(Image(left, top, width, height, upright))
 
-    def text(
-        self, x: float, y: float, words: str, colour: str = "ink", size: float = FONT_SIZE, bold: bool = False
-    ) -> None:
+    def text(self, x: float, y: float, words: str, colour: str = "ink", size: float = FONT_SIZE) -> None:
         """Words around a place."""
         across, down = self.places(x, y)
-        self.canvas.add(TextLine(across, down + 0.35 * size, words, colour, "middle", size, bold))
+        self.canvas.add(TextLine(across, down + 0.35 * size, words, colour, "middle", size))
 
 
 class Key(NamedTuple):

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from statistics import median
 
 from fedgen.evaluation.metric_names import in_words
+from fedgen.files.keys import get
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
@@ -125,9 +126,10 @@ def _cost_numbers(run: RunFolder) -> list[tuple[str, str, str]]:
         ("time in rounds", human_seconds(spent)) if seconds is None else ("wall time", human_seconds(seconds))
     )
     simulated = finite(run.records[-1].simulated_s)
+    download = ", including the generator's download" if get(run.config, "data.synthetic.generator") else ""
     return [
         (label, amount, "") if simulated is None else ("simulated time", human_seconds(simulated), f"{label} {amount}"),
-        ("traffic", human_bytes(up + down), f"{human_bytes(up)} up, {human_bytes(down)} down"),
+        ("traffic", human_bytes(up + down), f"{human_bytes(up)} up, {human_bytes(down)} down{download}"),
     ]
 
 

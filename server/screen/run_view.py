@@ -15,6 +15,7 @@ from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
 from fedgen.server.words import (
     OUTCOMES,
     STATE_MARKS,
+    after_rounds,
     beside_baseline,
     format_count,
     format_metric,
@@ -126,7 +127,7 @@ def plain_line(tally: Tally, *, skipped: bool = False) -> str:
         parts.append("SKIPPED")
     if (name := tally.metric) is not None:
         chosen = tally.chosen(name)
-        parts.append(format_metric(name, tally.latest[name]) + (f" ({chosen.words(name)})" if chosen else ""))
+        parts.append(format_metric(name, tally.latest[name]) + (f" ({chosen.progress_words(name)})" if chosen else ""))
     counts = [
         f"{'ok' if outcome == 'admitted' else outcome} {tally.last[outcome]}"
         for outcome in OUTCOMES
@@ -156,7 +157,7 @@ def end_line(result: Result) -> str:
     remarks = [f"report: {result.report}" if result.report else f"folder: {result.folder}"]
     if result.best is not None and name in result.best.metrics:
         best = human_metric(name, measures(result.best.metrics)[name])
-        remarks.insert(0, f"best {round_name(result.best.round)}: {best}")
+        remarks.insert(0, f"best model: {best} {after_rounds(result.best.round + 1)}")
     if beside := beside_baseline(name or "", result.baseline, metrics, result.initial_metrics):
         remarks.insert(0, beside)
     return printable(f"{text} ({'; '.join(remarks)})")
@@ -294,7 +295,7 @@ class LiveView(ProgressView):
         label = words if len(words) <= 10 else words[:9] + "…"
         now = Text(human_metric(name, self.tally.latest[name]), style="bold")
         if found := self.tally.chosen(name):
-            now.append(f" · {found.words(name)}", style="not bold dim")
+            now.append(f" · {found.progress_words(name)}", style="not bold dim")
         table.add_row(printable(label), now)
         table.add_row("", Text(sparkline(values, max(8, min(60, self.console.width - 14))), style="cyan"))
 

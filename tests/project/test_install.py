@@ -63,9 +63,8 @@ def follow_the_readme(programs: Path, folder: Path) -> None:
     (experiment,) = re.findall(r"```toml\n(.*?)```", README, re.S)
     (folder / "robust.toml").write_text(experiment)
     for block in re.findall(r"```sh\n(.*?)```", README, re.S):
-        if "make" not in block:
-            commands = block.replace("source .venv/bin/activate\n", "")
-            called("bash", "-ec", f"PATH={programs}:$PATH\n{commands}", cwd=folder)
+        if block.startswith("fedgen "):
+            called("bash", "-ec", f"PATH={programs}:$PATH\n{block}", cwd=folder)
     (python, *_) = re.findall(r"```python\n(.*?)```", README, re.S)
     assert "completed" in called(programs / "python", "-c", python, cwd=folder)
 

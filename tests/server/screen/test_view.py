@@ -104,10 +104,10 @@ def test_the_panel_says_everything_at_any_width(width: int) -> None:
         lines = shown(view, width)
     text = " ".join(lines)
     assert max(map(len, lines)) <= width
-    assert len(lines) <= 11
+    assert len(lines) <= 12
     assert "digits-dirichlet" in text
     assert "60/100 rounds · 1 min 20 s left" in text
-    assert "accuracy 55.90 % · 54.00 % in round 40, chosen by validation accuracy" in " ".join(text.split())
+    assert "accuracy 55.90 % · best model by validation accuracy: 54.00 % after 41 rounds" in " ".join(text.split())
     assert "up 60.0 MB · down 150 MB" in text
     assert "2 min 00 s · 2.0 s a round" in text
     assert "█" in text
@@ -225,7 +225,7 @@ def test_a_resumed_run_remembers_its_earlier_rounds() -> None:
     view.round(record(90, accuracy=0.6))
     text = " ".join(shown(view, 80))
     assert "91/100 rounds · 27 s left" in text
-    assert "accuracy 60.00 % · 90.00 % in round 40, chosen by validation accuracy" in " ".join(text.split())
+    assert "accuracy 60.00 % · best model by validation accuracy: 90.00 % after 41 rounds" in " ".join(text.split())
     assert "up 91.0 MB" in text
     assert "10 min 03 s · 3.0 s a round" in text
     assert view.tally.total["admitted"] == 91 * 9
@@ -354,7 +354,7 @@ def test_a_plain_line_says_everything_without_escape_codes() -> None:
     view.round(record(0, accuracy=0.8, skipped=True))
     view.note("red \x1b[31mherring\nsecond line")
     assert round_lines(stream) == [
-        "1/10 rounds | SKIPPED | accuracy 80.00 % (80.00 % in round 0, chosen by validation accuracy) | "
+        "1/10 rounds | SKIPPED | accuracy 80.00 % (best model by validation accuracy: 80.00 % after 1 round) | "
         "ok 9, rejected 1 | up 1.0 MB, down 2.5 MB | 2.0 s a round | 18 s left"
     ]
     assert stream.getvalue().splitlines()[0] == "digits: 10 rounds, folder runs/x"
@@ -475,7 +475,9 @@ def test_an_exchange_before_training_is_called_so() -> None:
     view.round(record(-1, metrics={"accuracy": 0.5, "validation_accuracy": 0.5}))
     assert stream.getvalue().splitlines()[0] == "digits: 9 rounds, folder runs/x"
     line = round_lines(stream)[0]
-    assert line.startswith("before training, 0/9 rounds | accuracy 50.00 % (50.00 % before training, chosen by")
+    assert line.startswith(
+        "before training, 0/9 rounds | accuracy 50.00 % (best model by validation accuracy: 50.00 % before training)"
+    )
 
 
 def test_a_run_without_rounds_counts_its_exchanges() -> None:
