@@ -57,7 +57,8 @@ def leading_metric(names: Iterable[str]) -> str | None:
             rank = 4
         else:
             measure = metric.measure
-            rank = [measure == "accuracy", measure.endswith("accuracy"), measure == "quality", True].index(True)
+            preferences = [measure == "accuracy", measure.endswith("accuracy"), measure == "quality"]
+            rank = preferences.index(True) if any(preferences) else len(preferences)
         return ("test", "validation", "train").index(metric.split), rank, metric.base
 
     return min(names, key=order, default=None)

@@ -1,4 +1,7 @@
-"""Cached properties without a lock: that of `functools.cached_property` can deadlock with torch's generator."""
+"""Cached properties without a lock.
+
+In Python 3.11 only, `functools.cached_property` takes a lock, which can deadlock with that of torch's generator.
+"""
 
 from __future__ import annotations
 

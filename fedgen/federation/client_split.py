@@ -120,7 +120,11 @@ def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
 def _hold_out(
     experiment: Experiment, dataset: Dataset, owned: Ownership | None, streams: Streams
 ) -> tuple[Tensor, Tensor]:
-    """Split into sorted training and validation numbers; each owner and class keeps a sample if `reading` > 1."""
+    """Return the sorted indices of the training samples and of the validation samples.
+
+    Every owner and every class keeps a training sample, so that a seed changes neither the clients nor the classes.
+    Runs with `reading` = 1 are older than this rule.
+    """
     data = experiment.data
     samples = len(dataset.y)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)

@@ -29,7 +29,10 @@ NEWEST: Mapping[str, str] = MappingProxyType({})
 
 
 def pin_revisions(experiment: Experiment, revisions: Mapping[str, str] = NEWEST) -> Experiment:
-    """Pin and fetch each pretrained model (at `revisions`, else the newest), and give the data set its tokenizer."""
+    """Pin and fetch each pretrained model (at `revisions`, else the newest).
+
+    The data set gets the model's tokenizer, unless it names one of its own.
+    """
     model = experiment.model
     dataset = experiment.data.dataset
     snapshot = None

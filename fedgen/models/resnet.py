@@ -17,7 +17,15 @@ from fedgen.settings.idle import unless
 
 Norm = Callable[[int], nn.Module]
 
-BLOCKS = {8: (1, 1, 1), 20: (3, 3, 3), 32: (5, 5, 5), 56: (9, 9, 9), 18: (2,) * 4, 34: (3, 4, 6, 3), 50: (3, 4, 6, 3)}
+BLOCKS = {
+    8: (1, 1, 1),
+    20: (3, 3, 3),
+    32: (5, 5, 5),
+    56: (9, 9, 9),
+    18: (2, 2, 2, 2),
+    34: (3, 4, 6, 3),
+    50: (3, 4, 6, 3),
+}
 """Number of residual blocks in each stage, by depth."""
 
 SMALL_SIDE = 64

@@ -100,7 +100,9 @@ OF_MODE: Mapping[str, tuple[str, ...]] = {
             f"gossip.{key}"
             for key in ("topology", "mixing", "self_weight", "protocol", "consensus_step", "seed_agreement")
         ),
-        *(f"gossip.{key}" for key in ("hops", "signatures", "clock")),
+        "gossip.hops",
+        "gossip.signatures",
+        "gossip.clock",
         *(f"faults.{key}" for key in ("loss", "late", "churn", "churn_rounds", "away", "newcomers")),
         "byzantine.per_neighbour",
     ),
