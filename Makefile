@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run lint test extras extratest flowertest reference docs clean
+.PHONY: help setup run lint test extras extratest flowertest oldesttest newesttest reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -23,7 +23,7 @@ ALIVE = while sleep $(EVERY) > /dev/null 2>&1 && kill -0 $$$$ 2> /dev/null; do \
 help: ## explain the targets (a bare make)
 	@echo "fedgen: make TARGET [VARIABLE=value]"
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, SLOW"
+	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, NEWEST"
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
 
@@ -51,7 +51,7 @@ lint: setup ## check style, format and types
 
 FOLDERS = $(if $(DATA),FEDGEN_DATA_DIR="$$(cd '$(DATA)' && pwd)" && export FEDGEN_DATA_DIR &&) \
   $(if $(KUBERAY),FEDGEN_KUBERAY_DIR="$$(cd '$(KUBERAY)' && pwd)" && export FEDGEN_KUBERAY_DIR &&)
-PYTEST := -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
+PYTEST := -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 30
 
 test: lint ## lint, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 add more (CONTRIBUTING.md)
 	$(FOLDERS) $(BIN)/python $(PYTEST) $(if $(SLOW),-m '')
@@ -99,7 +99,21 @@ flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
-	  $(EXTRAS)/bin/python $(PYTEST) -m '$(MARKERS)' $(if $(SLOW),,--short)
+	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(if $(SLOW),,--short)
+
+# The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
+NEWEST := 3.14
+define TEST_WITH
+	$(BIN)/uv venv -q --clear --seed --python '$(1)' .venv/$@
+	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev]'
+	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST)
+endef
+
+oldesttest: setup ## run the quick tests with Python 3.11 and the lowest versions that pyproject.toml allows
+	$(call TEST_WITH,3.11,lowest-direct)
+
+newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
+	$(call TEST_WITH,$(NEWEST),highest)
 
 reference: setup ## regenerate the tables of docs/reference and the texts of `fedgen init` and `fedgen list`
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py

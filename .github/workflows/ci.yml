@@ -1,0 +1,66 @@
+# The targets of .ci/run in parallel jobs, the oldest and newest versions, and every week all exhaustive tests.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+env:
+  # PyTorch's CPU builds: the CUDA builds on PyPI would fill a runner's disk.
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+  UV_TORCH_BACKEND: cpu
+
+jobs:
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test, flowertest, oldesttest, newesttest]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make ${{ matrix.target }}
+
+  extra:
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 45 }}
+    strategy:
+      fail-fast: false
+      matrix:
+        only:
+          - cluster or participants
+          - ray and not (cluster or participants)
+          - not (ray or cluster or participants)
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make extras
+      - run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq --no-install-recommends iproute2 nginx-light prometheus prometheus-pushgateway
+      # Network namespaces need root.
+      - run: sudo --preserve-env env "PATH=$PATH" make extratest "ONLY=$ONLY" "SLOW=$SLOW"
+        env:
+          ONLY: ${{ matrix.only }}
+          SLOW: ${{ github.event_name == 'schedule' && '1' || '' }}
