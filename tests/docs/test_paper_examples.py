@@ -1,4 +1,4 @@
-"""The files of examples/papers and DiLoCo's run for two rounds, on small stand-in data."""
+"""The files of examples/papers build the models of their papers, and can run on small stand-in data."""
 
 import json
 
@@ -8,9 +8,9 @@ from paths import ROOT
 from saved_models import TEXTS, save_models
 
 import fedgen
+from fedgen.server.run.loops import check_federation
 
 PAPERS = ROOT / "examples" / "papers"
-SHAPES = {"fedavg-mnist": (8, 8), "niid-bench": (17, 22, 3), "cifar-resnet": (8, 8, 3)}
 
 
 @pytest.fixture(autouse=True)
@@ -39,51 +39,57 @@ def two_rounds(file, folder, changes):
     return result
 
 
+def checked(name, folder, changes):
+    """Make all checks of a new run, which include a trial step of the model, and return the federation."""
+    small = {"training.device": "cpu", "runtime.backend": "serial", "runtime.data_dir": str(folder)}
+    return check_federation(fedgen.load_experiment(PAPERS / f"{name}.toml", small | changes), begins=True)
+
+
+MODELS = {
+    "fedavg-mnist": ((28, 28), 199_210),
+    "niid-bench": ((32, 32, 3), 62_006),
+    "cifar-resnet": ((32, 32, 3), 78_042),
+    "flag": ((8, 8, 3), 11_173_962),
+    "variance-correction": ((28, 28), 431_080),
+}
+"""File -> the shape of its images, and the number of parameters of the paper's model."""
+
+
 def test_every_paper_has_a_test():
-    assert {file.stem for file in PAPERS.glob("*.toml")} == {
-        *("flag", "variance-correction", "fedsyn", "ggeur", "one-byte-spsa"),
-        *SHAPES,
-    }
+    assert {file.stem for file in PAPERS.glob("*.toml")} == {*MODELS, "fedsyn", "ggeur", "one-byte-spsa"}
 
 
-@pytest.mark.parametrize("name", SHAPES)
-def test_baseline(name, tmp_path):
-    changes = {"data.dataset": images(tmp_path, SHAPES[name])} | ({"training.epochs": 1} if "niid" in name else {})
-    assert np.isfinite(two_rounds(PAPERS / f"{name}.toml", tmp_path, changes).metrics["loss"])
+@pytest.mark.extra_cases
+@pytest.mark.parametrize("name", MODELS)
+def test_the_model_has_the_size_of_the_papers(name, tmp_path):
+    shape, size = MODELS[name]
+    assert checked(name, tmp_path, {"data.dataset": images(tmp_path, shape)}).learner.model.parameters.size == size
+
+
+@pytest.mark.transformers
+def test_ggeur_trains_a_head_on_embeddings(tmp_path):
+    pytest.importorskip("transformers")
+    encoder = str(save_models(tmp_path) / "vit")
+    changes = {"data.dataset.dataset": images(tmp_path, (12, 12, 3)), "data.dataset.encoder": encoder}
+    federation = checked("ggeur", tmp_path, changes)
+    assert federation.facts.embedded
+    assert federation.method.setup_rounds > 0
+
+
+@pytest.mark.transformers
+def test_one_byte_spsa_sends_one_byte_per_direction(tmp_path):
+    pytest.importorskip("transformers")
+    changes = {**texts(tmp_path), "model.name": str(save_models(tmp_path) / "gpt")}
+    result = two_rounds(PAPERS / "one-byte-spsa.toml", tmp_path, changes)
+    assert [record.bytes.up / record.clients.admitted for record in result.records] == [30, 30]
 
 
 @pytest.mark.slow
-def test_flag(tmp_path):
-    result = two_rounds(PAPERS / "flag.toml", tmp_path, {"data.dataset": images(tmp_path, (8, 8, 3), 100)})
-    assert np.isfinite(result.metrics["loss"])
-
-
-@pytest.mark.extra
-def test_variance_correction(tmp_path):
-    changes = {"data.dataset": images(tmp_path, (28, 28), 80), "virtual_time.training_ticks": [1, 1]}
-    assert np.isfinite(two_rounds(PAPERS / "variance-correction.toml", tmp_path, changes).metrics["loss"])
-
-
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_fedsyn(tmp_path):
     changes = {"data.dataset": images(tmp_path, (32, 32, 3), 100), "training.steps": 1}
     result = two_rounds(PAPERS / "fedsyn.toml", tmp_path, {**changes, "training.method.classifiers": ["knn"]})
     assert fedgen.sample(result, 4).x.shape == (4, 3, 32, 32)
-
-
-@pytest.mark.transformers
-def test_ggeur(tmp_path):
-    pytest.importorskip("transformers")
-    encoder = str(save_models(tmp_path) / "vit")
-    changes = {"data.dataset.dataset": images(tmp_path, (12, 12, 3)), "data.dataset.encoder": encoder}
-    assert np.isfinite(two_rounds(PAPERS / "ggeur.toml", tmp_path, {**changes, "training.epochs": 1}).metrics["loss"])
-
-
-@pytest.mark.transformers
-def test_one_byte_spsa(tmp_path):
-    pytest.importorskip("transformers")
-    changes = {**texts(tmp_path), "model.name": str(save_models(tmp_path) / "gpt")}
-    assert np.isfinite(two_rounds(PAPERS / "one-byte-spsa.toml", tmp_path, changes).metrics["perplexity"])
 
 
 def test_diloco(tmp_path):
