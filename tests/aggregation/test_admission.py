@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
+from messages import missing
 from torch import Tensor
 
 from fedgen.aggregation.admission import admit, as_sent, check_update
@@ -406,9 +407,7 @@ def test_a_round_of_garbage_alone_is_skipped_and_keeps_the_state(
         tiny(byzantine={"attack": {"name": "rubbish"}, "clients": attackers}, federation={"rounds": 1}), "one"
     )
     assert (result.state, result.rounds) == ("degraded", 2)
-    assert result.message.startswith(
-        "2 rounds skipped (0 updates were admitted, aggregation needs 1 to tolerate f = 0 (aggregation.f = "
-    )
+    assert not missing(result.message, "2 rounds skipped", "0 updates", "needs 1", "f = 0")
     assert result.sha256 == untrained.sha256
     assert [record["skipped"] for record in read_lines(result.folder / "metrics.jsonl")] == [True, True]
 

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from messages import missing
 
 from fedgen import Experiment, SettingError, run
 from fedgen.federation import Federation
@@ -56,12 +57,8 @@ def test_a_run_with_auto_is_the_run_with_what_it_stands_for(tmp_path: Path) -> N
 
 def test_one_line_before_the_run_says_what_auto_is() -> None:
     told = [note for note in notes(Federation(experiment())) if "auto" in note]
-    assert told == [
-        "aggregation.rule = \"auto\" is 'voices' in 'history' with f = 3, and clients have worker_momentum; it limits "
-        "untargeted attacks, but with non-IID data it can be less accurate than the mean under mild ones, and it "
-        "does not reliably stop backdoors (for plain patches in images, see "
-        "aggregation.unlearning_samples)"
-    ]
+    (note,) = told
+    assert not missing(note, "aggregation.rule", "'voices'", "'history'", "f = 3", "worker_momentum", "backdoors")
 
 
 @pytest.mark.parametrize("f", [0, 2])

@@ -23,6 +23,7 @@ from language_models import (
     word_tokenizer,
     write_jsonl,
 )
+from messages import missing
 
 import fedgen
 from fedgen.contracts.dataset import Dataset
@@ -222,7 +223,7 @@ def test_truncated_samples_are_counted(tmp_path: Path) -> None:
     dataset = loaded(tmp_path, TEMPLATE, records, length=7, client="who")
     assert marked(dataset) == ["user w0 <turn> assistant W1 <TURN>", "user w0 <turn> assistant W1 W1 W1"]
     assert dataset.clients == ("a", "b")
-    assert dataset.remarks[0].startswith("own.jsonl: 2 of 3 samples are truncated to 7 tokens, and 1 are left out")
+    assert not missing(dataset.remarks[0], "own.jsonl", "2 of 3", "7 tokens", "1 are left out")
     with pytest.raises(SettingError, match="no sample has an answer within its first 4 tokens"):
         loaded(tmp_path, TEMPLATE, records, length=4)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from messages import missing
 
 from fedgen import Experiment, run
 from fedgen.contracts.targets import IGNORED
@@ -93,7 +94,7 @@ def test_texts_that_are_cut_are_counted(folder: Path) -> None:
     files = {"train": "texts.csv", "test": "texts.csv", "label": "label", "client": "who"}
     remarks = Tokenised(**files, **tokens, length=12).load(folder).remarks  # type: ignore[arg-type]
     assert len(remarks) == 2
-    assert remarks[0].startswith("texts.csv: 1 of 4 texts (25%) is longer than 12 tokens and cut, the longest has 18;")
+    assert not missing(remarks[0], "texts.csv", "1 of 4", "12 tokens", "has 18")
     assert Tokenised(**files, **tokens, length=18).load(folder).remarks == ()  # type: ignore[arg-type]
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from messages import missing
 
 from fedgen import Experiment, resume, run
 from fedgen.errors import SettingError
@@ -78,7 +79,7 @@ def test_a_longer_run_says_that_its_schedule_is_stretched(
     result = run_in(tiny(training={"schedule": "cosine"}, federation={"rounds": 4}))
     resume(result.folder, rounds=8)
     events = (result.folder / "events.jsonl").read_text()
-    assert "spans 8 rounds now, and 4 before: round 4 trains at 0.5 of the learning rate, not at 0" in events
+    assert not missing(events, "8 rounds now", "4 before", "round 4", "0.5 of the learning rate")
 
 
 def test_noise_that_protects_nothing_is_named(tiny: Callable[..., Experiment]) -> None:

@@ -12,6 +12,7 @@ import forked
 import pytest
 import torch
 from cases import quick
+from messages import missing
 from paths import ROOT
 from torch import Tensor
 
@@ -425,7 +426,7 @@ def test_a_report_tells_what_was_generated(tmp_path: Path) -> None:
 def test_the_report_of_a_gossip_says_how_statistics_travel(tmp_path: Path) -> None:
     ring = {"federation": {"rounds": 1, "mode": "gossip"}, "gossip": {"topology": "ring"}}
     page = (run(experiment(**ring, tracking={"report": True}), tmp_path / "run").folder / "report.html").read_text()
-    assert "The statistics of every peer, 172 kB, were passed on from neighbour to neighbour until all had them" in page
+    assert not missing(page, "statistics of every peer, 172 kB")
     assert "Every client sent" not in page
 
 

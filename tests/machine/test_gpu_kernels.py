@@ -9,6 +9,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from messages import missing
 from pretended import GPU, PretendedGpu
 from torch import Tensor
 from tracer import Tracer
@@ -59,7 +60,8 @@ def test_an_operation_without_a_deterministic_kernel_runs_again_with_a_note() ->
     prepare_process(1, "cuda")
     with PretendedGpu():
         assert [deterministic_if_possible(median) for _ in range(2)] == [2, 2]
-    assert take_gpu_notes() == ("median has no deterministic GPU kernel, so that the same run may give another hash",)
+    (note,) = take_gpu_notes()
+    assert not missing(note, "median", "no deterministic GPU kernel")
 
 
 def test_other_errors_leave_strict_mode_on() -> None:

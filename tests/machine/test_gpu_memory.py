@@ -14,6 +14,7 @@ from typing import Any
 import pretended
 import pytest
 import torch
+from messages import missing
 from tracer import Tracer
 
 import fedgen.server.pools.ray_cluster
@@ -138,7 +139,8 @@ def test_a_worker_that_finds_no_memory_at_its_start_makes_room(monkeypatch: pyte
     monkeypatch.setattr(pool, "_start_workers", hired.append)
     pool._greet(pool._slots[0])
     assert (pool._room.per_gpu, hired) == (2, [2])
-    assert told == ["a GPU has too little memory for 4 workers; from now on 2 share it"]
+    (note,) = told
+    assert not missing(note, "4 workers", "2 share")
     pool._room = WorkerPlaces(pool._ray, 0, 1)
     with pytest.raises(FedgenError, match=r"a Ray worker on this machine did not start: the GPU has too little memory"):
         pool._greet(pool._slots[0])

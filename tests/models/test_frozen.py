@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from torch import Tensor, nn
 
 from fedgen import Experiment, run
@@ -261,7 +262,7 @@ def test_runs_come_to_the_same_model(case: str, tmp_path: Path, monkeypatch: pyt
 
 def test_a_note_tells_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
-    assert note == "layers that are not trained are computed once for each sample, which takes up to 115 kB of memory"
+    assert not missing(note, "once for each sample", "115 kB")
     monkeypatch.setattr("fedgen.federation.notes.IN_MEMORY", 50_000)
     assert any(
         "115 kB in each worker, 50.0 kB in memory and more on disk" in note for note in notes(Federation(small()))

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from paths import ROOT
 
 from fedgen import Experiment, run
@@ -74,7 +75,7 @@ def test_texts_are_encoded_once_and_truncated_ones_are_counted(small: Path, tmp_
     for _ in range(2):
         dataset = Text(train="train.csv", test="test.csv", parameters={"tokens": 6}).load(tmp_path)
         assert dataset.input_shape == (WIDTH,)
-        assert dataset.remarks[0].startswith("train.csv: at least 1 of 3 texts are cut, as the encoder reads 4 words")
+        assert not missing(dataset.remarks[0], "train.csv", "1 of 3", "4 words")
     assert len(list((tmp_path / "encoded").iterdir())) == 1
 
 

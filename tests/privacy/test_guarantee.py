@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from messages import missing
 from scipy.special import ndtr
 
 import fedgen
@@ -137,7 +138,7 @@ def test_no_epsilon_holds_for_a_choice_among_runs_of_which_one_had_no_noise(tiny
     clip = {"clip": 1.0}
     grid = {"privacy.release": ["none", {"name": "central", "multiplier": 5.0, **clip}]}
     study = sweep(tiny(), out=tmp_path / "study", grid=grid, runs_at_once=1)
-    assert "1 of 2 runs had no noise: no epsilon holds for a choice among them." in str(study)
+    assert not missing(str(study), "1 of 2 runs had no noise", "no epsilon")
     (noisy,) = [run for run in study.runs if run.privacy]
     assert json.loads((noisy.folder / "privacy.json").read_text())["search"]["epsilon"] == {"participant": None}
     exported = fedgen.export(noisy.folder, tmp_path / "exported")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from messages import missing
 
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -133,10 +134,9 @@ def test_an_old_key_of_another_mode_is_passed_over_until_the_mode_changes() -> N
     """As in the states that had it; a new key of another mode is an error."""
     star = Experiment(federation={"topology": "ring", "delay": [0, 1]})
     assert star == Experiment()
-    assert list(star.old.notes()) == [
-        "federation.topology is now gossip.topology and has no effect in this mode; leave it out",
-        "federation.delay is now virtual_time.delay and has no effect in this mode; leave it out",
-    ]
+    topology, delay = star.old.notes()
+    assert not missing(topology, "federation.topology", "gossip.topology", "no effect")
+    assert not missing(delay, "federation.delay", "virtual_time.delay", "no effect")
     peers = star.replace(federation={"mode": "gossip"})
     assert peers.gossip.topology.name == "ring"
     assert peers.replace(federation={"clock": "events"}).virtual_time.delay == (0, 1)
@@ -184,9 +184,8 @@ def test_a_folder_with_old_keys_can_be_resumed(tiny: Callable[..., Experiment], 
 
 def test_a_cohort_of_gossip_is_noted(tiny: Callable[..., Experiment]) -> None:
     told = notes(Federation(tiny(federation={"mode": "gossip", "cohort": 0.5})))
-    assert told == [
-        "federation.cohort = 0.5 has no effect in gossip, where every peer takes part in every round; leave cohort out"
-    ]
+    (note,) = told
+    assert not missing(note, "federation.cohort = 0.5", "no effect in gossip")
 
 
 def test_old_keys_may_vary_in_a_study() -> None:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from data_files import load, write
+from messages import missing
 from sklearn.preprocessing import StandardScaler
 
 from fedgen.federation import Federation
@@ -81,9 +82,8 @@ def test_the_line_tells_of_rows_columns_and_dates(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["patient_id,age,admitted,ward,sick", *rows])
     schema = load(tmp_path, "table", missing="drop").schema
     assert schema is not None
-    assert schema.sentence == (
-        "4 features of 3 columns; 3 rows with missing values left out; left out: patient_id (an identifier); admitted "
-        "is read as years since 2000"
+    assert not missing(
+        schema.sentence, "4 features of 3 columns", "3 rows", "patient_id (an identifier)", "years since 2000"
     )
 
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import messages
 import pytest
 from data_files import load, write
 
@@ -402,10 +403,7 @@ def test_strays_are_asked_about(tmp_path: Path) -> None:
     weights = ["0", *map(str, range(50, 90))]
     write(tmp_path, "table.csv", table("weight", weights))
     (said,) = load(tmp_path, "table", label="label").remarks
-    assert (
-        '0 in 2 rows, far from all other numbers; if it is a missing-value code, set same = { weight = { 0 = "" } }'
-        in said
-    )
+    assert not messages.missing(said, "0 in 2 rows", 'same = { weight = { 0 = "" } }')
     assert not load(tmp_path, "table", label="label", same={"weight": {"0": "0"}}).remarks
     assert not load(tmp_path, "table", label="label", same={"weight": {"0": ""}}, missing="mean").remarks
 

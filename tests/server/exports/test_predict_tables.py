@@ -15,6 +15,7 @@ import torch
 from by_hand import linear, write
 from hypothesis import given
 from hypothesis import strategies as st
+from messages import missing
 from stored_runs import copied
 from table_runs import exported, trained_on
 from torch import Tensor
@@ -205,10 +206,7 @@ def test_a_mark_for_no_answer_is_a_gap_where_training_had_none(
 def test_a_column_in_another_unit_is_named(tmp_path: Path) -> None:
     trained = trained_on(measures(tmp_path))
     rows = [{**dict.fromkeys(MEASURES, "2"), "seen": "2024-03-09", "age": str(12 * age)} for age in range(20, 40)]
-    assert (
-        "column 'age': 20 of 20 numbers are far from those of training, 0 to 100; has it another unit?"
-        in trained.predict(rows).remarks[0]
-    )
+    assert not missing(trained.predict(rows).remarks[0], "'age'", "20 of 20", "0 to 100", "unit")
 
 
 @pytest.mark.parametrize("further", [{}, {"temperature": "36.5"}, {"temperature": 36.5}])

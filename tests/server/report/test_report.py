@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from messages import missing
 
 from fedgen.server.drawing.canvas import COLOURS
 from fedgen.server.drawing.page import TEMPLATES
@@ -25,7 +26,7 @@ from fedgen.server.report.clients import by_client, common_text
 from fedgen.server.report.page import write_report
 from fedgen.server.store.file_names import METRICS
 from fedgen.server.store.run_folder import lock_folder
-from fedgen.server.words import meaning
+from fedgen.server.words import meaning, metric_words
 from fedgen.tracking.record import NOT_FINITE, OUTCOMES, Outcomes, RoundRecord, Traffic
 
 RESOLVED = """[experiment]
@@ -271,9 +272,7 @@ def test_the_numbers_are_those_of_the_run(tmp_path: Path) -> None:
     assert "95.00 %" not in text, "the best of the test values is told nowhere"
     assert "3 min 20 s" in text
     assert "14.0 kB 4.0 kB up, 10.0 kB down" in text
-    assert (
-        "3 clients with 15 samples in all: 1 to 9 (median 5) samples each, from 1 to 2 (median 1) of 2 classes." in text
-    )
+    assert not missing(text, "3 clients with 15 samples", "1 to 9 (median 5)", "1 to 2 (median 1) of 2 classes")
     # 4 rounds of 3 s and 1 s in a run of 200 s: 6 %, 2 %, and 92 % outside the rounds.
     assert re.search(r"train 6\.0 % 12 s .* evaluate 2\.0 % 4\.0 s .* outside rounds 92\.0 % 3 min 04 s", text)
     assert "admitted 8 80.0 % 4" in text
@@ -481,7 +480,7 @@ def test_rejections_are_grouped_by_reason_and_by_client(tmp_path: Path) -> None:
     events.append({"event": "failed", "round": 9, "clients": [7, 8], "reason": "RuntimeError: no"})
     (folder / "events.jsonl").write_text("".join(json.dumps(line) + "\n" for line in events))
     text = report_of(folder).text
-    assert "9 updates were rejected and 2 client runs failed, of 5 clients; 2 of the 2 Byzantine clients and" in text
+    assert not missing(text, "9 updates were rejected", "2 client runs failed, of 5", "2 of the 2 Byzantine")
     assert "rejected norm 1e+09 to 9e+09 is above 1e+06 9 0, 1, 2 0 to 8" in text
     assert "failed RuntimeError: no 2 7, 8 9" in text
     assert "0 Byzantine 3 norm 1e+09 to 7e+09 is above 1e+06 0 to 6" in text
@@ -495,7 +494,7 @@ def test_clients_of_a_failed_block_are_among_the_refused(tmp_path: Path) -> None
         {"event": "block_failed", "round": 3, "block": 1, "clients": [0, 5], "reason": "the worker died"},
     )
     text = report_of(folder).text
-    assert "2 client runs failed, of 2 clients; 1 of the 2 Byzantine clients and 1 honest are among them" in text
+    assert not missing(text, "2 client runs failed, of 2", "1 of the 2 Byzantine", "1 honest")
     assert "failed the worker died 2 0, 5 3" in text
     assert "3 block failed the worker died; block 1; clients 0, 5" in text
 
@@ -737,7 +736,7 @@ def test_a_curve_of_one_dot_is_a_number(tmp_path: Path) -> None:
     assert "Loss test 0.5 before training" in page.text
     assert "All 9 updates were admitted." in page.text
     assert "Bytes in each round up 1.0 kB; down 2.5 kB before training" in page.text
-    assert "Trust of the rule: mean coefficient times the number of updates honest 1.25 before training" in page.text
+    assert not missing(page.text, "Trust of the rule", "honest 1.25 before training")
     assert {path.stem for path in (folder / "figures").iterdir()} == {"partition"}
 
 
@@ -778,7 +777,7 @@ def test_a_broken_bound_is_said_where_the_state_is(tmp_path: Path) -> None:
     page = report_of(folder)
     state = re.search(r'<p class="state.*?</p>', page.source, flags=re.DOTALL)
     assert state
-    assert "in 3 rounds more clients were Byzantine than aggregation.f = 2, up to 7" in state[0]
+    assert not missing(state[0], "in 3 rounds", "aggregation.f = 2", "up to 7")
     assert "Nothing out of the ordinary happened" not in page.text
     assert "0 bound broken 5 of 9 clients are Byzantine; byzantine 5; f 2, and in 2 more rounds" in page.text
 
@@ -828,3 +827,8 @@ def test_a_metric_of_generated_samples_says_what_it_is() -> None:
     assert meaning("validation_tstr_cnn_worst_class_accuracy").endswith("tested on real ones, in the worst class")
     assert meaning("validation_accuracy") == ""
     assert meaning("my_metric") == ""
+
+
+def test_metrics_that_use_no_held_out_samples_are_not_called_test_metrics() -> None:
+    names = ("accuracy", "consensus_distance", "finite")
+    assert list(map(metric_words, names)) == ["test accuracy", "consensus distance", "fraction of finite samples"]

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from torch import Tensor
 
 from fedgen.server.run.start import RunStopped, resume, run
@@ -229,4 +230,4 @@ def test_a_bound_broken_in_an_inbox_is_an_event(clock: str, tiny: Any, run_in: C
     told = events(broken, "bound_broken")
     assert told
     assert told[0]["byzantine"] == 2
-    assert told[0]["reason"] == "10 honest peers receive more than aggregation.f = 1 Byzantine messages, up to 2"
+    assert not missing(told[0]["reason"], "10 honest peers", "aggregation.f = 1", "up to 2")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from messages import missing
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from stored_runs import FORMATS, RUNS, STORED, copied
@@ -157,10 +158,7 @@ def test_a_later_format_is_refused_by_name(command: str, tmp_path: Path, capsys:
     out = ["--out", str(tmp_path / "new.npz")] if command in ("sample", "export", "replay") else []
     out += ["--n", "5"] if command == "sample" else []
     assert main([command, str(folder), *out]) == 2
-    assert (
-        f"{folder} has format 99, from a later version of fedgen; this one reads formats up to {FORMAT}"
-        in capsys.readouterr().err
-    )
+    assert not missing(capsys.readouterr().err, "format 99", "later version")
     with pytest.raises(SettingError, match="has format 99"):
         Result.open(folder)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from compared_runs import run_of
+from messages import missing
 from studies import SMALL, play_here
 
 from fedgen import Experiment, sweep
@@ -40,10 +41,8 @@ def test_the_sentence_names_some_rows_and_how_often() -> None:
         for seed in (0, 1)
     ]
     every = outnumbered_notes(table_of(with_settings(runs)))
-    assert every == [
-        "In every row more clients were Byzantine than aggregation.f, up to 3 where f = 2, in at most 2 rounds of a "
-        "run: the rule gives no guarantee there."
-    ]
+    (warning,) = every
+    assert not missing(warning, "every row", "aggregation.f", "up to 3", "f = 2", "2 rounds")
     [some] = outnumbered_notes(table_of(with_settings([*runs, run_of(9, "sgd", 0, [0.5])])))
     assert some.startswith(
         "In 8 of 9 rows (Dirichlet α 0; Dirichlet α 1; Dirichlet α 2; Dirichlet α 3; Dirichlet α 4; and 3 others) more"

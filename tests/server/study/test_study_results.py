@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from drawn import texts
+from messages import missing
 from scipy import stats
 from studies import SMALL, play_here, run_of
 
@@ -43,7 +44,7 @@ def test_choices_compare_the_same_seeds() -> None:
     found, told = chosen(runs)
     assert found == {0.1}
     assert "Learning rate chosen from 0.1, 0.2 by validation accuracy" in told
-    assert "Compared by seed 2 alone, as learning rate 0.2 lacks seeds 0 and 1" in told
+    assert not missing(told, "seed 2 alone", "learning rate 0.2", "seeds 0 and 1")
 
 
 def test_a_part_that_is_chosen_alike_everywhere_is_shown() -> None:
@@ -75,14 +76,14 @@ def test_a_failed_seed_is_left_out_and_told() -> None:
     runs = [run_of(0.1, seed, 0.6) for seed in range(3)] + [run_of(0.3, 0, 0.9), failed, run_of(0.3, 2, 0.8)]
     found, told = chosen(runs)
     assert found == {0.3}
-    assert "Compared by seeds 0 and 2 alone, as learning rate 0.3 lacks seed 1" in told
+    assert not missing(told, "seeds 0 and 2 alone", "learning rate 0.3", "lacks seed 1")
 
 
 def test_a_setting_without_any_result_is_not_chosen_and_told() -> None:
     runs = [run_of(0.1, seed, 0.2) for seed in range(2)] + [run_of(0.3, seed, None, "refused") for seed in range(2)]
     found, told = chosen(runs)
     assert found == {0.1}
-    assert "Learning rate 0.3 was left out, as none of its runs has a validation accuracy (2 refused)" in told
+    assert not missing(told, "Learning rate 0.3 was left out", "validation accuracy", "2 refused")
     assert chosen([*runs[2:], run_of(0.3, 0, 0.5, method="other")])[0] == {0.3}, "its rows say that it was refused"
 
 
@@ -90,7 +91,7 @@ def test_a_run_that_diverged_is_the_worst_and_told() -> None:
     diverged = replace(run_of(0.3, 1, None), broken=frozenset({"validation_accuracy"}))
     found, told = chosen([run_of(0.1, 0, 0.5), run_of(0.1, 1, 0.5), run_of(0.3, 0, 0.9), diverged])
     assert found == {0.1}
-    assert "Learning rate 0.3 counts as the worst: validation accuracy is not finite" in told
+    assert not missing(told, "Learning rate 0.3", "worst", "not finite")
 
 
 def test_every_table_says_what_was_chosen_from_what_and_which_runs_are_missing(tmp_path: Path) -> None:

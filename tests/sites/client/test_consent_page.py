@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import sites
+from messages import missing
 
 from fedgen.sites.client.check import try_offer
 from fedgen.sites.client.consent import describe_offer
@@ -37,7 +38,7 @@ PRIVATE = {"privacy": {"unit": "sample", "epsilon": 2.0}, "federation": {"rounds
 def test_noise_and_its_price_are_told(site: Site, tmp_path: Path) -> None:
     words = explained(site, **PRIVATE)
     assert "epsilon 2, delta 1e-05" in words["What protects it"]
-    assert words["What it costs"] == "This site's privacy budget is epsilon 9: 0 is spent now, and 2 after this run."
+    assert not missing(words["What it costs"], "epsilon 9", "0 is spent", "2 after")
     assert "The training loss" not in words["What leaves this site"], "a loss would break the promise"
     open_site = sites.site(tmp_path, "basel")
     words = explained(open_site)

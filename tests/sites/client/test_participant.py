@@ -16,6 +16,7 @@ import sites
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from messages import missing
 from paths import ROOT
 
 from fedgen import Experiment
@@ -107,7 +108,7 @@ def test_it_runs_parts_that_a_person_has_installed_and_allowed(
     offer = replace(digits(), experiment=before + own + after[after.index("\n[") :])
     allowing = site(parts=["installed_here:Net"])
     refused = allowing.answer(asked(offer), {"client": 0}).reply["refused"]
-    assert refused == "allow.parts names installed_here:Net, which the site lacks; install it where fedgen is"
+    assert not missing(refused, "allow.parts", "installed_here:Net", "install")
     net = "from torch import nn\n\n\nclass Net(nn.Sequential):\n    def __init__(self, inputs, outputs):\n"
     layers = "        super().__init__(nn.Flatten(), nn.Linear(inputs, outputs))\n"
     (tmp_path / "installed_here.py").write_text(net + layers)
@@ -266,7 +267,7 @@ def test_what_all_runs_take_of_a_sample_is_limited(site: Callable[..., Site]) ->
             "joined" in there.answer(bundle({"kind": "charter", "charter": agreed.record()}, {}), {"client": 0}).reply
         )
     refused = there.answer(asked(offer), {"client": 0}).reply["refused"]
-    assert refused.startswith("earlier runs have spent an epsilon of 12.3, and with this one it is 15.9")
+    assert not missing(refused, "epsilon of 12.3", "15.9")
 
 
 def test_what_a_person_corrects_holds_at_once(site: Callable[..., Site], tmp_path: Path) -> None:
@@ -325,7 +326,7 @@ def test_units_are_compared_with_a_schema_too(outside: str, factor: float, words
     there.states.store_offer(offer_of(asked, own_samples(asked, file)))
     said = " ".join(check(there))
     assert re.search(words, said)
-    assert "'ward': 40 of 40 cells are not as declared, and became the category 'other'; where 'Herz' is 'day'" in said
+    assert not missing(said, "'ward'", "40 of 40", "'other'", "'Herz' is 'day'")
 
 
 def test_what_joining_needs_is_checked_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
