@@ -132,7 +132,7 @@ class BlockReport:
 
 
 @dataclass(frozen=True)
-class Root:
+class RootUpdate:
     """The server's own training result: its client number [1], its update row[d], and its state if rows are derived."""
 
     client: Tensor
@@ -271,13 +271,13 @@ def admit_block(components: Components, training: Training, sent: Sent) -> Train
     return TrainedBlock(report, tuple(RemoteRef(data[:, stripe]) for stripe in stripes))
 
 
-def train_root(federation: Federation, training: Training, members: Members) -> Root:
+def train_root(federation: Federation, training: Training, members: Members) -> RootUpdate:
     """Compute the server's own update on its root samples. It is never attacked."""
     broadcast = training.broadcast
     block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
     update = federation.method.client_update(broadcast, block)
     check_update(update, broadcast.reply_layout, 1)
-    return Root(members.clients, as_sent(update.rows, broadcast.reply_layout.dtype)[0], update.client_state)
+    return RootUpdate(members.clients, as_sent(update.rows, broadcast.reply_layout.dtype)[0], update.client_state)
 
 
 def sent_by(

@@ -101,7 +101,7 @@ def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Eval
 
 
 @dataclass(frozen=True)
-class Examinee:
+class EvaluationTarget:
     """The server or a `peer`, to evaluate on set `number`. See `EvalData.client_state` and `Members.state`."""
 
     number: int
@@ -116,7 +116,7 @@ def state_of(federation: Components, state: Tensors, peer: int) -> Tensors:
     return {name: value if name in common else value[peer] for name, value in state.items()}
 
 
-def assess_state(federation: Federation, state: Tensors, candidate: Examinee) -> dict[str, float]:
+def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTarget) -> dict[str, float]:
     """Return the evaluator's metrics by name, for a state {name: [...]}, or {name: [N, ...]} in gossip."""
     evaluator = federation.method.state_evaluator()
     assert evaluator is not None

@@ -14,7 +14,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import Members
-from fedgen.clients.evaluate import Examinee, Measuring, PeersPart
+from fedgen.clients.evaluate import EvaluationTarget, Measuring, PeersPart
 from fedgen.clients.merging import Delivery, Merge
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
@@ -27,7 +27,7 @@ ON_DEVICE: dict[type, tuple[str, ...]] = {
     Broadcast: ("start", "tensors"),
     Members: ("state",),
     Measuring: ("state",),
-    Examinee: ("state",),
+    EvaluationTarget: ("state",),
     PeersPart: ("state",),
     Merge: ("own", "others", "messages"),
     Messages: ("models",),

@@ -22,7 +22,7 @@ from fedgen.registry import register
 from fedgen.training.layers import Arrays, Draws, Flatten, Linear, Saved
 from fedgen.training.loader import places_of
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import Summed, Task, Trained
+from fedgen.training.trainer import SummedUpdates, Task, Trained
 
 TOGETHER = 128
 """The samples per client up to which deferring pays; its cost is quadratic in them."""
@@ -40,13 +40,13 @@ class Deferred(Stacked):
         trained = late.train()
         return replace(trained, rows=late.rows())
 
-    def add(self, task: Task, shares: Tensor) -> Summed | None:
+    def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
         """Sum the updates as one product over all clients, without writing any weights."""
         if not _defers(task):
             return None
         late = DeferredTask(task)
         losses = late.train().losses
-        return Summed(late.total(shares), late.norms(), losses)
+        return SummedUpdates(late.total(shares), late.norms(), losses)
 
 
 def all_linear(model: Model) -> bool:

@@ -21,7 +21,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import Wanted, load, places_of
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
-from fedgen.training.trainer import Summed, Task, Trained, join_results
+from fedgen.training.trainer import SummedUpdates, Task, Trained, join_results
 
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 
@@ -50,13 +50,13 @@ class Native:
             else join_results([_train_rows(part) for part in task.parts(count)])
         )
 
-    def add(self, task: Task, shares: Tensor) -> Summed | None:
+    def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
         if _at_once(task) < len(task.start):
             return None
         n, d = task.start.shape
         total = Total(shares.numpy(), np.empty(d), np.empty(n))
         losses = _run(task, _state(task), total=total)
-        return Summed(torch.from_numpy(total.numbers), torch.from_numpy(total.norms), losses)
+        return SummedUpdates(torch.from_numpy(total.numbers), torch.from_numpy(total.norms), losses)
 
 
 @dataclass(frozen=True)

@@ -110,7 +110,7 @@ class Federation(Components):
         return torch.tensor([len(self.shards)])
 
     @lazy_property
-    def gaps(self) -> list[str]:
+    def why_no_epsilon(self) -> list[str]:
         """The reasons why the run has no epsilon, although it has noise."""
         return gaps_of(self.experiment, self)
 
@@ -219,7 +219,7 @@ class Federation(Components):
         return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property
-    def holdings(self) -> Holdings:
+    def data_distribution(self) -> Holdings:
         """The distribution of the samples over the clients, as far as this process knows it."""
         if self.declared.traits.own_data:
             unknown = torch.zeros(len(self.shards), 0, dtype=torch.int64)

@@ -69,7 +69,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     return [
         *first,
         *combination_notes(experiment, federation),
-        *(f"the run has noise, but reports no epsilon because of {gap}" for gap in federation.gaps),
+        *(f"the run has noise, but reports no epsilon because of {gap}" for gap in federation.why_no_epsilon),
         *experiment.old.notes(),
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),

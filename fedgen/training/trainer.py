@@ -26,7 +26,7 @@ from fedgen.training.loader import clients_at_once
 from fedgen.training.optimizers import SLOPE, Adjustment, Optimizer, Sgd, Standstill, fuse_optimizer
 from fedgen.training.schedules import Constant, Schedule
 
-KEPT = "optimizer."
+OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the names under which an optimiser's state is stored in the client state."""
 
 
@@ -167,7 +167,7 @@ def join_results(parts: Sequence[Trained]) -> Trained:
 
 
 @dataclass(frozen=True)
-class Summed:
+class SummedUpdates:
     """The weighted sum float64[d] of the updates, their L2 norms float64[n], and the losses [n, t]."""
 
     total: Tensor
@@ -185,14 +185,14 @@ class Engine(Protocol):
 
 
 @runtime_checkable
-class Adds(Protocol):
+class SummingEngine(Protocol):
     """An engine that can sum the clients' updates without materialising them."""
 
-    def add(self, task: Task, shares: Tensor) -> Summed | None:
+    def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
         """Train and sum the updates with weights shares float64[n]. Return None if the rows are needed after all."""
 
 
-class Noisy(Protocol):
+class PrivateSteps(Protocol):
     """Local DP-SGD steps, which replace those of an engine (fedgen/privacy/dp_sgd.py)."""
 
     @property
@@ -230,7 +230,7 @@ class Trainer:
     clip_norm: float | None = None
     precision: str = "float32"
     stack: Stack = field(default_factory=Stack, compare=False)
-    noisy: Noisy | None = None
+    noisy: PrivateSteps | None = None
     micro_batch_size: int | None = None
     fit: Callable[[Trainer, Block], Trained] | None = None
     augmenter: Augmenter | None = field(default=None, compare=False)
@@ -288,7 +288,9 @@ class Trainer:
             with computing_in(self.precision, self.model.device), gpu_errors(len(block.clients)):
                 trained = self.noisy.train(task, block.counts, self.noisy_steps)
         client_state = (
-            {KEPT + name: value for name, value in trained.optimizer_state.items()} if self.keep_optimizer else {}
+            {OPTIMIZER_PREFIX + name: value for name, value in trained.optimizer_state.items()}
+            if self.keep_optimizer
+            else {}
         )
         client_state |= as_client_state(trained.buffers)
         metrics = _metrics(task.optimizer_steps, trained.losses)
@@ -299,14 +301,14 @@ class Trainer:
     @lazy_property
     def adds(self) -> bool:
         """Whether the engine can sum updates without materialising them, and clients keep no state."""
-        return isinstance(self.engine, Adds) and not (self.noisy or self.keep_optimizer or self.model.kept)
+        return isinstance(self.engine, SummingEngine) and not (self.noisy or self.keep_optimizer or self.model.kept)
 
     def add(self, block: Block, weights: Tensor) -> WeightedSum | None:
         """Train and return weights[n] @ updates, or None if the rows are needed."""
         if not self.adds:
             return None
         task = self._task(block, None, None)
-        summed = cast(Adds, self.engine).add(task, weights)
+        summed = cast(SummingEngine, self.engine).add(task, weights)
         if summed is None:
             return None
         return WeightedSum(summed.total, summed.norms, weights, _metrics(task.optimizer_steps, summed.losses))
@@ -374,8 +376,10 @@ class Trainer:
         """Return the optimiser's state from earlier rounds, or nothing if the block's clients have none."""
         if not self.keep_optimizer:
             return {}
-        names = (name.removeprefix(KEPT) for name in block.client_state if name.startswith(KEPT))
-        return {name: block.client_state[KEPT + name] for name in names}
+        names = (
+            name.removeprefix(OPTIMIZER_PREFIX) for name in block.client_state if name.startswith(OPTIMIZER_PREFIX)
+        )
+        return {name: block.client_state[OPTIMIZER_PREFIX + name] for name in names}
 
     def buffers_of(self, block: Block) -> Tensors:
         """Return each client's copy {name: [n, ...]} of the buffers that training changes; at first, replica 0's."""

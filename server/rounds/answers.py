@@ -65,13 +65,13 @@ class ExchangeResults:
     sums: StripeSums | None
 
 
-def collect_answers(session: Session, training: Training, blocks: list[Tensor]) -> ExchangeResults:
+def collect_results(session: Session, training: Training, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     federation, pool = session.federation, session.pool
     size = training.broadcast.reply_layout.size
     width = session.transport.chunk_width(size, federation.slice_width)
     training = replace(training, stripe=width if pool.nodes else 0)
-    collected = Collected(session, training, blocks)
+    collected = ResultCollector(session, training, blocks)
     if pool.nodes:
         collected.train_in_groups()
     else:
@@ -91,7 +91,7 @@ def collect_answers(session: Session, training: Training, blocks: list[Tensor]) 
     )
 
 
-class Collected:
+class ResultCollector:
     """The results of the blocks of one exchange by their number, as they arrive."""
 
     def __init__(self, session: Session, training: Training, blocks: list[Tensor]) -> None:
@@ -278,6 +278,6 @@ def note_failures(
         client, reason = next(iter(failed.items()))
         raise FedgenError(
             f"{round_name(round)}: all {len(failed)} {session.members} failed; {session.members[:-1]} "
-            f"{client}: {reason}{session.suspects}"
+            f"{client}: {reason}{session.custom_code_hint}"
         )
     return len(failed)

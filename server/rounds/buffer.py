@@ -100,7 +100,7 @@ class BufferedRound(ScheduledRound):
         stale = [torch.tensor([flight.client]) for flight in buffer if flight.version < self.round]
         return [*self.federation.participants.blocks(fresh), *stale]
 
-    def exchanging(self) -> Session:
+    def training_session(self) -> Session:
         """Train the buffer's clients, each on its own version. Return a session in which they send these updates."""
         session = self.session
         self.ahead, session.ahead = session.ahead, {}  # if a node is lost with some of them, the next try has none

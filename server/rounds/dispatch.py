@@ -88,7 +88,7 @@ class Round:
         )
         return self.session.federation.cohort(self.session.run_state.round, self.broadcast.everyone, size)
 
-    def exchanging(self) -> Session:
+    def training_session(self) -> Session:
         """Return the session with which the exchange trains the blocks."""
         return self.session
 

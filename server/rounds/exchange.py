@@ -10,7 +10,16 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
 from fedgen.basics.own_code import format_exception
-from fedgen.clients.cohort import BlockReport, Members, Root, Training, apply_attack, honest_among, train_root, view_of
+from fedgen.clients.cohort import (
+    BlockReport,
+    Members,
+    RootUpdate,
+    Training,
+    apply_attack,
+    honest_among,
+    train_root,
+    view_of,
+)
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
 from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
 from fedgen.errors import FedgenError
@@ -20,7 +29,7 @@ from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
 from fedgen.server.pools.pool import BlockFailure, results_of
 from fedgen.server.rounds.answers import NOBODY as NOBODY
-from fedgen.server.rounds.answers import ExchangeResults, collect_answers
+from fedgen.server.rounds.answers import ExchangeResults, collect_results
 from fedgen.server.rounds.answers import note_failures as note_failures
 from fedgen.server.rounds.derived import (
     RowDerivation,
@@ -49,7 +58,7 @@ class Outcome:
     rejected: dict[int, str]
     failed: int
     attack_memory: Tensors
-    root: Root | None
+    root: RootUpdate | None
     late: int
     lost: int
     quorum: Quorum
@@ -85,7 +94,7 @@ class Outcome:
         return {} if self.aggregation is None or honest is None else honest.deviation(self.aggregation.aggregate)
 
     @property
-    def decided(self) -> Quorum:
+    def final_quorum(self) -> Quorum:
         """The decision on the rows that the rule received last."""
         derive = self.inbox.derive
         return derive.quorum if isinstance(derive, RowDerivation) and derive.quorum else self.quorum
@@ -126,7 +135,7 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     averaged = broadcast.reduce == "aggregate" and federation.rule.linear
     summed = not federation.attack.omniscient and (averaged or broadcast.reduce == "sum")
     training = Training(session.run_state.round, broadcast, summed)
-    answers = collect_answers(session, training, blocks)
+    answers = collect_results(session, training, blocks)
     if federation.privacy_mechanism.fixed_divisor is not None and not len(answers.clients):
         inbox = empty_inbox(session, broadcast)
         nobody = Quorum(0, 0, 0, len(answers.rejected), 0)
@@ -255,7 +264,7 @@ def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[
     return function(federation.learner, tensors)
 
 
-def _root(session: Session, training: Training) -> Root | None:
+def _root(session: Session, training: Training) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
     if session.federation.root is None or not training.broadcast.uses_aggregator:
         return None
@@ -271,5 +280,6 @@ def _root(session: Session, training: Training) -> Root | None:
     except Exception as error:
         reason = format_exception(error)
     raise FedgenError(
-        f"{round_name(training.round)}: the server could not train on its root samples: {reason}{session.suspects}"
+        f"{round_name(training.round)}: the server could not train on its root samples: {reason}"
+        f"{session.custom_code_hint}"
     )

@@ -109,7 +109,7 @@ class Session:
         return members_of(self.federation.experiment.federation.mode)
 
     @property
-    def suspects(self) -> str:
+    def custom_code_hint(self) -> str:
         """A suffix for error messages that names the custom components; empty if there are none."""
         model, training = self.federation.experiment.model, self.federation.experiment.training
         named = (
@@ -133,9 +133,9 @@ class Session:
         except FedgenError:
             raise
         except Exception as error:
-            if not self.suspects:
+            if not self.custom_code_hint:
                 raise
-            why = f"{format_exception(error)}{self.suspects}"
+            why = f"{format_exception(error)}{self.custom_code_hint}"
             raise FedgenError(f"{round_name(self.run_state.round)}: evaluation failed: {why}") from error
         return results_of(results, f"{round_name(self.run_state.round)}: evaluation failed")
 

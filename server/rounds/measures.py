@@ -13,7 +13,14 @@ from torch import Tensor
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.variance_correction import FACTOR, VARIANCE, variances
 from fedgen.basics.json_types import Json
-from fedgen.clients.evaluate import Examinee, PeersPart, SampleRange, assess_state, evaluate_peers, evaluate_state
+from fedgen.clients.evaluate import (
+    EvaluationTarget,
+    PeersPart,
+    SampleRange,
+    assess_state,
+    evaluate_peers,
+    evaluate_state,
+)
 from fedgen.clients.merging import trust_in
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Aggregation, Columns, Diagnostics
@@ -207,10 +214,12 @@ def _whole_sets(session: Session) -> list[int]:
     return [number for number, held in enumerate(session.federation.evaluations) if held.only is None]
 
 
-def _candidate(session: Session, number: int, holders: Tensor, block_states: Sequence[PendingState]) -> Examinee:
+def _candidate(
+    session: Session, number: int, holders: Tensor, block_states: Sequence[PendingState]
+) -> EvaluationTarget:
     needed = session.federation.evaluated_state
     state = {**state_after(session, holders, block_states, needed), CLIENT: holders} if needed else {}
-    return Examinee(number, state)
+    return EvaluationTarget(number, state)
 
 
 def summary(session: Session, values_of: Tensors) -> Metrics:

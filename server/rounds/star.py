@@ -61,7 +61,7 @@ class StarLoop(Loop):
         # 2. The cohort is sampled and cut into blocks.
         plan = _plan_round(session, broadcast)
         # 3. The clients train; attacks and admission act on their updates.
-        outcome = exchange(plan.exchanging(), broadcast, plan.blocks)
+        outcome = exchange(plan.training_session(), broadcast, plan.blocks)
         schedule = plan.schedule(outcome)
         session.journal.event("admitted", round, clients=outcome.inbox.clients.tolist())
         clock.lap("train")
@@ -102,8 +102,8 @@ class StarLoop(Loop):
             reason = str(error)
         if reason:
             session.journal.event("skipped", round, reason=reason)
-        elif outcome.decided.lowered:
-            session.journal.event("bound_lowered", round, reason=outcome.decided.lowered, f=outcome.decided.f)
+        elif outcome.final_quorum.lowered:
+            session.journal.event("bound_lowered", round, reason=outcome.final_quorum.lowered, f=outcome.final_quorum.f)
         return state, bool(reason)
 
     # Hooks, in the order in which a round calls them.

@@ -246,7 +246,7 @@ def _is_code(value: object) -> bool:
 def partition_record(federation: Federation) -> dict[str, Json]:
     """Return the contents of partition.json."""
     redrawn = federation.experiment.byzantine.redraw  # then an event of every round lists them
-    holdings = federation.holdings
+    holdings = federation.data_distribution
     return {
         "targets": holdings.kind,
         "classes": list(holdings.columns),
@@ -345,7 +345,7 @@ def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str,
     with suppress(SettingError):  # no file yet, or one that somebody has changed
         if search := read_object(folder / PRIVACY).get(SEARCH):
             record[SEARCH] = {key: value for key, value in search.items() if key != "epsilon"}
-    return withhold(record, federation.gaps)
+    return withhold(record, federation.why_no_epsilon)
 
 
 def _covered_models(federation: Federation, ledger: Ledger) -> list[Json]:

@@ -26,8 +26,6 @@ LAYOUT = Layout({"weight": (2,)})
 quietly = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
-
-
 @quietly
 def test_a_star_import_has_the_old_names():
     names = {}

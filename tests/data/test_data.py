@@ -436,7 +436,7 @@ def test_without_validation_only_the_test_set_is_evaluated(tiny: Callable[..., E
 
 
 def test_class_counts_are_who_holds_what(federation: Federation) -> None:
-    counts = federation.holdings.counts
+    counts = federation.data_distribution.counts
     assert counts.shape == (12, 10)
     for client, shard in enumerate(federation.shards):
         labels = federation.dataset.y[shard].tolist()

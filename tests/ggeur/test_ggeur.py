@@ -141,7 +141,7 @@ def test_one_factorisation_a_class_and_federation(
     """In a whole run.  The axes of a low-rank upload are those of other matrices: a participant's own, once a class."""
     chosen = experiment({"minimum_count": 1, **ggeur, "mode": mode}, federation={"rounds": 2, "cohort": 4})
     assert run(chosen, tmp_path / "run").state == "completed"
-    own = Federation(chosen).holdings.counts
+    own = Federation(chosen).data_distribution.counts
     axes = int((own > 1).sum()) if ggeur.get("upload") == "low_rank" else 0
     checks = len(factorised) - (1 if ggeur.get("upload") == "second_moment" else 10) - axes
     # Bounded pooling also tests each covariance that was sent, and repairs those that are not positive definite.
@@ -405,7 +405,7 @@ def test_a_report_tells_what_was_generated(tmp_path: Path) -> None:
     assert list(shown) == EXHIBITS, "once, in the order of the report"
     panels = shown["augmentation"]["panels"]
     before, after = torch.tensor(panels["before"]).long().mT, torch.tensor(panels["after"]).long().mT
-    assert torch.equal(before, Federation(chosen).holdings.counts)
+    assert torch.equal(before, Federation(chosen).data_distribution.counts)
     assert torch.equal(after, before.clamp_min(30))
     means = [sum(curve["y"]) / 8 for curve in shown["augmentation-distance"]["curves"]]
     assert means[1] < means[0]

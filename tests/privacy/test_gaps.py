@@ -112,7 +112,7 @@ def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, 
             check_federation(private(**tables, privacy=asking), begins=True)
     federation = check_federation(private(**tables, privacy=CENTRAL), begins=True)
     assert any("reports no epsilon" in note and reason in note for note in notes(federation))
-    assert not Federation(private(**tables)).gaps
+    assert not Federation(private(**tables)).why_no_epsilon
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, 
     ],
 )
 def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny) -> None:
-    (gap,) = Federation(private(**tables)).gaps
+    (gap,) = Federation(private(**tables)).why_no_epsilon
     assert reason in gap
 
 
@@ -144,7 +144,7 @@ def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny
     ],
 )
 def test_what_the_noise_covers_keeps_its_epsilon(tables: Any, private: Tiny) -> None:
-    assert not check_federation(private(**tables), begins=True).gaps
+    assert not check_federation(private(**tables), begins=True).why_no_epsilon
 
 
 @pytest.mark.parametrize("name", ["training.proximal", "dataset digits", "optimizer sgd.momentum"])
@@ -152,7 +152,7 @@ def test_what_is_not_classified_has_no_epsilon(name: str, tiny: Tiny, monkeypatc
     monkeypatch.delitem(classification.TABLE, name)  # type: ignore[arg-type]
     with pytest.raises(SettingError, match=f"{name.split()[-1].split('.')[-1]}.* not classified"):
         check_federation(tiny(privacy=CLIENTS), begins=True)
-    assert Federation(tiny(privacy=LOCAL)).gaps
+    assert Federation(tiny(privacy=LOCAL)).why_no_epsilon
 
 
 def test_every_omniscient_attack_is_classified_as_one() -> None:
