@@ -220,7 +220,7 @@ def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, se
         if attack == NO_ATTACK and rule not in ("", "auto", "mean") and not settings["aggregation.f"]
     ]
     hint = ""
-    if unset and experiment.federation.mode == "gossip":
+    if unset and experiment.merges_models:
         hint = f" f = 0 for {join_words(unset)}; set aggregation.f to the number of Byzantine neighbours."
     if cases.schedule is not None:
         clean = {rule: settings for (rule, attack), settings in cases.settings.items() if attack == NO_ATTACK}

@@ -150,7 +150,8 @@ def cases_of(
     attackers: Table = {"byzantine.clients": threat.clients}
     if threat.per_cohort is not None:
         attackers["byzantine.per_cohort"] = threat.per_cohort
-    in_gossip = {"byzantine.per_neighbour": True} if experiment.federation.mode == "gossip" else {}
+    # Flooded messages that differ by neighbour cancel each other, which would disarm every attack.
+    in_gossip = {"byzantine.per_neighbour": True} if experiment.merges_models else {}
     # A backdoor without attackers measures the success rate that the trigger has on a clean model.
     trigger = "none" if "model_replacement" in unfit else {"name": "backdoor", **_trigger(experiment)}
     clean = {"byzantine.attack": trigger, "byzantine.clients": 0}
@@ -229,7 +230,7 @@ def _defences(
         if label in (*defences, UNDEFENDED, ""):
             raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
         settings = {"aggregation.rule": own["aggregation.rule"], "aggregation.wrappers": [], **named}
-        chooses_f = _name(settings["aggregation.rule"]) in ("auto", "mean") or experiment.federation.mode == "gossip"
+        chooses_f = _name(settings["aggregation.rule"]) in ("auto", "mean") or experiment.merges_models
         defences[label] = {"aggregation.f": section.f or (0 if chooses_f else threat.per_round), **settings}
         if schedule is not None and (_name(settings["aggregation.rule"]) != "mean" or settings["aggregation.wrappers"]):
             defences[label]["aggregation.f"] = _bound_for_app(experiment, label, settings, attackers, schedule)
