@@ -152,7 +152,11 @@ def _defence_note(federation: Federation) -> str:
     traits = federation.declared.traits
     section = experiment.byzantine
     attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
-    has_own_rule = traits.replicated or traits.one_shot or traits.own_server
+    has_own_rule = (
+        (traits.replicated and not experiment.training.method.params.get("shared"))
+        or traits.one_shot
+        or traits.own_server
+    )
     if not attacks or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
         return ""
     rule = experiment.aggregation.rule.name
@@ -387,7 +391,7 @@ def low_f_note(federation: Components) -> str:
         return ""
     if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
-    return _in_inboxes(federation) if experiment.federation.mode == "gossip" else _in_cohorts(federation, byzantine)
+    return _in_inboxes(federation) if experiment.merges_models else _in_cohorts(federation, byzantine)
 
 
 def _in_cohorts(federation: Components, byzantine: int) -> str:

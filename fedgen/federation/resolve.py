@@ -59,14 +59,13 @@ def apply_defence(experiment: Experiment) -> Experiment:
     section = experiment.aggregation
     if section.rule.name != "auto":
         return experiment
-    star = experiment.federation.mode == "star"
     added = ["worker_momentum"] if gains_by_momentum(experiment) else []
     return experiment.replace(
         training={"wrappers": [*experiment.training.wrappers, *added]},
         aggregation={
             "rule": {"name": "voices", **section.rule.params},
             "wrappers": [*section.wrappers, *(["history"] if gains_by_history(experiment) else [])],
-            "f": section.f or ((experiment.cohort_size - 1) // 4 if star else 0),
+            "f": section.f or (0 if experiment.merges_models else (experiment.cohort_size - 1) // 4),
         },
     )
 

@@ -115,6 +115,8 @@ _SPARSE = part_is(
     holds=lambda params: params["fraction"] <= 0.5,
 )
 _COMMUTES = f.GOSSIP | _spsa("`commutative = true`", lambda params: params["commutative"])
+_SHARED = _spsa("`shared = true`", lambda params: params["shared"])
+_OWN_DIRECTIONS = _spsa("`shared = false`", lambda params: not params["shared"])
 _SYNTHETIC = feature("`data.synthetic.generator`", lambda s: s["data.synthetic.generator"], "data.synthetic.generator")
 _OTHER_WRAPPER = feature(
     "a wrapper other than `ggeur`",
@@ -157,9 +159,10 @@ TABLE: tuple[Combination, ...] = (
     ),
     *_rows(
         "unused", Stage.BUILD,
-        (_RULES, f.SPSA, "its robustness is set in training.method: clip, group, audit_every, bounded"),
-        (_LIMITS, f.SPSA,
-         "its clients send directional derivatives, not weights"),
+        (_RULES | any_set("aggregation.norm_limit"), _OWN_DIRECTIONS,
+         "derivatives along different directions cannot be compared",
+         "set training.method.shared = true, or leave {them} out"),
+        (any_set("aggregation.statistics_limit"), f.SPSA, "its clients send directional derivatives, not weights"),
         (any_set("training.proximal", "training.clip_norm", "training.keep_optimizer", "federation.finetune_steps"),
          f.SPSA, "it computes no gradients"),
         (_keys("training", "epochs steps"), f.SPSA, "a round is one step of all clients"),
@@ -256,6 +259,19 @@ TABLE: tuple[Combination, ...] = (
          f"leave them out, or {_STAR} without commutative"),
         (f.WEIGHT_DECAY, f.SPSA, _COMMUTES, "commutative steps only add to the weights",
          f"leave weight_decay out, or {_STAR} without commutative"),
+        (_spsa("`group`, `clip` or `audit_every`", lambda params: (
+            params["group"] > 1 or params["clip"] or params["audit_every"])), _SHARED,
+         "aggregation.rule takes their place", "leave them out, and choose a robust aggregation.rule"),
+        (_spsa('`code = "int8"` or `"int4"`', lambda params: params["code"] in ("int8", "int4")), _SHARED,
+         "a linear code clips the large derivatives by which a rule recognises attackers",
+         'leave code out, or set code = "log8"'),
+        (part_is("aggregation.rule", "centred_clipping", "fldetector"), _SHARED,
+         "it predicts a round's updates from earlier rounds, which have other directions", "choose another rule"),
+        (part_is("aggregation.wrappers", "variance_correction", "delta_sum"), _SHARED,
+         "it corrects merged models, and this method sends none", "leave it out"),
+        (part_is("aggregation.wrappers", "history"), _SHARED, f.GOSSIP,
+         "its memory needs the rounds in order, and peers aggregate a round again when a late message arrives",
+         f"leave it out, or {_STAR}"),
         # Custom training loops.
         (any_set("training.fit"), f.NOT_SGD, "it replaces the local steps, which the method controls",
          'set training.method = "sgd"'),

@@ -70,6 +70,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "gossip.hops": (1,),
     "gossip.signatures": (None,),
     "training.method.commutative": (None,),
+    "training.method.shared": (False,),
     "training.method.encoder": (None,),
     "training.method.replies": ("auto",),
     "model.objective.adjusted": (False,),

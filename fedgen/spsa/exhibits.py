@@ -28,7 +28,7 @@ def on_the_wire(payload: int) -> int:
     return payload + 2 * HEADERS * -(-payload // PACKET)
 
 
-def traffic(form: LogFormat, layout: Layout, steps: int, last: bytes) -> Table:
+def traffic(form: LogFormat, layout: Layout, steps: int, last: bytes, shared: bool = False) -> Table:
     """Tabulate a client's traffic against that of other methods. `last` is the record of the last step."""
     sent = form.payload(1)
     payload_bytes = len(last) - len(form.decode(last).digest)
@@ -53,6 +53,9 @@ def traffic(form: LogFormat, layout: Layout, steps: int, last: bytes) -> Table:
         ),
         *((name, payload, payload, 2 * on_the_wire(payload)) for name, payload in others.items()),
     ]
+    applied = (
+        "their aggregate. For a client" if shared else f"all received derivatives. For one of {form.clients} clients"
+    )
     return Table(
         "traffic",
         "Bytes that a client sends and receives",
@@ -62,29 +65,35 @@ def traffic(form: LogFormat, layout: Layout, steps: int, last: bytes) -> Table:
             for name, up, down, carried in exchanges
         ),
         caption="In a step every client estimates the derivative of its loss along a random direction and sends it as "
-        f"one number; every client then applies all received derivatives. For one of {form.clients} clients that "
-        f"takes part in every step: {sent} sent and {payload_bytes} received are payload, as everywhere in this "
-        f"report. A real network adds headers and acknowledgements, {2 * HEADERS} bytes for each packet. Other "
-        "methods are counted for the same trained parameters.",
+        f"one number; every client then applies {applied} that takes part in every step: {sent} sent and "
+        f"{payload_bytes} received are payload, as everywhere in this report. A real network adds headers and "
+        f"acknowledgements, {2 * HEADERS} bytes for each packet. Other methods are counted for the same trained "
+        "parameters.",
         section=SECTION,
     )
 
 
-def last_step(form: LogFormat, last: bytes) -> Table:
+def last_step(form: LogFormat, last: bytes, shared: bool = False) -> Table:
     """Explain directions and directional derivatives with the numbers of the last step, whose record is `last`."""
-    payload_bytes = form.decode(last).received
+    received = form.decode(last).received
     words = {1: ("rises", "against it"), -1: ("falls", "along it"), 0: ("stays", "none")}
+    heads = ("direction", "aggregate sent", "loss") if shared else ("client", "number sent", "its loss")
+    names, numbers = (
+        (np.arange(form.samples), received.numbers.reshape(-1))
+        if shared
+        else (received.clients, received.numbers[:, 0])
+    )
     return Table(
         "step",
         "Directional derivatives of the last step",
-        ("client", "number sent", "its loss along the direction", "step of all clients"),
+        (*heads[:2], f"{heads[2]} along the direction", "step of all clients"),
         tuple(
-            (int(client), round(float(numbers[0]), 6), *words[int(np.sign(numbers[0]))])
-            for client, numbers in zip(payload_bytes.clients[:8], payload_bytes.numbers, strict=False)
+            (int(name), round(float(number), 6), *words[int(np.sign(number))])
+            for name, number in zip(names[:8], numbers, strict=False)
         ),
         caption="A direction is a random perturbation of all trained weights. Every client can generate it from the "
-        "step and client numbers, so it is never sent. The directional derivative is estimated by a central finite "
-        "difference of the client's loss along it.",
+        f"step and {heads[0]} numbers, so it is never sent. The directional derivative is estimated by a central "
+        "finite difference of the client's loss along it.",
         section=SECTION,
     )
 

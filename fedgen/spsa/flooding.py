@@ -36,12 +36,32 @@ class Hop:
 
 
 @dataclass(frozen=True)
+class Moves:
+    """Changes of the N peers' weights along the directions of m messages, which `steps` and `origins` name.
+
+    A peer adds the grid `units`, int64[m, s] or each peer's own [N, m, s], `times`[N, m] times: 1, 0 or -1.
+    """
+
+    steps: Array
+    origins: Array
+    units: Array
+    times: Array
+
+    def of(self, peers: Array) -> Array:
+        """Return the units int64[k, m * s] that peers[k] add."""
+        units = self.units[peers] if self.units.ndim == 3 else self.units
+        moves: Array = (self.times[peers, :, None] * units).reshape(len(peers), -1)
+        return moves
+
+
+@dataclass(frozen=True)
 class Flood:
     """The m messages that some of the N peers still lack, named by `steps` and `origins`, and the state of all links.
 
     Attributes:
         partners: int64[m], the offset 1 or -1 of an adjacent conflicting message with the same name, otherwise 0.
-        contents, known: int64[m, s], and bool[N, m] for whether a peer has a message.
+        contents: [m, s], the grid units of a message, or its derivatives if a rule aggregates them.
+        known: bool[N, m], whether a peer has a message.
         sources: int32[N, m], the peer from which a message came if it is still to be forwarded, otherwise `NOBODY`.
         complete: bool[N, N], whether receiver i has everything that sender j has forwarded so far.
         sent, arrived: The bytes int64[N, N] that j has sent to i, and the total int64[] that has arrived.
@@ -79,6 +99,12 @@ class Flood:
         conflicts = np.flatnonzero(self.partners)
         counted[:, conflicts] &= ~self.known[:, conflicts + self.partners[conflicts]]
         return counted
+
+    def changed_messages(self, applied: Array) -> Moves:
+        """Return the moves that bring each peer from the messages applied bool[N, m] to those that it counts."""
+        times = self.counted.astype(np.int8) - applied
+        used = np.flatnonzero(times.any(0))
+        return Moves(self.steps[used], self.origins[used], self.contents[used], times[:, used])
 
     def with_messages(self, step: int, origins: Array, partners: Array, contents: Array) -> Flood:
         """Add new messages, which only their origins know."""
@@ -132,9 +158,14 @@ class Flood:
             carried[withheld if len(links) > 1 else links[:0], column] = False
         return carried
 
-    def without_finished(self, needed: Array) -> Flood:
-        """Drop the messages that all peers in needed bool[N] have, and that none of these has still to forward."""
+    def without_finished(self, needed: Array, whole_steps: bool = False) -> Flood:
+        """Drop the messages that all peers in needed bool[N] have, and that none of these has still to forward.
+
+        With `whole_steps`, a message stays until all messages of its step are finished.
+        """
         finished = self.known[needed].all(0) & (self.sources[needed] == NOBODY).all(0)
+        if whole_steps:
+            finished = ~np.isin(self.steps, self.steps[~finished])
         kept = np.flatnonzero(~(finished & finished[np.arange(len(finished)) + self.partners]))
         by_message = {name: getattr(self, name)[kept] for name in ("steps", "origins", "partners", "contents")}
         return replace(self, **by_message, known=self.known[:, kept], sources=self.sources[:, kept])

@@ -11,12 +11,14 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.clients.cohort import honest_among
 from fedgen.errors import FedgenError, SettingError
 from fedgen.exhibits import Table
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Array, Tensors
+from fedgen.server.rounds.derived import note_rejected
 from fedgen.server.rounds.exchange import NOBODY, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip, present, summarise_peers
@@ -24,6 +26,8 @@ from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
     evaluate_all_peers,
+    note_cohort,
+    note_trust,
     own_metrics,
 )
 from fedgen.server.rounds.peer_clock import PeerClock
@@ -32,10 +36,12 @@ from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import LINKS
 from fedgen.spsa.commutative import add_units, units_of
 from fedgen.spsa.exhibits import SECTION
-from fedgen.spsa.flooding import SIGNATURE_BYTES, Flood, Hop
+from fedgen.spsa.flooding import SIGNATURE_BYTES, Flood, Hop, Moves
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.recipe import Grid
 from fedgen.spsa.replica import Received
+from fedgen.spsa.shared import decode
+from fedgen.spsa.shared_flooding import changed_steps, check_quorum, decide_round, message_of
 from fedgen.topology.graph import Graph, by_row
 from fedgen.tracking.record import RoundRecord, Traffic
 
@@ -50,6 +56,8 @@ class Flooding(Gossip):
 
     def check(self, federation: Federation) -> None:
         Loop.check(self, federation)
+        if _spsa(federation).shared:
+            check_quorum(federation)
         experiment = federation.experiment
         graph = federation.network.graph(0)
         byzantine = federation.byzantine.numpy()
@@ -87,6 +95,8 @@ class Flooding(Gossip):
         note_redrawn(session, blocks)
         without_model = {**state, "model": torch.empty(0, device=federation.learner.device)}
         broadcast = federation.method.broadcast(without_model, round)
+        if method.shared and blocks:
+            note_cohort(session, blocks)
         outcome = exchange(session, broadcast, blocks)
         clock.lap("train")
         # 2. The messages travel, and every peer applies those that are new to it.
@@ -94,10 +104,11 @@ class Flooding(Gossip):
         flood, valid = _with_messages(
             federation, before, Grid(float(state["unit"])), round, method.read_inbox(outcome.inbox)
         )
+        logged, trust = _aggregate(session, valid) if method.shared else (valid, {})
         applied = np.pad(before.counted, ((0, 0), (0, len(flood.steps) - len(before.steps))))
         for number in range(federation.experiment.gossip.hops):
             flood = _after(flood, _hop(federation, round, number, gone), time)
-        state = _apply(session, method.with_record(state, round, valid), flood, applied)
+        state = _apply(session, method.with_record(state, round, logged), flood, applied)
         client_metrics = own_metrics(session, outcome.reports, weighted=True)
         clock.lap("aggregate")
         # 3. The last round first delivers all messages. Early stopping is known only after an evaluation.
@@ -108,12 +119,13 @@ class Flooding(Gossip):
             state = _apply(session, state, flood, applied)
             measured = _evaluate(session, state)
             _note_end(session, state, flood)
-        if len(valid.clients):
+        if len(logged.clients):
             session.journal.update(*method.log().added(state))
 
         def commit(run_state: RunState) -> None:
             outcome.commit(run_state)
-            run_state.loop_state = run_state.loop_state | flood.without_finished(_served_peers(federation)).tensors()
+            in_flight = flood.without_finished(_served_peers(federation), whole_steps=method.shared)
+            run_state.loop_state = run_state.loop_state | in_flight.tensors()
 
         asked = torch.cat([NOBODY, *blocks])
         result = RoundResult(
@@ -124,6 +136,8 @@ class Flooding(Gossip):
             result,
             (lambda: measured) if evaluate or last else None,
             clock,
+            skipped=method.shared and not len(logged.clients),
+            aggregation=trust,
             bytes=Traffic(int(flood.sent.sum() - before.sent.sum()), int(flood.arrived - before.arrived)),
             messages=int(flood.known.sum() - before.known.sum()),
         )
@@ -146,11 +160,29 @@ def _with_messages(
     clients = received.clients
     equivocates = federation.byzantine_among(torch.from_numpy(clients), round).numpy()
     equivocates &= federation.experiment.byzantine.per_neighbour
-    units = units_of(_spsa(federation).recipe, grid, round, clients, received.numbers)
+    recipe, numbers = _spsa(federation).recipe, received.numbers
+    contents = decode(recipe, numbers) if recipe.shared else units_of(recipe, grid, round, clients, numbers)
     places = np.repeat(np.arange(len(clients)), 1 + equivocates)
     signs = np.where(np.diff(places, prepend=-1) == 0, -1, 1)
-    flood = flood.with_messages(round, clients[places], signs * equivocates[places], signs[:, None] * units[places])
-    return flood, Received(clients[~equivocates], received.numbers[~equivocates])
+    flood = flood.with_messages(round, clients[places], signs * equivocates[places], signs[:, None] * contents[places])
+    return flood, Received(clients[~equivocates], numbers[~equivocates])
+
+
+def _aggregate(session: Session, valid: Received) -> tuple[Received, dict[str, float]]:
+    """Return the aggregate that every honest peer has once all messages of the round have arrived, and its metrics."""
+    federation, round = session.federation, session.run_state.round
+    recipe = _spsa(federation).recipe
+    decision = decide_round(federation, recipe, round, valid.clients, decode(recipe, valid.numbers))
+    for peer, reason in decision.admission.of(valid.clients.tolist()).items() if decision.admission else ():
+        note_rejected(session, peer, reason)
+    message, quorum = message_of(federation, recipe, decision), decision.quorum
+    if not quorum.met:
+        reason = f"{quorum.rows} messages count, aggregation needs {quorum.needed} to tolerate f = {quorum.f}"
+        session.journal.event("skipped", round, reason=reason)
+        return message, {}
+    trust = note_trust(session, decision.context.clients, decision.aggregation)
+    honest = honest_among(federation, decision)
+    return message, trust | (honest.deviation(decision.aggregation.aggregate) if honest else {})
 
 
 def _hop(federation: Federation, round: int, number: int, gone: Array) -> Hop:
@@ -210,34 +242,26 @@ def _drain(federation: Federation, flood: Flood, round: int, time: PeerClock) ->
 
 def _apply(session: Session, state: Tensors, flood: Flood, applied: Array) -> Tensors:
     """Return the state in which each peer's model holds its counted messages, given those applied bool[N, m] so far."""
-    changes = flood.counted.astype(np.int8) - applied
-    used = np.flatnonzero(changes.any(0))
-    if not len(used):
+    recipe, grid = _spsa(session.federation).recipe, Grid(float(state["unit"]))
+    if recipe.shared:
+        moves = changed_steps(session.federation, recipe, grid, flood, applied)
+    else:
+        moves = flood.changed_messages(applied)
+    if not len(moves.steps):
         return state
-    messages = flood.steps[used], flood.origins[used], flood.contents[used]
-    step = partial(_step_peers, Grid(float(state["unit"])), *messages, changes[:, used])
-    return {**state, **session.tables.compute(step, torch.arange(len(changes)), state["model"])}
+    step = partial(_step_peers, grid, moves)
+    return {**state, **session.tables.compute(step, torch.arange(len(applied)), state["model"])}
 
 
-def _step_peers(
-    grid: Grid,
-    steps: Array,
-    origins: Array,
-    units: Array,
-    changes: Array,
-    components: Components,
-    peers: Tensor,
-    models: Tensor,
-) -> Tensors:
-    """Add each of m messages with units[m, s] to models[k, d], changes[peer, message] times: 1, 0 or -1."""
+def _step_peers(grid: Grid, moves: Moves, components: Components, peers: Tensor, models: Tensor) -> Tensors:
+    """Apply the moves of peers[k] to their models[k, d]."""
     method = _spsa(components)
-    directions = np.empty_like(units)
-    for step in np.unique(steps).tolist():
-        directions[steps == step] = method.recipe.directions(step, origins[steps == step])
-    moves = (changes[peers.numpy(), :, None] * units).reshape(len(peers), -1)
+    directions = np.empty((len(moves.steps), method.samples), np.int64)
+    for step in np.unique(moves.steps).tolist():
+        directions[moves.steps == step] = method.recipe.directions(step, moves.origins[moves.steps == step])
     models = models.clone()
-    weights = models[:, method.layout.parameters]
-    add_units(method.recipe, grid, weights, np.repeat(steps, method.samples), directions.reshape(-1), moves)
+    weights, steps = models[:, method.layout.parameters], np.repeat(moves.steps, method.samples)
+    add_units(method.recipe, grid, weights, steps, directions.reshape(-1), moves.of(peers.numpy()))
     return {"model": models}
 
 

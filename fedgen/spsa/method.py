@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import frexp, ldexp
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 import torch
-from pydantic import Field
+from pydantic import BeforeValidator, Field, ValidationInfo
 from torch import Tensor
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
+from fedgen.contracts import Block, Broadcast, Derived, Inbox, Method, ReportContext, RunInfo, Update
+from fedgen.contracts.exchange import Reduce
 from fedgen.contracts.method import Log, Traits
 from fedgen.engines.stacked import Stacked
 from fedgen.errors import FedgenError, SettingError
@@ -22,13 +23,15 @@ from fedgen.exhibits import ReportItem, Text
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
+from fedgen.rows import LocalRows
 from fedgen.settings.choice import Choice, PartKind, build_nested
 from fedgen.settings.idle import in_star
 from fedgen.spsa.exhibits import SECTION, last_step, limit_table, traffic, trust_table
 from fedgen.spsa.log import LogFormat, Record, records
-from fedgen.spsa.probe import ModuleProbe, Probe, StackedProbe
+from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe
 from fedgen.spsa.recipe import CODES, Distribution, Grid, Recipe
 from fedgen.spsa.replica import Received, Replica, Trust
+from fedgen.spsa.shared import aggregate_message, as_received, decode, derivatives_layout, wire_numbers
 from fedgen.training.batches import draw_batches
 from fedgen.training.fit import one_client
 from fedgen.training.learner import Learner
@@ -44,6 +47,17 @@ KNOWN = ("unit", "level", "agreement", "audits", RECORD, SUMS)
 """The state that clients have besides the weights. All of it follows from the log."""
 
 
+class _DefaultCode(str):
+    """Marks the code of an experiment that names none."""
+
+
+def _choose_code(code: object, info: ValidationInfo) -> object:
+    """Default to log8 with shared directions, as a linear byte would clip the values that give attackers away."""
+    if not isinstance(code, _DefaultCode):
+        return code
+    return "log8" if info.data.get("shared") else str(code)
+
+
 @register("method", "spsa")
 @dataclass(frozen=True, kw_only=True)
 class Spsa(Method):
@@ -57,16 +71,26 @@ class Spsa(Method):
     Source: E. Zelikman et al., Just One Byte (per gradient), arXiv 2306.10015 (2023), algorithm 1.  Here
     weights lie on a grid, so that clients stay equal bit for bit, and the scale of the byte follows from earlier bytes.
 
+    With `shared`, all clients measure the same `samples` directions. aggregation.rule combines their derivatives, and
+    the aggregate replaces the mean above (as in CyBeR-0, arXiv 2502.00193).
+
     With `commutative`, the divisor, the scale and the grid are fixed, so that messages may be applied in any order.
     Gossip needs that form, and floods the messages (fedgen/spsa/flooding_loop.py).
     """
 
     facts: RunInfo
     learner: Learner
+    shared: Annotated[
+        bool, Field(description="all clients measure the same directions, and aggregation.rule combines the results")
+    ] = False
     code: Annotated[
         Literal["int8", "log8", "int4", "sign", "float32"],
-        Field(description="quantisation of the directional derivative: 8, 8, 4, 1 or 32 bits"),
-    ] = "int8"
+        Field(
+            validate_default=True,
+            description="quantisation of the directional derivative: 8, 8, 4, 1 or 32 bits; default if shared: log8",
+        ),
+        BeforeValidator(_choose_code),
+    ] = _DefaultCode("int8")  # type: ignore[assignment]
     eps: Annotated[
         float, Field(gt=0, allow_inf_nan=False, description="size of the perturbation (finite-difference step)")
     ] = 1e-3
@@ -175,7 +199,7 @@ class Spsa(Method):
         schedule = self._eps_schedule
         return Recipe(
             seed=self.facts.streams.seed,
-            counts=self.facts.weights.numpy(),
+            counts=np.ones(1) if self.shared else self.facts.weights.numpy(),
             code=CODES[self.code],
             lr=lambda step: _round_portably(trainer.optimizer_of(step).lr),
             eps=lambda step: _round_portably(self.eps * schedule.factor(step)),
@@ -190,6 +214,7 @@ class Spsa(Method):
             pool=self.pool,
             commutative=self.commutes,
             limit=self.limit,
+            shared=self.shared,
         )
 
     @property
@@ -199,12 +224,15 @@ class Spsa(Method):
 
     @lazy_property
     def form(self) -> LogFormat:
-        return LogFormat(self.facts.clients, self.samples, self.code, 0 if self.facts.gossip else self.hash_every)
+        senders = 1 if self.shared else self.facts.clients
+        return LogFormat(senders, self.samples, self.code, 0 if self.facts.gossip else self.hash_every)
 
     @lazy_property
     def probe(self) -> Probe:
         trainer = self.learner.trainer
-        return StackedProbe(trainer.model) if isinstance(trainer.engine, Stacked) else ModuleProbe(trainer)
+        if not isinstance(trainer.engine, Stacked):
+            return ModuleProbe(trainer)
+        return GroupedProbe(trainer.model) if self.shared else StackedProbe(trainer.model)
 
     def initial_state(self, replica: int) -> Tensors:
         state = self.first_state(self.learner.model.initial(self.facts.streams, replica))
@@ -218,7 +246,7 @@ class Spsa(Method):
 
     def first_state(self, model: Tensor) -> Tensors:
         """Build the initial state around model[d]. "unit" is 0 until the first step chooses the grid."""
-        clients = self.facts.clients
+        clients = self.form.clients
         return {
             "model": model,
             "unit": torch.zeros((), dtype=torch.float64),
@@ -252,9 +280,16 @@ class Spsa(Method):
         }
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        reply_layout = Layout({"numbers": (self.samples,)}, dtype=self.recipe.code.dtype)
+        code = self.recipe.code
+        reply_layout = Layout({"numbers": (self.samples,)}, dtype=torch.float32 if self._sends_floats else code.dtype)
         known = {name: state[name] for name in KNOWN if name in state}
-        return Broadcast(state["model"], reply_layout, known, reduce="gather", values=True, bits=self.recipe.code.bits)
+        reduce: Reduce = "derive" if self.shared else "gather"
+        return Broadcast(state["model"], reply_layout, known, reduce=reduce, values=True, bits=code.bits)
+
+    @property
+    def _sends_floats(self) -> bool:
+        """Whether rows hold the values of the quantised derivatives, on which simulated attacks act."""
+        return self.shared and not self.facts.cross_silo
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         if not self.facts.gossip:
@@ -281,7 +316,7 @@ class Spsa(Method):
         batches = draw_batches(block, trainer.batch_size, None, 1)
         batches = batches if trainer.augmenter is None else batches.with_draws(block, trainer.augmenter)
         numbers, losses = self.probe.measure(replica, block, batches, check)
-        rows = torch.from_numpy(numbers).to(block.start.device)
+        rows = torch.from_numpy(decode(self.recipe, numbers) if self._sends_floats else numbers).to(block.start.device)
         return Update(rows, block.counts.double(), metrics={"train_loss": torch.from_numpy(losses)})
 
     def _last(self, state: Tensors) -> bytes:
@@ -294,7 +329,20 @@ class Spsa(Method):
         return record if len(record.received.clients) else None
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        return self._step_in_place({**state, "model": state["model"].clone()}, inbox, round)
+        return self._step_in_place({**state, "model": state["model"].clone()}, self.relayed(inbox), round)
+
+    def relayed(self, inbox: Inbox) -> Inbox:
+        """Return what the server sends to every client: all messages, or their aggregate if directions are shared."""
+        if not self.shared:
+            return inbox
+        assert inbox.updates is not None
+        assert inbox.derive is not None
+        rows = as_received(self.recipe, inbox.updates.collect())
+        root = None if inbox.root is None else as_received(self.recipe, inbox.root[None])[0].to(rows.device)
+        aggregation = inbox.derive(Derived(rows, derivatives_layout(self.recipe), rows.new_zeros(self.samples), root))
+        message = aggregate_message(self.recipe, aggregation.aggregate, inbox.share(self.facts.weights))
+        sender, numbers = torch.from_numpy(message.clients), LocalRows(torch.from_numpy(message.numbers))
+        return replace(inbox, clients=sender, weights=torch.ones(1, dtype=torch.float64), updates=numbers)
 
     def read_inbox(self, inbox: Inbox) -> Received:
         """Return the numbers of an inbox as the wire carries them, in the order of their senders."""
@@ -302,8 +350,9 @@ class Spsa(Method):
         if not len(inbox.clients):
             return Received(np.zeros(0, np.int64), torch.zeros(0, self.samples, dtype=self.recipe.code.dtype).numpy())
         order = inbox.clients.argsort()
-        sent = on_host(inbox.updates.collect())[order].numpy()
-        return Received(inbox.clients[order].numpy(), self.recipe.code.clip_to_range(sent))
+        return Received(
+            inbox.clients[order].numpy(), wire_numbers(self.recipe, on_host(inbox.updates.collect())[order])
+        )
 
     def with_record(self, state: Tensors, round: int, received: Received) -> Tensors:
         """Return the state with the log record of a round, for peers that apply its messages themselves."""
@@ -361,8 +410,8 @@ class Spsa(Method):
         warning = self.near_limit(weights, grid)
         return [
             *([Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []),
-            traffic(self.form, self.layout, context.round + 1, self._last(state)),
-            last_step(self.form, self._last(state)),
+            traffic(self.form, self.layout, context.round + 1, self._last(state), self.shared),
+            last_step(self.form, self._last(state), self.shared),
             *limit_table(weights, grid),
             *trust_table(_trust(state)),
         ]

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from math import nan
 from typing import Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional
 
 from fedgen.contracts import Block
-from fedgen.engines.stacked import network_of
+from fedgen.engines.stacked import leaves_of, network_of
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.model import Model
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Array
+from fedgen.rows import columns_of
 from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
 from fedgen.training.loader import client_batches, lockstep_batches
@@ -25,6 +29,12 @@ from fedgen.training.trainer import Trainer
 
 Check = Callable[[int], None]
 """A callback with the number of each client that has finished measuring."""
+
+TOGETHER = 8
+"""The directions that `GroupedProbe` evaluates at once. More are no faster, as activations then leave the cache."""
+
+BY_CHANNEL = (nn.Conv2d, nn.MaxPool2d, nn.AvgPool2d, nn.ReLU)
+"""The layers that can process the channels of several models side by side."""
 
 
 class Probe(Protocol):
@@ -117,3 +127,55 @@ class StackedProbe:
             losses = self._network.losses(sides.flatten(0, 2), *of_clients).reshape(sides.shape[:3])
         check(int(block.clients[0]))
         return replica.numbers(block.round, losses), losses.mean((1, 2))
+
+
+class GroupedProbe(StackedProbe):
+    """A probe for many directions per client, a few at a time. Leading convolutions run as grouped ones in torch.
+
+    It is several times as fast on a CNN, but rounds differently. Runs without shared directions keep `StackedProbe`,
+    and with it their hashes.
+    """
+
+    def __init__(self, model: Model) -> None:
+        super().__init__(model)
+        leaves = leaves_of(model.module)
+        is_convolutional = isinstance(leaves[0][1], nn.Conv2d)
+        self._leading = list(takewhile(lambda leaf: is_convolutional and type(leaf[1]) in BY_CHANNEL, leaves))
+        self._rest = replace(self._network, layers=self._network.layers[len(self._leading) :])
+
+    def measure(self, replica: Replica, block: Block, batches: Batches, check: Check) -> tuple[Array, Array]:
+        directions = replica.recipe.directions(block.round, block.clients.numpy())
+        weights = replica.weights.expand(len(directions), -1)
+        x, y = next(lockstep_batches(block.samples, batches))
+        losses = np.empty((*directions.shape, 2))
+        for part in columns_of(directions.shape[1], TOGETHER):
+            for place, size in enumerate(batches.sizes[:, 0].tolist()):
+                if place == 0 or (directions[place, part] != directions[place - 1, part]).any():
+                    changes = replica.perturbations(block.round, directions[place, part]).flatten(0, 1)
+                sides = self._losses(weights[place] + changes, x[place, :size], y[place, :size])
+                losses[place, part] = sides.reshape(-1, 2)
+        check(int(block.clients[0]))
+        return replica.numbers(block.round, losses), losses.mean((1, 2))
+
+    def _losses(self, rows: Tensor, x: Tensor, y: Tensor) -> Array:
+        """Return the mean losses float64[n] of the models rows[n, d] on one batch."""
+        inputs = self._convolve(rows, x).numpy() if self._leading else np.repeat(x.numpy()[None], len(rows), axis=0)
+        targets = np.repeat(y.numpy()[None], len(rows), axis=0)
+        with np.errstate(all="ignore"):  # an overflow shows in the reported loss
+            return self._rest.losses(rows, inputs, targets, np.ones(targets.shape[:2], bool))
+
+    def _convolve(self, rows: Tensor, x: Tensor) -> Tensor:
+        """Return the outputs [n, b, c, h, w] of the leading layers of the models rows[n, d] for x[b, c, h, w]."""
+        parameters = {
+            name: torch.from_numpy(value).flatten(0, 1)
+            for name, value in self._rest.views(rows).items()
+            if name.startswith(tuple(prefix for prefix, _ in self._leading))
+        }
+        x, groups = torch.empty_like(x, memory_format=torch.channels_last).copy_(x), 1
+        for prefix, layer in self._leading:
+            if isinstance(layer, nn.Conv2d):
+                kernels, bias = parameters[f"{prefix}weight"], parameters.get(f"{prefix}bias")
+                x, groups = functional.conv2d(x, kernels, bias, layer.stride, layer.padding, 1, groups), len(rows)
+            else:
+                x = layer(x)
+        return x.reshape(len(x), len(rows), -1, *x.shape[2:]).transpose(0, 1).contiguous()

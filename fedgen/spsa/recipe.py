@@ -217,7 +217,8 @@ class Recipe:
     """The settings of SPSA that all clients share; `Spsa` describes the options.
 
     `counts` float64[N] are the clients' weights, `lr` and `eps` are functions of the step, `typical` is the magnitude
-    of the first derivatives, and `distribution` the distribution of directions.
+    of the first derivatives, and `distribution` that of the directions. With `shared` directions, the aggregate is the
+    only message of a step, and `counts` has one entry.
     """
 
     seed: int
@@ -236,6 +237,7 @@ class Recipe:
     pool: int = 0
     commutative: bool = False
     limit: float = 0.0
+    shared: bool = False
 
     def drawn_in(self, step: int) -> int:
         """Return the step whose stream supplies this step's directions; a pool is drawn only once."""
@@ -247,6 +249,8 @@ class Recipe:
     def directions(self, step: int, clients: Sequence[int] | Array) -> Array:
         """Return int64[n, s], the numbers of the directions that clients[n] measure."""
         group = np.asarray(clients, np.int64) // (len(self.counts) if self.is_audited(step) else self.group)
+        if self.shared:
+            group = np.zeros_like(group)
         if not self.pool:
             return group[:, None] * self.samples + np.arange(self.samples)
         words = Streams(self.seed).words("spsa.pool", step, torch.from_numpy(group), self.samples)

@@ -134,6 +134,14 @@ class Replica:
             self._move(below, step, direction, size, -1)
         return sides
 
+    def perturbations(self, step: int, directions: Array) -> Tensor:
+        """Return [s, 2, d], the changes of the weights in both ways along directions[s]. Adding them is exact."""
+        size = self.grid.step(self.recipe.eps(step))
+        above = self.weights.new_zeros(len(directions), self.weights.shape[-1])
+        for direction, row in zip(directions.tolist(), above, strict=True):
+            self._move(row, step, direction, size, 1)
+        return torch.stack([above, -above], dim=1)
+
     def numbers(self, step: int, losses: Array) -> Array:
         """Quantise (loss(w + eps z) - loss(w - eps z)) / (2 eps) from losses[..., 2]; 0 if a loss is not finite."""
         finite = np.all(np.isfinite(losses), axis=-1, keepdims=True)

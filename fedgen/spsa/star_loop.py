@@ -9,8 +9,8 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Pool
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.star import StarLoop
+from fedgen.spsa.method import Spsa
 from fedgen.spsa.replica_pool import ReplicaPool, Replicated, state_without_model
-from fedgen.tracking.record import RoundRecord
 
 
 class ReplicatedStar(StarLoop):
@@ -27,16 +27,18 @@ class ReplicatedStar(StarLoop):
     def wrap_pool(self, pool: Pool) -> Pool:
         return ReplicaPool(pool)
 
-    def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
+    def before_round(self, session: Session) -> None:
         run_state = session.run_state
         if _has_replicas(session) and not isinstance(run_state.state["model"], Replicated):
             initial = run_state.round == 0 == session.federation.method.setup_rounds
             run_state.state = Replicated.state_from(session.pool, run_state.state, initial)
-        return super().run_round(session, evaluate)
+        super().before_round(session)
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
         if isinstance(model := session.run_state.state["model"], Replicated):
-            return model.stepped(inbox, session.run_state.round)
+            method = session.federation.method
+            relayed = method.relayed(inbox) if isinstance(method, Spsa) else inbox
+            return model.stepped(relayed, session.run_state.round)
         return super().update_state(session, inbox)
 
 

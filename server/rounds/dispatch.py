@@ -119,7 +119,8 @@ class ScheduledRound(Round):
         self.up = self._upload_bytes()
         self.down: float = broadcast_bytes(broadcast)
         if federation.declared.traits.replicated:  # clients receive each other's messages instead of a model
-            self.down = self.up * federation.experiment.cohort_size if self.round >= 0 else 0
+            messages = 1 if broadcast.uses_aggregator else federation.experiment.cohort_size  # or only their aggregate
+            self.down = self.up * messages if self.round >= 0 else 0
         self.receivers = self.lost = self.late = self.attempt = 0
         self._polled: dict[int, bool] = {}
         self._poll_s = 0.0

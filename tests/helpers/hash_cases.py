@@ -266,4 +266,14 @@ GENERATORS = {
     "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}, in_ci="ray"),
 }
 
+SHARED = {"training": {**SPSA["training"], "method": {"name": "spsa", "shared": True, "samples": 80}}}
+"""With so many directions, the clients' rows stay with the workers."""
+SHARED_DIRECTIONS = {
+    "shared spsa": case(SHARED, rule("flag", "history"), attacked("alie"), faults={"loss": 0.1}, in_ci="ray"),
+    "shared spsa in gossip": case(
+        SHARED, LOSSY, rule("flag"), attacked("alie", per_neighbour=True), federation={"mode": "gossip"}, in_ci="ray"
+    ),
+}
+
 CASES = RULES | ATTACKS | TRAINING | PEERS | TICKS | DELTAS | COMPRESSION | CLOCKS | GGEUR | GENERATORS
+CASES |= SHARED_DIRECTIONS

@@ -207,8 +207,8 @@ def test_a_run_of_another_method_has_no_log(tmp_path: Path, tiny: Callable[..., 
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"aggregation": {"rule": "median"}}, "aggregation.rule = .*median.* clip, group, audit_every"),
-        ({"aggregation": {"norm_limit": 2.0}}, "aggregation.norm_limit = 2.0 .* directional derivatives, not weights"),
+        ({"aggregation": {"rule": "median"}}, "aggregation.rule = .*median.* set training.method.shared = true"),
+        ({"aggregation": {"norm_limit": 2.0}}, "aggregation.norm_limit = 2.0 .* set training.method.shared = true"),
         ({"aggregation": {"wrappers": ["nnm"]}}, r'aggregation.wrappers = \["nnm"\] has no effect'),
         ({"aggregation": {"f": 2}}, "aggregation.f = 2 has no effect with training.method 'spsa'"),
         ({"training": {"engine": "vmap"}}, "vmap.: the engine is for gradients"),

@@ -105,6 +105,14 @@ def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_pa
 
 
 @pytest.mark.extra
+def test_a_rule_combines_shared_directions_as_in_the_simulation(joined: Joining, tmp_path: Path) -> None:
+    training = {"method": {"name": "spsa", "shared": True, "samples": 4}, "steps": None}
+    asked = experiment(training=training, **CASES["median"])
+    joined(sites.shared_out(asked, tmp_path))
+    assert played(asked, tmp_path, sites.sites_file(tmp_path)).sha256 == run(asked, tmp_path / "simulated").sha256
+
+
+@pytest.mark.extra
 def test_spsa_sends_no_model(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(training={"method": "spsa", "steps": None}, federation={"rounds": 6})
     transport = joined(sites.shared_out(asked, tmp_path))

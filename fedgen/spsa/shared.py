@@ -1,0 +1,55 @@
+"""SPSA with shared directions: all clients measure the same k directions, so a rule can compare their k derivatives.
+
+The aggregate takes the place of the clients' messages. Replicas and the log treat it as the message of a single sender.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.machine.device import on_host
+from fedgen.parameters import Array, Layout
+from fedgen.spsa.recipe import Recipe
+from fedgen.spsa.replica import Received
+
+
+def derivatives_layout(recipe: Recipe) -> Layout:
+    """Return the layout of the rows on which attacks and rules act."""
+    return Layout({"numbers": (recipe.samples,)})
+
+
+def encode(recipe: Recipe, derivatives: Tensor) -> Array:
+    """Quantise derivatives[..., k]. The scale is fixed, and values beyond its range become the largest number."""
+    values = on_host(derivatives).nan_to_num().double().numpy()
+    return recipe.code.encode(values, recipe.code.first_level(recipe.typical))
+
+
+def decode(recipe: Recipe, numbers: Array) -> Array:
+    """Convert numbers[..., k] to derivatives float32[..., k]."""
+    return recipe.code.decode(numbers, recipe.code.first_level(recipe.typical)).astype(np.float32)
+
+
+def wire_numbers(recipe: Recipe, rows: Tensor) -> Array:
+    """Return the numbers[n, k] that the wire carries for rows[n, k].
+
+    Simulated clients with shared directions send derivatives, so that an attack scales or shifts these and not their
+    logarithms. Its result is quantised here. All other rows are quantised already.
+    """
+    if rows.dtype != recipe.code.dtype:
+        return encode(recipe, rows)
+    return recipe.code.clip_to_range(on_host(rows).numpy())
+
+
+def as_received(recipe: Recipe, rows: Tensor) -> Tensor:
+    """Return the derivatives float32[n, k] that a receiver reads from rows[n, k]."""
+    return torch.from_numpy(decode(recipe, wire_numbers(recipe, rows))).to(rows.device)
+
+
+def aggregate_message(recipe: Recipe, aggregate: Tensor, share: float) -> Received:
+    """Quantise the aggregate[k] of clients that have this share of the weight of all clients.
+
+    Commutative steps are scaled by the share, so that a peer with few of a round's messages takes a short step.
+    """
+    return Received(np.zeros(1, np.int64), encode(recipe, aggregate[None] * (share if recipe.commutative else 1.0)))
