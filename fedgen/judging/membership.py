@@ -112,7 +112,8 @@ def audit_statistics(
     elif auc.value + auc.margin < 0.5:
         verdict = Verdict("untested", f"test and training samples come from different distributions; {found}")
     elif untried:
-        verdict = Verdict("untested", f"the class {classes[untried[0]]!r} has too few samples to compare; {found}")
+        obstacle = f"the class {classes[untried[0]]!r} has too few test samples outside the span of its axes"
+        verdict = Verdict("untested", f"{obstacle}, or too few training samples; {found}")
     elif Neighbours.of(other_x[:200], x).copies() > MOST_COPIES:
         verdict = Verdict("untested", f"many test samples are near copies of training samples; {found}")
     else:

@@ -23,7 +23,6 @@ from fedgen.generative.objectives.adc import Adc
 from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
-from fedgen.judging.membership import audit_generator
 from fedgen.server.cli import main
 from fedgen.server.samples import alone
 from fedgen.server.samples.trained import generators_of_run
@@ -176,8 +175,6 @@ def test_every_command_that_describes_a_release_states_the_membership_audit(gan,
     assert main(["export", str(result.folder), "--out", str(tmp_path / "export")]) == 0
     assert run.membership.summary in capsys.readouterr().out
     assert any(run.membership.summary in remark for remark in fedgen.audit(result.folder).remarks)
-    at_sites = audit_generator(run.generators.constants, run.federation.dataset, torch.zeros(0, dtype=torch.int64))
-    assert at_sites.verdict.untested
 
 
 def test_clients_train_with_the_pooled_statistics(gan):

@@ -465,13 +465,15 @@ def test_a_model_that_stays_with_its_participant_is_not_mistaken_for_the_common_
 @pytest.mark.short(method="fedsyn")
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 def test_the_server_can_use_a_generator(method: str, joined: Joining, tmp_path: Path) -> None:
-    asked = experiment(**CASES[method], federation={"rounds": 1})
+    model = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4}
+    asked = experiment(**CASES[method] | {"model": model}, federation={"rounds": 1})
     joined(sites.shared_out(asked, tmp_path))
     played(asked, tmp_path, sites.sites_file(tmp_path))
     drawn = sample(tmp_path / "sites", 5, labels=3)
     assert (drawn.x.shape[0], drawn.y.tolist()) == (5, [3] * 5)
     folder = export(tmp_path / "sites", tmp_path / "generator")
     assert sample(folder, 5, labels=3).x.tolist() == drawn.x.tolist()
+    assert "could not be tested: the training samples stay at the sites" in (folder / "README.md").read_text()
     with pytest.raises(SettingError, match="these stay at the sites"):
         audit(tmp_path / "sites")
 
