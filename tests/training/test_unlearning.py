@@ -143,7 +143,8 @@ def test_no_uncleaned_round_is_named_as_the_best(
     result = run(experiment, tmp_path / "run", observers=[view_for(sys.stdout)])
     first, last = (record.metrics for record in result.records)
     assert first["validation_accuracy"] > last["validation_accuracy"]
-    assert "chosen by" not in capsys.readouterr().out + result.report.read_text()
+    assert "best model" not in capsys.readouterr().out
+    assert "chosen by" not in result.report.read_text()
     assert StoredRun(result.folder).best("validation_accuracy") is None
     assert compared._read(result.folder, None).chosen("accuracy") == last["accuracy"]
 

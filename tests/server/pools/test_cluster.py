@@ -94,7 +94,9 @@ class Played:
     def ended(self, seconds: float = 600) -> tuple[dict[str, Any], str]:
         """(the JSON object of its last line, all that it printed)."""
         output, _ = self.process.communicate(timeout=seconds)
-        return json.loads(output.splitlines()[-1]), output
+        last = output.splitlines()[-1]
+        assert last.startswith("{"), output
+        return json.loads(last), output
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         return [event for event in read_lines(self.folder / "events.jsonl") if event["event"] == kind]
@@ -232,6 +234,16 @@ def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
 
 
 @pytest.mark.slow
+def test_encrypted_connections(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
+    with machines(1, 2, **certificates(tmp_path)) as cluster:
+        played = Played(cluster, tmp_path, 20, "--address", HEAD)
+        result, output = played.ended()
+    assert result["state"] == "completed", output
+    assert result["sha256"] == serial(played, 20)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
     """The second run connects from a machine that is no node of the cluster."""
     with machines(**certificates(tmp_path)) as cluster:
