@@ -2,7 +2,8 @@
 
 python -m benchmarks.spsa [--tiny] [SEED ...] [PART ...]
 
-Parts: kernel, memory, codes, byzantine, flooding (writes docs/images/spsa-flooding.svg).
+Parts: kernel, memory, codes, byzantine, flooding (writes docs/images/spsa-flooding.svg), adaptation and defences
+(these two need MNIST and USPS).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from benchmarks.harness import run_benchmark
+from benchmarks.spsa.adaptation import adaptation, defences
 from benchmarks.spsa.digits import byzantine, codes
 from benchmarks.spsa.flooding import flooding
 from benchmarks.spsa.kernel import kernel
@@ -21,6 +23,8 @@ PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "codes": codes,
     "byzantine": byzantine,
     "flooding": flooding,
+    "adaptation": adaptation,
+    "defences": defences,
 }
 
 
