@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from math import nan
 from pathlib import Path
 
 import numpy as np
 import torch
 from PIL import Image
+from torch import Tensor
 
 from benchmarks.cifar.sample_scores import Figures, cnn_accuracy, images_of, kept_figures, resnet_accuracy, to_pixels
 from benchmarks.cifar.setting import home, subset
@@ -39,7 +42,8 @@ GENERATORS: dict[str, Changes] = {
     "FedSyn, 280 rounds of 5 steps": FREQUENT,
     "FedSyn, 32 axes": {"model.latent": 32},
 }
-BASELINES = ("real images", "Gaussian baseline")
+REAL = "real images"
+BASELINES = (REAL, "Gaussian baseline")
 COLUMNS = ("CNN", "ResNet-8", "CPU s", "MB per client")
 
 
@@ -78,7 +82,8 @@ def audit_figures(axes: int, seed: int, tiny: bool, whole: bool) -> Figures:
         result = generator({"model.latent": axes, "federation.rounds": 0}, seed, tiny, whole)
         audit = generators_of_run(result.folder).membership
         assert audit is not None
-        return {"AUC": audit.auc or 0, "found": 100 * (audit.true_positive_rate or 0)}
+        auc, found = (nan if each is None else each for each in (audit.auc, audit.true_positive_rate))
+        return {"AUC": auc, "found": 100 * found}
 
     return kept_figures(tiny, ("audit", axes, seed, whole), measure)
 
@@ -111,38 +116,49 @@ def generator(changes: Changes, seed: int, tiny: bool, whole: bool = False) -> R
 def figures(changes: Changes, seed: int, tiny: bool, whole: bool = False) -> Figures:
     """Train a generator, and measure its cost and the use of its samples."""
 
-    def measure() -> Figures:
+    def cost() -> Figures:
         start = time.process_time()
         result = generator(changes, seed, tiny, whole)
         seconds = time.process_time() - start
         traffic = sum(record.bytes.up + record.bytes.down for record in result.records if record.bytes is not None)
-        x, y = map(torch.from_numpy, sample(result, _count(tiny, whole), "balanced", seed))
-        cost = {"CPU s": seconds, "MB per client": traffic / result.records[0].clients.admitted / 1e6}
-        return _accuracies(x, y, 5000, seed, tiny, whole) | cost
+        return {"CPU s": seconds, "MB per client": traffic / result.records[0].clients.admitted / 1e6}
 
-    return kept_figures(tiny, (changes, seed, whole), measure)
+    def draw() -> tuple[Tensor, Tensor]:
+        x, y = sample(generator(changes, seed, tiny, whole), _count(tiny, whole), "balanced", seed)
+        return torch.from_numpy(x), torch.from_numpy(y)
+
+    return kept_figures(tiny, ("cost", changes, seed, whole), cost) | _accuracies(changes, draw, seed, tiny, whole)
 
 
 def baseline_figures(name: str, seed: int, tiny: bool, whole: bool = False) -> Figures:
     """Measure the use of the real training images, or of samples of the Gaussian baseline."""
 
-    def measure() -> Figures:
-        x, y = images_of(_dataset(tiny, whole), "train")
-        if name == "real images":
-            return _accuracies(x, y, len(y), seed, tiny, whole)
-        return _accuracies(*sample_gaussians(x, y, _count(tiny, whole), seed), 5000, seed, tiny, whole)
+    def draw() -> tuple[Tensor, Tensor]:
+        real = images_of(_dataset(tiny, whole), "train")
+        return real if name == REAL else sample_gaussians(*real, _count(tiny, whole), seed)
 
-    return kept_figures(tiny, (name, seed, whole), measure)
+    return _accuracies(name, draw, seed, tiny, whole)
 
 
 def _count(tiny: bool, whole: bool) -> int:
     return 60 if tiny else 50_000 if whole else 20_000
 
 
-def _accuracies(x: torch.Tensor, y: torch.Tensor, for_cnn: int, seed: int, tiny: bool, whole: bool) -> Figures:
-    dataset, steps = _dataset(tiny, whole), 1 if tiny else 4000 if whole else 2000
-    cnn = cnn_accuracy(x[:for_cnn], y[:for_cnn], dataset, seed)
-    return {"CNN": cnn, "ResNet-8": resnet_accuracy(x, y, dataset, seed, steps)}
+def _accuracies(
+    source: object, draw: Callable[[], tuple[Tensor, Tensor]], seed: int, tiny: bool, whole: bool
+) -> Figures:
+    """Train both classifiers on the samples of a source. Each result is kept by itself."""
+    dataset, samples = _dataset(tiny, whole), cache(draw)
+
+    def cnn() -> Figures:
+        x, y = (each if source == REAL else each[:5000] for each in samples())
+        return {"CNN": cnn_accuracy(x, y, dataset, seed)}
+
+    def resnet() -> Figures:
+        return {"ResNet-8": resnet_accuracy(*samples(), dataset, seed, 1 if tiny else 4000 if whole else 2000)}
+
+    key = source, seed, whole
+    return kept_figures(tiny, ("CNN", *key), cnn) | kept_figures(tiny, ("ResNet-8", *key), resnet)
 
 
 def save_grid(result: Result, path: Path, columns: int = 16) -> None:

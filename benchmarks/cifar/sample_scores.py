@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from benchmarks.cifar.setting import SCRATCH, home, timed_run
-from fedgen import Result
 from fedgen.judging.judge import CLASSIFIERS
 
 Figures = dict[str, float]
@@ -46,8 +45,8 @@ def cnn_accuracy(x: Tensor, y: Tensor, dataset: dict[str, str], seed: int) -> fl
     return 100 * CLASSIFIERS["cnn"].accuracy(x, y, *images_of(dataset, "test"), int(y.max()) + 1, seed).accuracy
 
 
-def train_resnet(x: Tensor, y: Tensor, dataset: dict[str, str], seed: int, steps: int) -> Result:
-    """Train ResNet-8 on x and y in steps of 32 images with crop and flip, and test it on the data set."""
+def resnet_accuracy(x: Tensor, y: Tensor, dataset: dict[str, str], seed: int, steps: int) -> float:
+    """Train ResNet-8 on x and y in steps of 32 images with crop and flip, and return its test accuracy in %."""
     path, real = Path(SCRATCH.name, "samples.npz"), np.load(dataset["path"])
     np.savez(path, x_train=to_pixels(x.numpy()), y_train=y, x_test=real["x_test"], y_test=real["y_test"])
     data = {"dataset": {"name": "images", "path": str(path)}, "clients": 1, "partition": "iid", "validation": 0.0}
@@ -65,9 +64,4 @@ def train_resnet(x: Tensor, y: Tensor, dataset: dict[str, str], seed: int, steps
         },
         federation={"rounds": rounds, "cohort": 1.0, "evaluate_every": rounds},
     )
-    return result
-
-
-def resnet_accuracy(x: Tensor, y: Tensor, dataset: dict[str, str], seed: int, steps: int) -> float:
-    """Return the test accuracy of `train_resnet` in %."""
-    return 100 * (train_resnet(x, y, dataset, seed, steps).metrics["accuracy"] or 0)
+    return 100 * (result.metrics["accuracy"] or 0)
