@@ -167,7 +167,7 @@ BROADCASTS: dict[str, tuple[dict[str, Any], str]] = {
     "reduce": ({"reduce": "gather"}, "'reduce'"),
     "everyone": ({"everyone": True}, "'everyone'"),
     "values": ({"values": True}, "'values'"),
-    "layout": ({"expects": Layout({"weight": (10, 64)})}, "'expects'"),
+    "layout": ({"reply_layout": Layout({"weight": (10, 64)})}, "'expects'"),
     "tensors": ({"tensors": {"control": torch.zeros(650)}}, "no state 'control'"),
     "start": ({"start": torch.zeros(649)}, "no state 'model'"),
 }
