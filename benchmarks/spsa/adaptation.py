@@ -37,13 +37,6 @@ class OwnDirections(Spsa):
 
 
 OWN = {"name": f"{__name__}:OwnDirections", "slope": 2.0}
-UNFILTERED: Changes = {
-    "training.method": {**OWN, "samples": 4},
-    "training.optimizer.lr": 0.006,
-    "training.schedule": "cosine",
-    "federation.rounds": 120,
-    "aggregation": {},
-}
 LAST_LAYER: Changes = {
     "data.dataset.images": 1600,
     "data.synthetic": {},
@@ -101,15 +94,14 @@ def adaptation(seeds: list[int], tiny: bool) -> str:
     variants = {
         "48 shared directions, weighted Flag": ("3-adaptation.toml", {}),
         f"gradients of the last layer, lr {best}": ("2-classifier.toml", last_layer(best)),
-        "4 own directions, no rule": ("3-adaptation.toml", UNFILTERED),
     }
-    attacks, rows = dict(list(ATTACKS.items())[: 1 if tiny else None]), []
+    rows = []
     for name, (file, changes) in variants.items():
-        runs = [[adapted(seed, changes | attack, tiny, file) for seed in seeds] for attack in attacks.values()]
-        before = spread([100 * (result.initial_metrics["accuracy"] or 0) for result in runs[0]])
-        sent = mean(sum(record.bytes.up for record in result.records) for result in runs[0]) / 16
-        rows.append([name, before, *map(accuracy, runs), f"{sent / 1000:.0f}"])
-    return table(("stage 3", "before", *attacks, "kB sent per peer"), rows)
+        runs = [adapted(seed, changes, tiny, file) for seed in seeds]
+        before = spread([100 * ((result.initial_metrics or {})["accuracy"] or 0) for result in runs])
+        sent = mean(sum(record.bytes.up for record in result.records) for result in runs) / 16
+        rows.append([name, before, accuracy(runs), f"{sent / 1000:.0f}"])
+    return table(("stage 3", "before", "after", "kB sent per peer"), rows)
 
 
 def defended(name: str) -> Changes:
