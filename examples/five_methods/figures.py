@@ -44,14 +44,14 @@ def draw_accuracy(axes: Axes, result: Result, label: str) -> None:
     axes.plot(x, y, marker=".", label=label)
     axes.set(xlabel="sent per peer", ylabel="test accuracy of the honest peers")
     axes.xaxis.set_major_formatter(EngFormatter("B"))
-    axes.yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
+    axes.yaxis.set_major_formatter(PercentFormatter(1))
     axes.locator_params("x", nbins=5)
 
 
 def draw_weights(axes: Axes, result: Result) -> None:
     axes.plot(*rule_weights(result, "honest"), color="tab:green", label="honest peers")
     axes.plot(*rule_weights(result, "byzantine"), color="tab:red", linestyle="--", label="Byzantine peers")
-    axes.set(xlabel="round", ylabel="mean weight (1 = equal)", ylim=(-0.1, None))
+    axes.set(xlabel="round", ylabel="mean weight (1 = equal)")
 
 
 def draw_figure(file: Path, generator: Result, classifier: Result, baseline: Result, adapted: Result) -> None:

@@ -51,6 +51,21 @@ def test_a_ray_cluster_gives_the_same_hashes_and_a_page(tmp_path):
     assert (out / "figure.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
+def test_half_as_many_rounds_reach_a_good_accuracy_and_weight_the_attackers_down(example, tmp_path):
+    """The generator is GGEUR's Gaussians after five rounds of FedSyn, which keeps the test short."""
+    stages = example("stages").Stages(tmp_path, ({}, {}), {"tracking.report": False, "runtime.backend": "serial"})
+    classifier = stages.classifier(stages.generator({"federation.rounds": 5}), {"federation.rounds": 50})
+    adapted = stages.adaptation(classifier, {"federation.rounds": 29})
+    assert classifier.metrics["accuracy"] > 0.75
+    assert adapted.metrics["accuracy"] > adapted.initial_metrics["accuracy"] + 0.05
+    for result in (classifier, adapted):
+        honest, byzantine = (
+            np.mean(example("figures").rule_weights(result, each)[1]) for each in ("honest", "byzantine")
+        )
+        assert byzantine < honest / 3
+
+
 def test_every_variant_is_a_different_valid_experiment(example):
     stages, identities = example("stages"), set()
     variants = example("leave_out").VARIANTS.values()
