@@ -1,10 +1,11 @@
-"""python -m benchmarks.language [--tiny] [one_client] [four_clients]"""
+"""python -m benchmarks.language [--tiny] [one_client] [four_clients] [attacked]"""
 
 from benchmarks.harness import run_benchmark
+from benchmarks.language.attacked import attacked
 from benchmarks.language.four_clients import four_clients
 from benchmarks.language.one_client import one_client
 
-PARTS = {"one_client": one_client, "four_clients": four_clients}
+PARTS = {"one_client": one_client, "four_clients": four_clients, "attacked": attacked}
 
 if __name__ == "__main__":
     run_benchmark("language", ("torch", "transformers", "peft"), PARTS, (), seeds=1)
