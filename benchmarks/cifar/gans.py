@@ -40,6 +40,7 @@ GENERATORS: dict[str, Changes] = {
     "FedSyn": {},
     "FedSyn, two classes each": TWO_CLASSES,
     "FedSyn, 280 rounds of 5 steps": FREQUENT,
+    "FedSyn, 280 rounds of 5 steps, two classes each": {**FREQUENT, **TWO_CLASSES},
     "FedSyn, 32 axes": {"model.latent": 32},
 }
 REAL = "real images"
@@ -120,7 +121,7 @@ def figures(changes: Changes, seed: int, tiny: bool, whole: bool = False) -> Fig
         start = time.process_time()
         result = generator(changes, seed, tiny, whole)
         seconds = time.process_time() - start
-        traffic = sum(record.bytes.up + record.bytes.down for record in result.records if record.bytes is not None)
+        traffic = sum(record.bytes.up + record.bytes.down for record in result.records)
         return {"CPU s": seconds, "MB per client": traffic / result.records[0].clients.admitted / 1e6}
 
     def draw() -> tuple[Tensor, Tensor]:
