@@ -65,8 +65,10 @@ def stage(file: str, seed: int, changes: Changes, tiny: bool) -> Result:
 
 
 def classifier(seed: int, tiny: bool) -> Result:
-    """Return the result of stages 1 and 2."""
-    domain = {"data.dataset.domain": "upright" if tiny else "mnist"}
+    """Return the result of stages 1 and 2. The tiny preset trains no generator."""
+    if tiny:
+        return stage("2-classifier.toml", seed, {"data.synthetic": {}}, tiny)
+    domain = {"data.dataset.domain": "mnist"}
     generator = stage("1-generator.toml", seed, domain, tiny)
     return stage("2-classifier.toml", seed, domain | {"data.synthetic.generator": str(generator.folder)}, tiny)
 
