@@ -67,9 +67,10 @@ def test_updates_stripes_and_models_stay_on_the_gpus(case, groups, tmp_path):
 @pytest.mark.extra
 @pytest.mark.parametrize("is_faulty", [False, True])
 def test_the_doctor_compares_an_exchange_with_one_gpu(is_faulty, groups, gpu, monkeypatch, capsys):
-    def damaged(link, received, *arguments, plain=Link._all_to_all):
-        plain(link, received, *arguments)
+    def damaged(link, *arguments, plain=Link._all_to_all):
+        received = plain(link, *arguments)
         received[6::8] ^= is_faulty and link.rank
+        return received
 
     monkeypatch.setattr(Link, "_all_to_all", damaged)
     monkeypatch.setattr(gpu_doctor, "examine_gpus", lambda address: [GpuReport("GPU", "mock", ())] * 2)
