@@ -251,7 +251,7 @@ class ServerFederation(Federation):
         return self.client_split.held_out
 
     @property
-    def holdings(self) -> Holdings:
+    def data_distribution(self) -> Holdings:
         counts = self.client_split.class_counts
         known = () if counts is None else self.dataset.classes
         counts = torch.zeros(len(self.shards), 0, dtype=torch.int64) if counts is None else counts
