@@ -37,7 +37,7 @@ METADATA = frozenset(
 
 @dataclass(frozen=True)
 class TensorRecipe:
-    """A tensor that a worker makes before it runs a task: function(agreement, *arguments)."""
+    """A tensor that a worker makes before it runs a task: function(components, *arguments)."""
 
     function: Callable[..., Tensor]
     arguments: tuple[Any, ...]

@@ -52,7 +52,7 @@ class ClientSplit:
     def of_server(
         cls, held_out: Tensor, counts: Tensor, tested: Tensor, class_counts: Tensor | None, owners: tuple[str, ...] = ()
     ) -> ClientSplit:
-        """Build the division of a cross-silo server. `tested` int64[N] are the sizes of the sites' test sets."""
+        """Build the split of a cross-silo server. `tested` int64[N] are the sizes of the sites' test sets."""
         nothing = held_out[:0]
         tests = [torch.arange(count) for count in tested.tolist()]
         return cls([nothing] * len(counts), tests, nothing, held_out, counts, class_counts, owners)
@@ -67,7 +67,7 @@ class ClientSplit:
         class_counts: Tensor | None,
         came_later: bool = False,
     ) -> ClientSplit:
-        """Build the division of a site. Its sample count must be the agreed one, unless it joined later."""
+        """Build the split of a site. Its sample count must be the agreed one, unless it joined later."""
         if int(counts[client]) != len(samples) and not came_later:
             raise SettingError(
                 f"client {client} has {len(samples)} training samples, and {int(counts[client])} were agreed on; give "
