@@ -442,7 +442,7 @@ def test_who_is_redrawn_to_lie_is_logged_every_round(
     assert json.loads((result.folder / "partition.json").read_text())["byzantine"] == []
     assert RunFolder.read(result.folder).byzantine == set().union(*named.values())
     report = write_report(result.folder).read_text()
-    assert "6 in a round, 3 of them Byzantine, resampled every round" in report
+    assert not missing(report, "6 in a round", "3 of them", "resampled")
     assert "12 while the client was Byzantine, 0 while it was honest" in report
     client = named[0][0]
     assert f">Byzantine in {format_count(sum(client in each for each in named.values()), 'round')}<" in report

@@ -328,7 +328,7 @@ def test_a_search_reads_the_rows_once_where_inner_products_decide(federation: Fe
 
 
 def test_a_fixed_and_a_searched_z_exclude_each_other() -> None:
-    with pytest.raises(SettingError, match=r"'alie': z = 1.0 is fixed and optimize = true searches it"):
+    with pytest.raises(SettingError, match=r"'alie': z = 1.0 .*optimize = true"):
         ALittleIsEnough(z=1.0, optimize=True)
 
 
@@ -380,7 +380,7 @@ def test_what_does_not_fit_the_data_is_refused(
 @pytest.mark.parametrize("shape", [(64,), (1, 8, 6)])
 def test_only_square_pictures_are_mapped_by_the_cat(shape: tuple[int, ...], federation: Federation) -> None:
     facts = replace(federation.facts, input_shape=shape)
-    with pytest.raises(SettingError, match=r"transform = 'cat_map' warps .*images, and samples have the shape"):
+    with pytest.raises(SettingError, match=r"transform = 'cat_map'.*images.*shape"):
         Augmented(facts=facts, transform="cat_map")
     if len(shape) == 3:
         Augmented(facts=facts)

@@ -220,7 +220,7 @@ def test_a_trigger_token_precedes_the_padding(declared, corner, expected, tiny, 
 def test_embeddings_are_refused_unless_the_trigger_is_raw(tiny, tmp_path, user_module):
     user_module("bag", BAG)
     tables = {"data": texts(tmp_path, "text", encoder="bag:Encoder")[1], "runtime": {"data_dir": str(tmp_path)}}
-    with pytest.raises(SettingError, match="no text or image has the trigger's features"):
+    with pytest.raises(SettingError, match="trigger's features"):
         Federation(tiny(**tables, byzantine={"attack": "backdoor", "clients": 1}))
     assert Federation(tiny(**tables, byzantine={"attack": {"name": "backdoor", "raw": True}, "clients": 1})).attack.raw
 

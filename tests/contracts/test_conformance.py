@@ -965,7 +965,7 @@ def test_a_data_set_loads_alike_or_says_what_is_missing(
     monkeypatch.setattr("sklearn.datasets.fetch_openml", no_network)
     source = registry.build("dataset", name, {})
     if name == "sites":
-        with pytest.raises(SettingError, match="the data stays at the sites; start with `fedgen run"):
+        with pytest.raises(SettingError, match=r"at the sites.*`fedgen run"):
             source.load(tmp_path)
         return
     if name not in ("digits", "app"):

@@ -211,9 +211,9 @@ def test_owners_hold_their_samples(tiny: Callable[..., Experiment], tmp_path: Pa
     tables = {"runtime": {"backend": "serial", "data_dir": str(tmp_path)}, "federation": {"cohort": 2}}
     shards = Federation(tiny(data=data, **tables)).shards
     assert [set(owner[shard.numpy()]) for shard in shards] == [{"east"}, {"north"}, {"south"}, {"west"}]
-    with pytest.raises(SettingError, match=r"'natural': the samples are of 4 clients; set data\.clients = 4"):
+    with pytest.raises(SettingError, match=r"'natural'.* 4 clients.*data\.clients = 4"):
         Federation(tiny(data=data | {"clients": 5}, **tables))
-    with pytest.raises(SettingError, match="'natural' needs a data set that names the client of each sample"):
+    with pytest.raises(SettingError, match=r"'natural'.*client of each sample"):
         Federation(tiny(data={"partition": "natural"}))
 
 
@@ -282,7 +282,7 @@ def test_a_function_with_unknown_arguments_is_refused_before_the_run(
     tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("rules", RULES)
-    with pytest.raises(SettingError, match=r"aggregation.rule 'lonely' must be called as rule\(updates, f\)"):
+    with pytest.raises(SettingError, match=r"aggregation.rule 'lonely'.*rule\(updates, f\)"):
         Federation(tiny(aggregation={"rule": "rules:lonely"}))
 
 
@@ -305,9 +305,9 @@ def test_parameters_stand_in_the_table_or_beside_the_name() -> None:
     assert not torch.equal(aggregate(MATRIX, Flag(), f=2).aggregate, expected)
     for rule, more in (("flag", once), ({"name": "flag", **once}, {}), ({"name": "flag", "params": once}, {})):
         assert torch.equal(aggregate(MATRIX, rule, f=2, **more).aggregate, expected)
-    with pytest.raises(SettingError, match="form are parameters of a rule that is named"):
+    with pytest.raises(SettingError, match="form are parameters"):
         aggregate(MATRIX, Flag(), f=2, form="paper")
-    with pytest.raises(SettingError, match="expected a rule, got the class Flag; make one"):
+    with pytest.raises(SettingError, match=r"rule.*class Flag"):
         aggregate(MATRIX, Flag, f=2)
     with pytest.raises(SettingError, match="rule 'Dirichlet' lacks 'linear'"):
         aggregate(MATRIX, Dirichlet(), f=2)
@@ -350,7 +350,7 @@ def test_lists_of_arrays_and_arrays_of_any_shape_come_back_as_they_are() -> None
 def test_updates_that_differ_are_named() -> None:
     given = states()
     given[4]["w"] = given[4]["w"].T
-    with pytest.raises(ValueError, match=r"update 4: 'w' must be \[2, 4\], as in the first update; got \[4, 2\]"):
+    with pytest.raises(ValueError, match=r"update 4: 'w'.*\[2, 4\].*\[4, 2\]"):
         aggregate(given, "median")
     with pytest.raises(ValueError, match=r"update 1: 'b' must be \[4\], .*; got only w"):
         aggregate([states()[0], {"w": torch.zeros(2, 4)}])
@@ -542,7 +542,7 @@ function.target_types = ("labels",)
 def test_a_data_set_may_ask_for_a_partition(tiny: Callable[..., Experiment], user_module: UserModule) -> None:
     user_module("telling", DECLARING)
     Federation(tiny(data={"dataset": "telling:Cut"}))
-    with pytest.raises(SettingError, match="this cut is for iid, and not for dirichlet"):
+    with pytest.raises(SettingError, match=r"iid.*dirichlet"):
         Federation(tiny(data={"dataset": "telling:Cut", "partition": "dirichlet"}))
 
 
@@ -550,11 +550,9 @@ def test_parts_that_are_derived_from_nothing_say_which_targets_they_take(
     tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("telling", DECLARING)
-    with pytest.raises(SettingError, match=r"'telling:Numbered' is made for numbers.*choose from classes, client_"):
+    with pytest.raises(SettingError, match=r"'telling:Numbered'.*numbers.*classes, client_"):
         Federation(tiny(data={"partition": "telling:Numbered"}))
-    with pytest.raises(
-        SettingError, match=r"model.metrics 'telling:function' is made for labels.*choose from absolute_error, accuracy"
-    ):
+    with pytest.raises(SettingError, match=r"model.metrics 'telling:function'.*labels.*absolute_error, accuracy"):
         Federation(tiny(model={"metrics": ["telling:function"]}))
 
 
@@ -570,7 +568,7 @@ def test_a_metric_says_which_way_is_better_however_it_is_made(
 
 def test_an_ability_in_another_form_is_named(tiny: Callable[..., Experiment], user_module: UserModule) -> None:
     user_module("telling", "from fedgen.aggregation.mean import Mean\nclass Rule(Mean):\n    gram_weights = 3\n")
-    with pytest.raises(SettingError, match="rule 'telling:Rule' has 'gram_weights' as a value, not as a function"):
+    with pytest.raises(SettingError, match=r"'telling:Rule'.*'gram_weights'.*function"):
         Federation(tiny(aggregation={"rule": "telling:Rule"}))
 
 

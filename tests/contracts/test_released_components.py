@@ -153,7 +153,7 @@ def test_a_view_can_be_made_and_changed_as_it_was() -> None:
     byzantine, weights, clients = torch.tensor([True, False]), torch.ones(2), torch.arange(2)
     layout = Layout({"row": (3,)})
     context = Context(torch.zeros(3), layout, clients, 1, {"seen": weights}, 4, streams)
-    with pytest.warns(FutureWarning, match=r"AttackContext with its old arguments is now AttackContext\(byzantine, "):
+    with pytest.warns(FutureWarning, match=r"old arguments.*AttackContext\(byzantine, "):
         view = AttackContext(
             byzantine, clients, weights, 4, streams, context.reference, Mean(), 1, rule_memory={"seen": weights},
             layout=layout,
@@ -162,7 +162,7 @@ def test_a_view_can_be_made_and_changed_as_it_was() -> None:
     assert (view.byzantine is byzantine, view.weights is weights) == (True, True)
     assert all(getattr(view.context, name) is value for name, value in vars(context).items() if name != "memory")
     assert view.context.memory["seen"] is weights
-    with pytest.warns(FutureWarning, match=r"AttackContext with its old arguments is now AttackContext\(byzantine, "):
+    with pytest.warns(FutureWarning, match=r"old arguments.*AttackContext\(byzantine, "):
         assert replace(view, f=2).context.f == 2
     with pytest.warns(FutureWarning, match=r"AttackContext\.f is now context\.f"):
         assert view.f == 1

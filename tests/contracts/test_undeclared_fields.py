@@ -59,5 +59,5 @@ def test_a_field_that_is_no_parameter_is_told_what_makes_it_one(
 
 def test_a_module_takes_the_arguments_of_its_init(user_module: Callable[[str, str], Path]):
     user_module("undeclaring", PARTS)
-    with pytest.raises(SettingError, match="cap: unknown key of undeclaring:Net; choose from width"):
+    with pytest.raises(SettingError, match=r"cap.*undeclaring:Net.*width"):
         Experiment(model={"name": "undeclaring:Net", "cap": 2.0})

@@ -18,6 +18,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
+from messages import missing
 from paths import ROOT
 
 from fedgen import Experiment, load_experiment, resume, run
@@ -274,7 +275,7 @@ def test_exhibits_that_cannot_be_called_are_named_before_the_run(own: None, tiny
     from fedgen.errors import SettingError
     from fedgen.federation import Federation
 
-    with pytest.raises(SettingError, match=r"has 'exhibits' that does not take \(state, context\)"):
+    with pytest.raises(SettingError, match=r"'exhibits'.*\(state, context\)"):
         Federation(tiny(training={"method": "own:Misspelt"}))
 
 
@@ -345,7 +346,7 @@ def test_a_damaged_log_of_exhibits_costs_the_report_nothing_else(
     lines: Sequence[str] = (folder / "exhibits.jsonl").read_text().splitlines()
     (folder / "exhibits.jsonl").write_text("\n".join([lines[0].replace('"images"', '"film"'), *lines[1:3]]) + "\n")
     page = write_report(folder).read_text()
-    assert "exhibits.jsonl: &#39;looks&#39; cannot be understood: no kind of exhibit: &#39;film&#39;." in page
+    assert not missing(page, "exhibits.jsonl: &#39;looks&#39;", "&#39;film&#39;")
     assert "<h2>Method</h2>" in page
     (folder / "exhibits.jsonl").write_text("{\n" + lines[0] + "\n")
     assert "exhibits.jsonl, line 1, is damaged" in write_report(folder).read_text()

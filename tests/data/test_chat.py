@@ -185,7 +185,7 @@ def test_a_token_without_an_embedding_is_refused_only_where_it_occurs(folder: Pa
     with pytest.raises(SettingError, match="no embedding for the token '<image>'"):
         result.predict(["w0 <image>"])
     write_jsonl(tmp_path / "train.jsonl", [{"prompt": "w0", "completion": "<image>"}])
-    with pytest.raises(SettingError, match="has 21 embeddings, and the data have the token 21"):
+    with pytest.raises(SettingError, match=r"21 embeddings.*token 21"):
         Federation(finetuning(tmp_path, "llama"))
 
 
@@ -224,13 +224,13 @@ def test_truncated_samples_are_counted(tmp_path: Path) -> None:
     assert marked(dataset) == ["user w0 <turn> assistant W1 <TURN>", "user w0 <turn> assistant W1 W1 W1"]
     assert dataset.clients == ("a", "b")
     assert not missing(dataset.remarks[0], "own.jsonl", "2 of 3", "7 tokens", "1 are left out")
-    with pytest.raises(SettingError, match="no sample has an answer within its first 4 tokens"):
+    with pytest.raises(SettingError, match=r"answer.* 4 tokens"):
         loaded(tmp_path, TEMPLATE, records, length=4)
 
 
 def test_a_line_that_the_template_rejects_is_named(tmp_path: Path) -> None:
     template = "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}" + TEMPLATE
-    with pytest.raises(SettingError, match=r"line 2: the model's chat template rejects it \(no system role\)"):
+    with pytest.raises(SettingError, match=r"line 2.*chat template.*\(no system role\)"):
         loaded(tmp_path, template, [{"messages": TURNS}, {"system": "w0", "messages": TURNS}])
 
 

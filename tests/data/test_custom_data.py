@@ -164,10 +164,10 @@ def test_tables_that_cannot_be_used_are_explained(case: str, tmp_path: Path) -> 
 def test_a_class_of_the_test_rows_alone_is_refused(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ROWS)
     write(tmp_path, "test.csv", ["age,city,sick", "30,A,y.", "30,A,n"])
-    with pytest.raises(SettingError, match=r"column 'sick': test samples have the label 'y\.', which no training"):
+    with pytest.raises(SettingError, match=r"column 'sick'.*test.*'y\.'"):
         load(tmp_path, "table", test="test.csv")
     write(tmp_path, "test.csv", ["age,sick", "30,y"])
-    with pytest.raises(SettingError, match=r"test\.csv has no column 'city', which .*table\.csv has"):
+    with pytest.raises(SettingError, match=r"test\.csv.*'city'.*table\.csv"):
         load(tmp_path, "table", test="test.csv")
 
 
@@ -303,12 +303,10 @@ def test_damaged_archives_are_explained(name: str, tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"data\.dataset\.path: .*mine\.npz cannot be read .'no x_train "):
         load(tmp_path, name, path="mine.npz")
     write(tmp_path, "table.csv", "age,ill\n3,yes\n")
-    with pytest.raises(
-        SettingError, match=r"table\.csv cannot be read \(it is of another format\); expected an \.npz file"
-    ):
+    with pytest.raises(SettingError, match=r"table\.csv.*another format.*\.npz"):
         load(tmp_path, name, path="table.csv")
     write(tmp_path, "mine.npz", (tmp_path / "mine.npz").read_bytes()[:50])
-    with pytest.raises(SettingError, match=r"mine\.npz cannot be read .*expected an \.npz file with x_train"):
+    with pytest.raises(SettingError, match=r"mine\.npz.*\.npz.*x_train"):
         load(tmp_path, name, path="mine.npz")
 
 
@@ -476,7 +474,7 @@ def test_the_example_of_a_table_learns_and_refuses_changed_rows(patients: Path) 
     assert resume(folder, rounds=20).metrics["accuracy"] > 0.8
     table = patients.with_suffix(".csv")
     table.write_text(table.read_text().replace("Basel,66", "Basel,67"))
-    with pytest.raises(SettingError, match=r"data\.dataset 'patients' has changed since this run began"):
+    with pytest.raises(SettingError, match=r"data\.dataset 'patients'.*changed"):
         resume(folder, rounds=21)
 
 

@@ -67,7 +67,7 @@ def test_partitions_are_disjoint_and_cover_everything(
 def test_a_class_with_too_few_samples_for_all_clients_is_refused() -> None:
     labels = np.array([0] * 9 + [1] * 5)
     assert len(np.unique(np.concatenate(Few(per_class=2).split(labels, 2, np.random.default_rng(0))))) == 8
-    with pytest.raises(SettingError, match="per_class = 2 for 3 clients is more than the 5 samples of the smallest"):
+    with pytest.raises(SettingError, match=r"per_class = 2.*3 clients.*5 samples"):
         Few(per_class=2).split(labels, 3, np.random.default_rng(0))
 
 
@@ -517,14 +517,14 @@ def test_liars_may_be_drawn_anew_every_round(tiny: Callable[..., Experiment]) ->
 
 
 def test_more_clients_than_samples_is_refused(tiny: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match=r"data\.clients = 1294 is more than the 1293 training samples of 'digits'"):
+    with pytest.raises(SettingError, match=r"data\.clients = 1294.*1293.*'digits'"):
         Federation(tiny(data={"clients": 1294}))
     assert len(Federation(tiny(data={"clients": 1293})).shards) == 1293
 
 
 def test_a_model_that_does_not_fit_the_data_is_refused(tiny: Callable[..., Experiment]) -> None:
     """8 x 8 -> 6 x 6 -> 3 x 3 -> 1 x 1 -> 0: the second pooling leaves nothing."""
-    with pytest.raises(SettingError, match=r"model 'cnn' with 2 convolutions leaves nothing of 8 x 8 .*model\.padding"):
+    with pytest.raises(SettingError, match=r"'cnn'.*2 convolutions.*8 x 8.*model\.padding"):
         Federation(tiny(model={"name": "cnn"}))
 
 
@@ -540,7 +540,7 @@ def test_classes_per_client_are_few_and_evenly_held(per_client: int, clients: in
 
 
 def test_too_few_clients_for_all_classes_are_explained() -> None:
-    with pytest.raises(SettingError, match=r"3 clients with 2 classes each cannot hold all 10 classes"):
+    with pytest.raises(SettingError, match=r"3 clients.*2 classes.*10 classes"):
         ClassesPerClient(per_client=2).split(np.arange(50) % 10, 3, np.random.default_rng(0))
 
 

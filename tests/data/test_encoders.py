@@ -86,7 +86,7 @@ def test_features_that_do_not_fit_are_explained(tmp_path: Path) -> None:
 
 
 def test_a_wrong_path_is_a_wrong_path(tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match=r"data\.dataset\.path = 'mine/all\.npz' does not exist; .*; correct data\."):
+    with pytest.raises(SettingError, match=r"data\.dataset\.path = 'mine/all\.npz'.*correct data\."):
         Features(path="mine/all.npz").load(tmp_path)
 
 

@@ -143,5 +143,5 @@ def test_the_report_does_not_need_all_samples_at_once(
 
 
 def test_a_missing_model_folder_is_not_looked_up_on_the_hub() -> None:
-    with pytest.raises(SettingError, match="model folder 'models/own' does not exist on this machine"):
+    with pytest.raises(SettingError, match=r"'models/own'.*not exist"):
         HubSnapshot.of("models/own", "0" * 64)

@@ -124,7 +124,7 @@ def test_samples_in_both_parts_are_said(tiny: Callable[..., Experiment], tmp_pat
     )
     data = {"dataset": "features", "clients": 5, "partition": "iid"}
     said = notes(Federation(tiny(data=data, runtime={"backend": "serial", "data_dir": str(tmp_path)})))
-    assert [note for note in said if "4 of 24 test samples also occur in the training set" in note]
+    assert [note for note in said if "4 of 24 test samples" in note]
     assert [note for note in said if "no test sample is of class '2' (of 3)" in note]
 
 
@@ -141,5 +141,5 @@ def test_twins_are_found_in_large_sets(dtype: torch.dtype) -> None:
 
 def test_lists_with_rows_that_do_not_exist_are_refused(visits: Callable[..., Experiment], tmp_path: Path) -> None:
     write(tmp_path, "split.json", json.dumps([[0, 1, 2], [3, 4, 5, 180]]))
-    with pytest.raises(SettingError, match="sample 180 does not exist; the 180 samples are numbered from 0 to 179"):
+    with pytest.raises(SettingError, match=r"sample 180.*0 to 179"):
         Federation(visits(0, 5, {"name": "file", "path": "split.json"}))

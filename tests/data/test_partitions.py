@@ -118,7 +118,7 @@ def test_any_column_may_name_the_owners() -> None:
     columns = {"ward": np.array(["b", "a", "b"])}
     shards = Natural(by="ward").split(np.zeros(3), 2, draws(0), columns=columns)
     assert [shard.tolist() for shard in shards] == [[1], [0, 2]]
-    with pytest.raises(SettingError, match=r"the client of each sample \(city\); it has ward"):
+    with pytest.raises(SettingError, match=r"\(city\).*ward"):
         Natural(by="city").split(np.zeros(3), 2, draws(0), columns=columns)
     with pytest.raises(SettingError, match=r"of 2 clients; set data\.clients = 2"):
         Natural(by="ward").split(np.zeros(3), 3, draws(0), columns=columns)

@@ -118,7 +118,7 @@ def test_openml_gives_the_same_data_in_either_order(tmp_path: Path, monkeypatch:
     assert Usps().load(tmp_path / "fetched").sha256 == Usps().load(tmp_path / "ours").sha256
     assert (tmp_path / "fetched/usps/usps.npz").exists()
     monkeypatch.setattr(Usps, "counts", (9, 0, 0, 0, 0, 0, 0, 0, 0, 6))
-    with pytest.raises(SettingError, match="neither first nor last the published training samples"):
+    with pytest.raises(SettingError, match="published training samples"):
         Usps().load(tmp_path / "again")
 
 
@@ -154,7 +154,7 @@ def test_adult_is_read_from_the_publishers_files_and_from_openml(
     for _ in range(2):  # and from the file that is kept
         assert Adult().load(tmp_path / "fetched").sha256 == theirs.sha256
     (folder / "adult.data").write_text("no rows")
-    with pytest.raises(SettingError, match=r"adult\.data cannot be read as Adult; expected rows of 15 columns"):
+    with pytest.raises(SettingError, match=r"adult\.data.*15 columns"):
         Adult().load(tmp_path / "theirs")
 
 

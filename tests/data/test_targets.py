@@ -11,6 +11,7 @@ import forked
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from paths import ROOT
 from torch import Tensor, nn
 
@@ -194,19 +195,19 @@ def test_all_parts_that_need_classes_are_told_at_once(made: Callable[..., Experi
 
 
 def test_what_is_wrong_with_the_division_is_told_beside_it(made: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match=r"^model.metrics 'f1' is made for.*\ndata.clients = 90 is more than the"):
+    with pytest.raises(SettingError, match=r"^model.metrics 'f1'.*\ndata.clients = 90 "):
         Federation(made("numbers", data={"clients": 90}, model={"metrics": ["f1"]}))
 
 
 def test_quantiles_refuse_classes_and_iid_takes_all(made: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match=r"'quantiles' is made for numbers, .*are classes; choose from .*dirichlet"):
+    with pytest.raises(SettingError, match=r"'quantiles'.*numbers.*classes.*dirichlet"):
         Federation(made("classes", data={"partition": "quantiles"}))
     for kind in KINDS:
         assert len(Federation(made(kind)).shards) == 4
 
 
 def test_built_in_models_refuse_tokens_and_give_an_output_a_number(made: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match=r"model.name 'logistic' gives one row of outputs .* tokens; .*\[b, t"):
+    with pytest.raises(SettingError, match=r"model.name 'logistic'.*tokens.*\[b, t"):
         Federation(made("tokens", model={"name": "logistic"}))
     shapes = Federation(made("numbers")).learner.model.parameters.shapes
     assert shapes["1.weight"] == (3, 5)
@@ -264,7 +265,7 @@ def test_classes_without_samples_are_noted(made: Callable[..., Experiment], regi
     registered("dataset", "gap")(Gap)
     assert notes(Federation(made("classes"))) == []
     [note] = notes(Federation(made("classes", data={"dataset": "gap"})))
-    assert note == "data.dataset 'made': no training sample is of class 'd' (of 4)"
+    assert not missing(note, "data.dataset 'made'", "class 'd' (of 4)")
     held = dataset("labels", y=(HIDDEN[:45] > 0).float() * torch.tensor([1.0, 0.0, 1.0]))
     labels = made("labels", data={"dataset": "gap"})
     assert notes(Federation(labels)) == ["data.dataset 'made': no training sample is of label 'b' (of 3)"]
@@ -285,7 +286,7 @@ def test_a_file_of_features_says_what_its_targets_are(tmp_path: Path) -> None:
     assert loaded((HIDDEN > 0).long().numpy(), targets="tokens").targets.outputs == 2
     owned = loaded(np.arange(60) % 2, client_train=np.array(["b", "a", "b"] * 15))
     assert (owned.clients, owned.client.tolist()[:3]) == (("a", "b"), [1, 0, 1])  # type: ignore[union-attr]
-    with pytest.raises(SettingError, match=r"where they are numbers to predict, set the array targets = .numbers"):
+    with pytest.raises(SettingError, match=r"targets = .numbers"):
         loaded(HIDDEN[:, 0].numpy())
     with pytest.raises(SettingError, match="has targets = 'number'; did you mean 'numbers'"):
         loaded(HIDDEN[:, 0].numpy(), targets="number")

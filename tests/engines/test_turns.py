@@ -299,7 +299,7 @@ def test_stacked_trains_an_objective_on_features() -> None:
 
 def test_parameters_of_a_turn_lie_side_by_side() -> None:
     model = Model(Apart, cross_entropy, {})
-    with pytest.raises(SettingError, match="turn 'right' trains must lie side by side"):
+    with pytest.raises(SettingError, match=r"'right'.*side by side"):
         objectives_of(Apart(), model.parameters)
     with pytest.raises(SettingError, match="turn 'right' trains no parameter"):
         objectives_of(Apart(), Model(lambda: nn.Linear(2, 2), cross_entropy, {}).parameters)

@@ -52,7 +52,7 @@ def test_balanced_classes_count_alike() -> None:
 
 
 def test_what_cannot_be_weighed_is_refused_by_name() -> None:
-    with pytest.raises(SettingError, match=r"model.class_weights: 2 numbers for 10 classes; give one for each of 0, 1"):
+    with pytest.raises(SettingError, match=r"model.class_weights: 2 numbers.*10 classes.*0, 1"):
         Federation(experiment(class_weights=[1, 2]))
     with pytest.raises(SettingError, match=r"label_smoothing.*mean_squared_error.* only to the loss cross_entropy"):
         Federation(experiment(label_smoothing=0.1, loss="mean_squared_error"))

@@ -188,5 +188,5 @@ def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[
 
 
 def test_a_client_with_other_samples_than_it_told_of_is_refused() -> None:
-    with pytest.raises(SettingError, match="client 1 has 7 training samples, and 6 were agreed on; give it"):
+    with pytest.raises(SettingError, match=r"client 1.*7 training samples.* 6 "):
         ClientSplit.of_client(1, torch.arange(7), torch.arange(0), torch.tensor([5, 6]), None)

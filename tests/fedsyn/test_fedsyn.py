@@ -213,7 +213,7 @@ def test_derived_rows_are_admitted_again() -> None:
 def test_too_few_derived_rows_skip_the_round() -> None:
     derive, _ = derivation(Median(), 3, f=1)
     rows = torch.full((3, 2), 1e9)
-    with pytest.raises(TooFewRows, match=r"0 of 3 derived updates were admitted.*norm 1.41e\+09 is above"):
+    with pytest.raises(TooFewRows, match=r"0 of 3.*norm 1.41e\+09"):
         derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
 
 

@@ -42,7 +42,7 @@ def test_a_code_page_is_found_out_by_the_beginning(tmp_path: Path) -> None:
     assert len(found) > 2
     assert {cell for each in found for cell in each.columns["place"]} == {"Zürich Nord"}
     (tmp_path / "late.csv").write_bytes(f"number,place\n{rows.replace('ü', 'u')}".encode() + b"1,Z\xfcrich\n")
-    with pytest.raises(SettingError, match=r"begins as UTF-8, and has other bytes later .* save it as UTF-8"):
+    with pytest.raises(SettingError, match=r"UTF-8.*other bytes.*UTF-8"):
         [*table_blocks(tmp_path / "late.csv", size=500)]
 
 

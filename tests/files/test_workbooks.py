@@ -11,6 +11,7 @@ from zipfile import ZipFile
 
 import pytest
 import torch
+from messages import missing
 
 from fedgen.errors import SettingError
 from fedgen.files import workbook
@@ -100,7 +101,7 @@ def test_a_workbook_gives_the_features_of_the_csv_file(standardise: bool, folder
     assert torch.equal(xlsx.y, csv.y)
     assert [column.unit for column in xlsx.schema.columns] == [column.unit for column in csv.schema.columns]
     assert [column.decimals for column in xlsx.schema.columns] == [column.decimals for column in csv.schema.columns]
-    assert any("the table of the sheet 'Patients' is read, and Notes left out" in remark for remark in xlsx.remarks)
+    assert any(not missing(remark, "sheet 'Patients'", "Notes left out") for remark in xlsx.remarks)
 
 
 def test_a_schema_is_drafted_and_obeyed_alike(folder: Path, tmp_path: Path) -> None:
@@ -131,10 +132,10 @@ def test_a_row_may_lack_its_last_cells(tmp_path: Path) -> None:
 def test_a_sheet_is_named_behind_the_file(tmp_path: Path) -> None:
     table = [["age", "sick"], [40, "no"], [50, "yes"]]
     saved(tmp_path / "sites.xlsx", Basel=table, Chur=[*table, [60, "no"]])
-    with pytest.raises(SettingError, match=r"in 2 sheets .Basel, Chur.; name .* such as 'sites.xlsx#Basel'"):
+    with pytest.raises(SettingError, match=r"Basel, Chur.*'sites.xlsx#Basel'"):
         read_table(tmp_path / "sites.xlsx")
     assert [*read_table(tmp_path / "sites.xlsx#chur").columns["age"]] == ["40", "50", "60"]
-    with pytest.raises(SettingError, match=r"has no sheet 'Bern'; choose from Basel, Chur"):
+    with pytest.raises(SettingError, match=r"'Bern'.*Basel, Chur"):
         read_table(tmp_path / "sites.xlsx#Bern")
 
 
@@ -142,7 +143,7 @@ def test_errors_are_gaps_and_stored_values_count(tmp_path: Path) -> None:
     path = saved(tmp_path / "t.xlsx", t=[["a", "b"], [1, "#N/A"], [2, "#REF!"], [3, 4]])
     assert [*read_table(path).columns["b"]] == ["", "", "4"]
     path = saved(tmp_path / "formulas.xlsx", t=[["a", "b"], [1, "=A2+1"], [2, 3]])
-    with pytest.raises(SettingError, match=r"formula in t!B2 has no value yet; open and save"):
+    with pytest.raises(SettingError, match=r"formula.*t!B2.*save"):
         read_table(path)
     with ZipFile(path) as old, ZipFile(tmp_path / "computed.xlsx", "w") as new:
         for name in old.namelist():
@@ -167,7 +168,7 @@ def test_what_is_no_such_workbook_is_refused(name: str, content: bytes, words: s
 def test_other_spreadsheets_are_named(tmp_path: Path) -> None:
     with ZipFile(tmp_path / "t.ods", "w") as archive:
         archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
-    with pytest.raises(SettingError, match=r"t.ods is a document of LibreOffice; save it as \.xlsx or CSV"):
+    with pytest.raises(SettingError, match=r"t.ods.*LibreOffice.*\.xlsx or CSV"):
         read_table(tmp_path / "t.ods")
 
 

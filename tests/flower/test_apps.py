@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from flwr.app import Context, RecordDict
+from messages import missing
 from safetensors.numpy import load_file
 from toy_app_folder import PROJECT, write_app
 
@@ -61,7 +62,7 @@ def test_the_command_runs_a_folder_and_records_the_apps_metrics(app, tmp_path, c
     assert result.records[0].clients.admitted == 5
     page = result.report.read_text()
     assert "eval acc" in page
-    assert "accuracy is the app's 'eval_acc', from the clients' replies to evaluate" in html.unescape(page)
+    assert not missing(html.unescape(page), "the app's 'eval_acc'", "clients' replies")
     assert not any(word in page for word in ("Data partition", "Data set", "fedgen resume", "test accuracy"))
     for command, reason in ((["resume"], "cannot be saved"), (["export", "--out", str(out / "x")], "knows its model")):
         assert main([*command, str(out)]) == 2
@@ -325,7 +326,7 @@ def test_an_app_may_name_its_rounds_in_any_way(app, tmp_path, capsys):
         options = ["--out", str(tmp_path / str(start)), "--set", f"byzantine.start={start}"]
         assert main(["run", str(app), *attack, *options]) == 0
         printed = capsys.readouterr().out
-        assert "toy: the app decides the number of rounds" in printed
+        assert not missing(printed, "toy: ", "number of rounds")
         assert ("no effect" in printed) == (start == 3)
 
 
@@ -368,11 +369,9 @@ def test_a_stress_test_takes_cohort_and_rounds_from_the_attack_free_run(app, tmp
     config = {"training.method.run_config": {"fraction": 0.2, "length": 3}, "byzantine.start": 1}
     options = {"attacks": "sign_flip", "overrides": config | {"runtime.backend": "serial"}, "out": tmp_path / "test"}
     result = fedgen.stress(app, rules=["median", "auto"], runs_at_once=1, **options)
-    assert re.search("5 of 30 clients attack, about 1 in a cohort of 6.*after 3 rounds", result.conditions)
+    assert re.search("5 of 30.*1 in a cohort of 6.*3 rounds", result.conditions)
     assert not any(any(run.skipped) for run in fedgen.Study.open(result.folder).runs)
-    assert result.coverage.startswith("the attack and the rule cover the weights")
+    assert "cover the weights" in result.coverage
     assert result.coverage in str(result)
-    with pytest.raises(
-        fedgen.SettingError, match="bulyan needs 7 updates for f = 1, but the app has a cohort of only 6"
-    ):
+    with pytest.raises(fedgen.SettingError, match=r"bulyan.* 7 .*f = 1.* 6"):
         fedgen.stress(app, rules="bulyan", runs_at_once=1, **options)

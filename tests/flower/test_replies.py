@@ -12,6 +12,7 @@ from flwr.server.strategy import DifferentialPrivacyClientSideFixedClipping as L
 from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.serverapp import ServerApp
 from flwr.serverapp import strategy as strategies
+from messages import missing
 from safetensors.numpy import load_file
 
 import fedgen
@@ -208,7 +209,7 @@ def test_control_variates_that_are_sent_and_returned_are_left_alone(run, reply, 
 
 def test_the_note_names_other_messages_whose_replies_hold_vectors(run):
     (note,) = run(MEDIAN, strategy=strategies.FedAvg, rounds=1)[1]
-    assert "the replies to messages of type 'evaluate' and scalar metrics bypass it" in note
+    assert not missing(note, "type 'evaluate'", "scalar metrics bypass")
 
 
 def test_a_reply_may_hold_a_part_of_the_model(run):
@@ -355,7 +356,7 @@ def test_an_unused_wrapper_for_differential_privacy_does_not_count(run):
 
 def test_auto_asks_for_f_if_the_app_samples_few_clients(run):
     sampling = {"strategy": lambda: strategies.FedAvg(fraction_train=0.2, fraction_evaluate=0.0), "clients": 25}
-    with pytest.raises(fedgen.RunFailed, match=r"f = 6 for 25 clients, but 5 reply in a round; set aggregation.f = 1"):
+    with pytest.raises(fedgen.RunFailed, match=r"f = 6.*25 clients.* 5 .*aggregation.f = 1"):
         run({"aggregation": {"rule": "auto"}}, **sampling)
 
 

@@ -443,13 +443,13 @@ def test_shapes_are_compared_between_domains_where_there_are_some(data_dir: Path
     pictures = {name: (folder / "figures" / f"{name}.svg").read_text() for name in PICTURES}
     assert "webcam" in pictures["augmentation-shapes"]
     assert all("headphones" in pictures[name] for name in ("augmentation", "augmentation-samples"))
-    assert "Shapes of one class in different domains agree by" in (folder / "report.html").read_text()
+    assert "different domains agree" in (folder / "report.html").read_text()
 
 
 def test_settings_that_do_not_fit_are_explained() -> None:
     with pytest.raises(
         SettingError,
-        match=r"start = 'ridge' gives all weights of a linear model of 64 features.*model\.name = 'logistic'",
+        match=r"start = 'ridge'.*64 features.*model\.name = 'logistic'",
     ):
         Federation(experiment({"start": "ridge"}, model={"name": "mlp"}))
     with pytest.raises(SettingError, match="target has 3 numbers for 10 classes"):

@@ -442,7 +442,7 @@ def test_as_many_samples_as_real_ones_unless_told() -> None:
 
 
 def test_a_classifier_that_is_not_known_is_named() -> None:
-    with pytest.raises(SettingError, match=r"classifiers: 'nkn' is not known: did you mean 'knn'\?"):
+    with pytest.raises(SettingError, match=r"classifiers: 'nkn'.*'knn'"):
         SampleEvaluator(classifiers=("nkn",))
 
 

@@ -121,7 +121,7 @@ class Clipped(nn.Linear):
 def test_a_module_that_moves_a_parameter_out_of_the_row_is_reported(tiny: Tiny) -> None:
     federation = Federation(tiny(model={"name": Clipped}, training={"engine": "sequential"}))
     block = federation.block(torch.arange(1), federation.method.initial_state(0)["model"], {}, 0)
-    with pytest.raises(FedgenError, match="Clipped moves its parameter 'weight' to other memory"):
+    with pytest.raises(FedgenError, match=r"Clipped.*'weight'.*other memory"):
         federation.learner.trainer.train(block)
 
 

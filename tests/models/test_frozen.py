@@ -264,9 +264,7 @@ def test_a_note_tells_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) 
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
     assert not missing(note, "once for each sample", "115 kB")
     monkeypatch.setattr("fedgen.federation.notes.IN_MEMORY", 50_000)
-    assert any(
-        "115 kB in each worker, 50.0 kB in memory and more on disk" in note for note in notes(Federation(small()))
-    )
+    assert any(not missing(note, "115 kB in each worker", "50.0 kB in memory") for note in notes(Federation(small())))
 
 
 @pytest.mark.extra

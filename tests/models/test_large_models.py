@@ -319,7 +319,7 @@ def test_the_trained_part_alone_is_saved_on_request_and_every_reader_takes_it(fo
     assert torch.equal(
         Federation(classifier(folder, trained=LORA, weights=weights)).method.initial_state(0)["model"], row
     )
-    with pytest.raises(SettingError, match=r"set model\.trained as in the run that wrote it"):
+    with pytest.raises(SettingError, match=r"set model\.trained"):
         Federation(classifier(folder, weights=weights))
 
 

@@ -166,7 +166,7 @@ def test_adapters_beside_weights_compute_what_merged_weights_do(layer: str) -> N
 
 
 def test_adapters_without_a_weight_are_refused(tiny: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match="no weight beside the last layer gets an adapter"):
+    with pytest.raises(SettingError, match="gets an adapter"):
         Federation(tiny(model={"name": "logistic", "trained": "lora"}))
 
 

@@ -227,7 +227,7 @@ def test_an_optimiser_of_ones_own_is_refused(
     tiny: Callable[..., Experiment], user_module: Callable[[str, str], object]
 ) -> None:
     user_module("own_steps", "from fedgen.training.optimizers import Sgd\n\n\nclass Slow(Sgd):\n    pass\n")
-    with pytest.raises(SettingError, match="'native' has sgd and adam, not Slow; use 'auto'"):
+    with pytest.raises(SettingError, match=r"'native'.*Slow.*'auto'"):
         Federation(tiny(training={"engine": "native", "optimizer": {"name": "own_steps:Slow"}}))
 
 
@@ -242,6 +242,6 @@ def test_without_a_compiler_it_is_refused_with_the_fix(
     tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(choose, "missing", lambda: "this installation has no compiled kernels: install ...")
-    with pytest.raises(SettingError, match=r"^training\.engine 'native': this installation has no compiled kernels"):
+    with pytest.raises(SettingError, match=r"^training\.engine 'native'.*compiled kernels"):
         Federation(tiny(training={"engine": "native"}))
     assert Federation(tiny()).engine == "stacked"

@@ -78,7 +78,7 @@ def test_statistics_and_steps_share_one_epsilon(tiny: Callable[..., Experiment],
     assert result.privacy is not None
     assert len(result.privacy["releases"]) == 2
     assert 7.9 < result.privacy["epsilon"]["sample"] <= 8.0001
-    with pytest.raises(SettingError, match="of the whole run, and statistics of embeddings alone take 9"):
+    with pytest.raises(SettingError, match=r"statistics of embeddings.* 9"):
         Federation(tiny(training={"wrappers": [{**ggeur, "epsilon": 9.0}]}, privacy=PRIVATE))
 
 

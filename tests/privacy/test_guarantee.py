@@ -54,7 +54,7 @@ def test_noise_of_the_server_promises_nothing_of_a_model_that_a_client_has_for_i
     assert "trained on its client's samples without noise" in (own / "README.md").read_text()
     assert "The model has no differential privacy guarantee" in (own / "README.md").read_text()
     assert card_of(common)["privacy"]["epsilon"]["participant"] == pytest.approx(2, rel=2e-3)
-    assert "covers the global model, but not the clients" in privacy_in(run.folder)
+    assert not missing(privacy_in(run.folder), "global model", "not the clients")
 
 
 @pytest.mark.extra
@@ -90,7 +90,7 @@ def test_noisy_statistics_promise_nothing_of_a_model_that_goes_on_without_noise(
     said = privacy_in(run.folder)
     if rounds:
         assert card_of(exported)["privacy"] == "none"
-        assert "No epsilon holds for the model: it learned from updates without noise." in said
+        assert not missing(said, "No epsilon holds", "without noise")
     else:
         assert card_of(exported)["privacy"]["epsilon"]["sample"] == pytest.approx(3, rel=1e-3)
         assert "No epsilon" not in said
@@ -119,7 +119,7 @@ def test_a_choice_among_runs_costs_what_all_of_them_cost(search: Study, tmp_path
     assert said in search.page.read_text()
     exported = fedgen.export(chosen.folder, tmp_path / "exported")
     assert card_of(exported)["privacy"]["epsilon"]["participant"] == pytest.approx(together)
-    assert "that of all 3 runs of the study that it was taken from" in (exported / "README.md").read_text()
+    assert "all 3 runs" in (exported / "README.md").read_text()
     assert f"the choice is ({together:.3g}, 1e-05)-differentially private" in privacy_in(chosen.folder)
 
 

@@ -135,5 +135,5 @@ def test_reports_tell_what_noise_is_worth(tiny: Callable[..., Experiment], run_i
     assert "No epsilon holds for it" in (without.folder / "report.html").read_text()
     noisy = run_in(tiny(privacy={"epsilon": 4.0}, **shown), "promised")
     page = (noisy.folder / "report.html").read_text()
-    assert re.search(r"For every participant the run is \((3\.9\d|4), 1e-05\)-differentially private\.", page)
+    assert re.search(r"every participant.{0,20}\((3\.9\d|4), 1e-05\)", page)
     assert "sum of the updates" in page

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
+from messages import missing
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.digits import Digits
@@ -369,7 +370,7 @@ def test_a_model_that_fails_in_one_client_leaves_the_run_degraded(
     assert ended.code == 3, ended
     last = json.loads(ended.out.splitlines()[-1])
     assert (last["state"], last["rounds"]) == ("degraded", 2)
-    assert last["message"].startswith("2 client runs failed (my_nets.py:15: ValueError: this image is too much)")
+    assert not missing(last["message"], "2 client runs", "my_nets.py:15: ValueError: this image is too much")
     failures = [event for event in read_lines(tmp_path / "out" / "events.jsonl") if event["event"] == "failed"]
     assert [event["round"] for event in failures] == [0, 1]
     assert len({event["client"] for event in failures}) == 1
@@ -431,7 +432,7 @@ def test_a_model_that_fails_in_evaluation_leaves_a_failed_run(fedgen: Fedgen, wr
     ended = fedgen("run", write(OWN.format(name="Untested")), "--out", "out", "--json")
     assert ended.code == 1, ended
     message = json.loads(ended.out.splitlines()[-1])["message"]
-    assert "round 0: evaluation failed: my_nets.py:48: ValueError: no test" in message
+    assert not missing(message, "round 0: evaluation", "my_nets.py:48: ValueError: no test")
     assert "model.name 'my_nets:Untested'" in message
     assert "Traceback" not in ended.out + ended.err
 

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
+from messages import missing
 from paths import ROOT
 
 from fedgen.aggregation.krum import MultiKrum
@@ -107,8 +108,8 @@ def test_several_settings_are_named_at_once() -> None:
     with pytest.raises(SettingError) as caught:
         Experiment(faults={"churn": 0.1, "loss": 0.2}, virtual_time={"delay": [1, 2]})
     first, second = str(caught.value).splitlines()
-    assert first.startswith("faults.loss = 0.2, faults.churn = 0.1 have no effect outside gossip; ")
-    assert second.startswith("virtual_time.delay = [1, 2] has no effect outside gossip in virtual time; ")
+    assert not missing(first, "faults.loss = 0.2, faults.churn = 0.1", "gossip")
+    assert not missing(second, "virtual_time.delay = [1, 2]", "virtual time")
 
 
 @pytest.mark.extra_cases

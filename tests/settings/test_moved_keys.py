@@ -149,11 +149,9 @@ def test_mistakes_in_old_keys_name_both() -> None:
         Experiment(federation={"mode": "gossip", "loss": 2, "rounds": -1, "topologie": "ring"})
     lines = str(caught.value).splitlines()
     assert len(lines) == 3
-    assert any(line.startswith("federation.loss, now faults.loss: expected less than 1, got 2") for line in lines)
+    assert any(not missing(line, "federation.loss, now faults.loss", "than 1, got 2") for line in lines)
     assert any(line.startswith("federation.topologie: unknown key") for line in lines)
-    with pytest.raises(
-        SettingError, match=r'^federation\.clock, now gossip\.clock = "events" has no effect outside gossip; '
-    ):
+    with pytest.raises(SettingError, match=r'^federation\.clock, now gossip\.clock = "events".*outside gossip'):
         Experiment(federation={"clock": "events"})
 
 
@@ -178,7 +176,7 @@ def test_a_folder_with_old_keys_can_be_resumed(tiny: Callable[..., Experiment], 
     resolved.write_text(text.replace("self_weight = 0.25\n", "").replace("[federation]", "[federation]\nkeep = 0.25"))
     assert resume(folder, rounds=3).rounds == 3
     assert resolved.read_text() == text.replace("rounds = 2", "rounds = 3")
-    with pytest.raises(SettingError, match="no longer describe the experiment this run began with"):
+    with pytest.raises(SettingError, match="no longer describe"):
         resume(folder, overrides={"federation.keep": 0.5})
 
 

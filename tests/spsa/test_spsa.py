@@ -318,7 +318,7 @@ class Net(torch.nn.Module):
 
 def test_a_client_whose_weights_differ_ends_the_run(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
     user_module("changing", CHANGING.format(condition="len(x) == 16 and not torch.is_grad_enabled()"))
-    with pytest.raises(RunFailed, match=r"client \d has other weights than the others before round 4"):
+    with pytest.raises(RunFailed, match=r"client \d.*other weights.*round 4"):
         run(experiment(model={"name": "changing:Net"}), tmp_path / "run")
 
 

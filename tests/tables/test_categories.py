@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from data_files import load, write
+from messages import missing
 from PIL import Image
 
 from fedgen.data.texts import owners
@@ -58,7 +59,7 @@ def test_a_category_of_test_rows_alone_is_named(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["ward,age,sick", *(f"{'ab'[each % 2]},{each},{each % 2}" for each in range(8))])
     write(tmp_path, "test.csv", ["ward,age,sick", "a,3,0", "heart,4,1", "heart,5,1"])
     [remark] = load(tmp_path, "table", test="test.csv").remarks
-    assert "column 'ward' has 'heart' in test rows alone (2 of 3)" in remark
+    assert not missing(remark, "'ward' has 'heart'", "(2 of 3)")
 
 
 def test_labels_and_owners_are_read_alike(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ def test_cells_of_a_new_kind_come_back(table: Path, monkeypatch: pytest.MonkeyPa
     features, target = dataset.x.numpy(), dataset.y.numpy()
     assert cells_of(dataset.schema, features, target)["stay"].tolist() == [CELLS[row] for row in dataset.places.numbers]
     monkeypatch.undo()
-    with pytest.raises(SettingError, match="column 'stay' is of the kind 'duration', and this fedgen knows yes"):
+    with pytest.raises(SettingError, match=r"column 'stay'.*'duration'.*yes"):
         cells_of(dataset.schema, features, target)
 
 
@@ -102,12 +102,12 @@ def test_a_schema_declares_a_new_kind(table: Path) -> None:
     back = cells_of(made.schema, made.x.numpy(), made.y.numpy())["stay"].tolist()
     assert back == [CELLS[row] for row in made.places.numbers]
     write(table, "own.toml", (table / "own.toml").read_text().replace("5h00", "2h00"))
-    with pytest.raises(SettingError, match=r"line 18: column 'stay' has '2h07', and .* declares 0min to 2h00"):
+    with pytest.raises(SettingError, match=r"line 18.*'stay'.*'2h07'.*0min to 2h00"):
         load(table, "table", schema="own.toml")
 
 
 def test_a_cell_of_another_kind_is_named(table: Path) -> None:
     text = (table / "table.csv").read_text()
     (table / "table.csv").write_text(text.replace(f"\n{CELLS[4]},", "\nlong,"))
-    with pytest.raises(SettingError, match=r"line 6: column 'stay' has 'long', and durations elsewhere"):
+    with pytest.raises(SettingError, match=r"line 6.*'stay'.*'long'.*durations"):
         load(table, "table")

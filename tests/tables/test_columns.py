@@ -137,7 +137,7 @@ def test_digits_that_are_lost_are_said(tiny: Callable[..., Experiment], tmp_path
     data = {"dataset": {"name": "table", "path": "table.csv"}, "clients": 5, "partition": "iid"}
     runtime = {"backend": "serial", "data_dir": str(tmp_path)}
     [lost] = [note for note in notes(Federation(tiny(data=data, runtime=runtime))) if "digits" in note]
-    assert "column 'seen' has more digits than float32 holds" in lost
+    assert not missing(lost, "column 'seen'", "float32")
     assert not [
         note for note in notes(Federation(tiny(data=data | {"standardise": True}, runtime=runtime))) if "digits" in note
     ]

@@ -176,7 +176,7 @@ def test_a_column_that_is_nearly_all_undeclared_has_the_line_that_answers_it(tmp
     age, job = load(tmp_path, "table", schema="people.schema.toml", label="sick").remarks
     assert "30 of 30 cells" in age
     assert not messages.missing(age, "nearest number", "0 to 1", "unit")
-    assert job.endswith("where 'pilot' is 'nurse', the schema says so by same = { pilot = \"nurse\" }")
+    assert job.endswith('same = { pilot = "nurse" }')
 
 
 @pytest.mark.parametrize(
@@ -279,7 +279,7 @@ def test_names_and_categories_are_any_text(tmp_path: Path) -> None:
 
 def test_days_that_can_be_read_in_two_ways_need_a_format(tmp_path: Path) -> None:
     lines = [line.replace(f"2020-01-{each + 1:02}", f"0{each % 9 + 1}/04/2020") for each, line in enumerate(LINES)]
-    with pytest.raises(SettingError, match='which can be read as two dates; set format = "DD/MM/YYYY"'):
+    with pytest.raises(SettingError, match=r'two dates.*format = "DD/MM/YYYY"'):
         opened(tmp_path, lines)
     data = opened(
         tmp_path, lines, SCHEMA.replace('since = { type = "date",', 'since = { type = "date", format = "MM/DD/YYYY",')
@@ -323,7 +323,7 @@ def test_every_training_row_has_an_owner(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["x,ward,y", *rows])
     assert load(tmp_path, "table", schema="own.toml").clients == ("a", "b")
     write(tmp_path, "table.csv", ["x,ward,y", *rows, "7,?,no", "8,?,no", "9,?,yes", "9,?,yes"])
-    with pytest.raises(SettingError, match=r"column 'ward' does not say who owns the row \('\?'\)"):
+    with pytest.raises(SettingError, match=r"column 'ward'.*owns.*\('\?'\)"):
         load(tmp_path, "table", schema="own.toml")
 
 

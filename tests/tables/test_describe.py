@@ -14,6 +14,7 @@ import pytest
 from data_files import load, write
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from messages import missing
 from paths import ROOT
 
 from fedgen.errors import SettingError
@@ -121,7 +122,7 @@ def test_births_of_six_digits_are_no_identifiers(tmp_path: Path) -> None:
 def test_numbers_that_tell_rows_apart_are_asked_about(tmp_path: Path) -> None:
     rows = [f"{790_000_000 + 7919 * each},{each % 2}" for each in range(120)]
     text = str(draft_schema(write(tmp_path, "table.csv", ["contact,y", *rows])))
-    assert 'all are different: if they identify individuals, set type = "identifier"' in text
+    assert 'set type = "identifier"' in text
 
 
 def test_a_rule_that_few_rows_break_is_a_comment(tmp_path: Path) -> None:
@@ -148,9 +149,9 @@ def test_the_command_prints_a_draft_or_writes_a_new_file(
     assert (tmp_path / "own.toml").read_text("utf-8") == printed
     assert main(["describe", "people.csv", "--out", "own.toml"]) == 2
     assert main(["describe", "people.csv", "--label", "client"]) == 2
-    assert "column 'client' cannot have both the labels and the owners" in capsys.readouterr().err
+    assert not missing(capsys.readouterr().err, "column 'client'", "labels and the owners")
     assert main(["describe", "people.csv", "--label", "star"]) == 2
-    assert "people.csv has no column 'star'; did you mean 'stars'?" in capsys.readouterr().err
+    assert not missing(capsys.readouterr().err, "people.csv has no column 'star'", "'stars'")
 
 
 def test_what_a_draft_leaves_open_is_asked_before_it_is_used(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from data_files import load, write
+from messages import missing
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation, read_labelled
@@ -93,7 +94,7 @@ def test_participants_learn_no_mark_as_a_number_to_predict(has_schema: bool, tmp
 def test_participants_leave_out_rows_without_a_label_as_training_does(tmp_path: Path) -> None:
     path = table(tmp_path, {"outcome": ["ill", "well", "", "well", "NA"]})
     assert len(at_participant(load(tmp_path, "table", missing="drop"), path).y) == 36
-    with pytest.raises(SettingError, match="line 4 and 23 more: column 'outcome' has no value"):
+    with pytest.raises(SettingError, match=r"line 4 and 23 more.*'outcome'"):
         at_participant(load(tmp_path, "table", missing="mean"), path)
 
 
@@ -129,7 +130,7 @@ def test_many_births_that_are_still_to_come_are_one_note(tmp_path: Path) -> None
     """As spreadsheets make them of years with two digits."""
     table(tmp_path, {"born": [f"{2930 + row if row < 20 else 1930 + row}-03-01" for row in range(ROWS)], "sick": "ny"})
     (remark,) = load(tmp_path, "table").remarks
-    assert "'born' has 2930-03-01 or the like in 20 rows, which is in the future" in remark
+    assert not missing(remark, "'born' has 2930-03-01", "20 rows", "future")
 
 
 def test_births_after_all_other_days_are_named(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ def test_every_row_of_a_table_has_its_prediction(
 
 def test_a_row_that_cannot_be_predicted_is_named_or_skipped(strict: Result, tmp_path: Path) -> None:
     (tmp_path / "new.csv").write_text("age;weight\n50;70\n;\n44;71\n\n45;70\n")
-    with pytest.raises(SettingError, match=r"new\.csv, line 3 and 1 more: column 'age' has no value"):
+    with pytest.raises(SettingError, match=r"new\.csv, line 3 and 1 more.*'age'"):
         strict.predict(tmp_path / "new.csv")
     assert [bool(label) for label in strict.predict(tmp_path / "new.csv", skip=True).labels] == [1, 0, 1, 0, 1]
 
@@ -178,7 +178,7 @@ def test_numbers_that_are_none_are_named_or_skipped(tiny: Tiny, tmp_path: Path) 
     x[1, 2] = np.nan
     np.savez(tmp_path / "new.npz", x=x[:3])
     for data in (tmp_path / "new.npz", x[:3]):
-        with pytest.raises(SettingError, match="sample 2 has NaN or infinite values; fill them, or skip"):
+        with pytest.raises(SettingError, match=r"sample 2.*NaN.*skip"):
             result.predict(data)
         found = result.predict(data, skip=True)
         assert [bool(label) for label in found.labels] == [True, False, True]

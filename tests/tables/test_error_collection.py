@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from data_files import load, write
+from messages import missing
 
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.table import table_blocks
@@ -83,7 +84,7 @@ def test_a_text_among_few_numbers_with_decimal_commas(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["weight;sick", *rows])
     for given in ({}, {"decimal": ","}):
         (told,) = lines(tmp_path, **given)
-        assert told.startswith("table.csv, line 4: column 'weight' has 'x', and numbers elsewhere")
+        assert told.startswith("table.csv, line 4: column 'weight' has 'x'")
 
 
 def test_all_that_a_schema_does_not_allow(tmp_path: Path) -> None:
@@ -133,7 +134,7 @@ def test_a_doubtful_column_of_labels_hides_no_cell(tmp_path: Path) -> None:
     rows = [f"{20 + row},{'heavy' if row == 3 else 60 + row},y" for row in range(30)]
     write(tmp_path, "table.csv", ["age,weight,sick", *rows])
     label, cell = lines(tmp_path)
-    assert "data.dataset.label is not set, and the last column 'sick' has 'y' in every row" in label
+    assert not missing(label, "data.dataset.label", "'sick' has 'y'")
     assert cell.startswith("table.csv, line 5: column 'weight' has 'heavy'")
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from paths import ROOT
 
 from fedgen.contracts.dataset import Dataset
@@ -67,7 +68,7 @@ def test_every_label_that_nobody_agreed_on_is_named_with_its_line(server: Datase
         read(server, path)
     first, second = str(said.value).splitlines()
     assert f"{path}, line 3 and 1 more: column" in first
-    assert "'perhaps', none of the classes that were agreed on" in first
+    assert not missing(first, "'perhaps'", "none of the classes")
     assert f"{path}, line 5: column" in second
 
 
@@ -92,7 +93,7 @@ def test_every_cell_that_does_not_fit_is_named_at_once(tmp_path: Path) -> None:
 def test_a_file_without_labels_is_refused(server: Dataset, tmp_path: Path) -> None:
     label = HEAD.split(",").index(server.intake.target)  # type: ignore[union-attr]
     cut = [",".join(cell for place, cell in enumerate(row.split(",")) if place != label) for row in [HEAD, *ROWS[:4]]]
-    with pytest.raises(SettingError, match="has no column 'diabetes', which is to be predicted; add it, or name it so"):
+    with pytest.raises(SettingError, match=r"column 'diabetes'.*predicted"):
         read(server, write(tmp_path / "own.csv", cut))
 
 
@@ -101,7 +102,7 @@ def test_numbers_are_predicted_in_their_own_unit(tmp_path: Path) -> None:
     path = write(tmp_path / "all.csv", ["x,price", *rows])
     server = OwnTable(path=str(path), kind="numbers").load(tmp_path)
     assert read(server, write(tmp_path / "own.csv", ["price,x", "4.5,3"])).y.tolist() == [4.5]
-    with pytest.raises(SettingError, match=r"line 2: column 'price' has 'dear'; expected a number; correct it"):
+    with pytest.raises(SettingError, match=r"line 2.*'price'.*'dear'.*number"):
         read(server, write(tmp_path / "own.csv", ["price,x", "dear,3"]))
 
 

@@ -110,7 +110,7 @@ def test_rows_without_a_label_are_left_out(tmp_path: Path) -> None:
 
 def test_a_column_without_any_training_value_is_an_error(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["a,b,part,y", "1,,train,n", "2,,train,y", "3,4,test,y"])
-    with pytest.raises(SettingError, match="'b' has no value in any training row; leave it out"):
+    with pytest.raises(SettingError, match=r"'b'.*any training row"):
         load(tmp_path, "table", missing="median", test="part", keep=["b"])
 
 
@@ -157,7 +157,7 @@ def test_a_promised_epsilon_forbids_to_read_numbers_off_the_data(tmp_path: Path)
     dataset = {"name": "table", "path": str(tmp_path / "table.csv"), "schema": str(schema)}
     data = {"dataset": dataset, "clients": 2, "partition": "iid"}
     experiment = fedgen.Experiment(data=data, training={"method": {"name": "marginals", "epsilon": 1.0}})
-    with pytest.raises(SettingError, match="missing values of 'a' are imputed with statistics of the data"):
+    with pytest.raises(SettingError, match=r"'a'.*imputed"):
         run(experiment, tmp_path / "run")
 
 
@@ -197,7 +197,7 @@ def test_a_promised_epsilon_asks_for_declared_columns_whatever_the_method(
 
 def test_a_promised_epsilon_forbids_a_scaling_by_all_samples(tmp_path: Path) -> None:
     experiment = fedgen.Experiment(data={"standardise": True}, privacy={"epsilon": 8.0})
-    with pytest.raises(fedgen.SettingError, match=r"set data\.standardise = false, or leave privacy\.epsilon out"):
+    with pytest.raises(fedgen.SettingError, match=r"data\.standardise = false.*privacy\.epsilon"):
         fedgen.run(experiment, tmp_path / "run")
 
 

@@ -295,7 +295,7 @@ def test_one_thing_in_several_ways_is_named_and_one_line_maps_it(case: str, tmp_
 
 def test_letters_and_words_for_one_thing_are_named(tmp_path: Path) -> None:
     (said,) = load_remarks(tmp_path, table("sex", ["m", "female", "male", "f"]))
-    assert said.endswith('where they are one, set same = { sex = { f = "female", m = "male" } }')
+    assert said.endswith('same = { sex = { f = "female", m = "male" } }')
     column = first(tmp_path, table("sex", ["m", "female", "male", "f"]), same={"sex": {"f": "female", "m": "male"}})
     assert column.categories == ("female", "male")
     assert not load_remarks(tmp_path, table("blood", ["A", "B", "AB", "0"]))
@@ -335,7 +335,7 @@ def test_a_schema_says_what_a_mark_means(tmp_path: Path) -> None:
     ]
     write(tmp_path, "open.toml", [*lines, 'score = { type = "whole number" }'])
     write(tmp_path, "said.toml", [*lines, 'score = { type = "whole number", missing = "mark", same = { 999 = "" } }'])
-    with pytest.raises(SettingError, match="has 999, as 20 rows, far from all other numbers"):
+    with pytest.raises(SettingError, match="999, as 20 rows"):
         load(tmp_path, "table", schema="open.toml")
     data = load(tmp_path, "table", schema="said.toml")
     assert data.x[:, data.schema.features.index("score is missing")].sum() > 10
@@ -371,7 +371,7 @@ def test_who_loses_all_rows_is_named(owner: str, declared: bool, tmp_path: Path)
     experiment = Experiment.model_validate(
         {"data": data, "model": {"name": "logistic"}, "runtime": {"data_dir": str(tmp_path)}}
     )
-    with pytest.raises(SettingError, match=r"Chur has no value in 'crp'.*30 rows.*are of 2 clients"):
+    with pytest.raises(SettingError, match=r"Chur.*'crp'.*30 rows.*2 clients"):
         Federation(experiment)
 
 

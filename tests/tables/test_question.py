@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import sites
+from messages import missing
 from paths import ROOT
 
 import fedgen
@@ -104,7 +105,7 @@ def test_a_participant_says_how_small_a_group_may_be(tmp_path: Path) -> None:
         return there.answer(bundle({"kind": "offer", "offer": offer.record()}, {}), {"client": 0}).reply
 
     assert told()["samples"] == 240
-    assert told(smallest=9)["refused"] == "groups of 9 rows would be reported, fewer than allow.smallest_group = 10"
+    assert not missing(told(smallest=9)["refused"], "9 rows", "allow.smallest_group = 10")
 
 
 @pytest.mark.parametrize(

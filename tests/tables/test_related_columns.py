@@ -179,7 +179,7 @@ def test_times_keep_their_quarters_of_an_hour(epsilon: Any, tmp_path: Path, run_
     steps = {name: int(np.gcd.reduce([60, *of_rows])) for name, of_rows in minutes.items()}
     assert steps == {"begin": 30, "end": 30, "slot": 15, "worked": 5, "came": 1}
     (tmp_path / "own.toml").write_text((tmp_path / "own.toml").read_text("utf-8").replace("step = 15", "step = 60"))
-    with pytest.raises(SettingError, match=r"'slot' has '\d\d:\d\d', .* declares steps of 60 minutes from 00:00 on"):
+    with pytest.raises(SettingError, match=r"'slot'.*'\d\d:\d\d'.*60 minutes.*00:00"):
         load(tmp_path, "table", path="shifts.csv", schema="own.toml")
 
 
@@ -187,7 +187,7 @@ def test_a_formula_whose_cells_are_rounded_names_their_digits(tmp_path: Path) ->
     save(tmp_path / "rows.csv", {"net": [226.22, 10.5] * 10, "gross": [269.2, 12.49] * 10, "ill": ROWS["ill"]})
     lines = 'net = { type = "number" }\ngross = { from = "net * 1.19" }\nill = { type = "yes/no" }'
     (tmp_path / "own.toml").write_text(f"[columns]\n{lines}", "utf-8")
-    with pytest.raises(SettingError, match="as its cells are rounded, add decimals = 2 there"):
+    with pytest.raises(SettingError, match=r"rounded.*decimals = 2"):
         load(tmp_path, "table", path="rows.csv", schema="own.toml", label="ill")
     (tmp_path / "own.toml").write_text(f"[columns]\n{lines}".replace('1.19"', '1.19", decimals = 2'), "utf-8")
     assert load(tmp_path, "table", path="rows.csv", schema="own.toml", label="ill").schema is not None

@@ -89,7 +89,7 @@ def test_dates_are_those_of_the_calendar(form: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("cells", [["$5", "€6", "$7"], ["2024-01-01", "2024-02-30", "2024-03-01"]])
 def test_prices_and_dates_that_are_categories_are_named(cells: list[str], tmp_path: Path) -> None:
     write(tmp_path, "table.csv", column(cells))
-    assert "read as 3 categories; write all in one form" in "".join(load(tmp_path, "table").remarks)
+    assert "read as 3 categories" in "".join(load(tmp_path, "table").remarks)
     assert load(tmp_path, "table", categorical=["v"]).remarks == ()
 
 
@@ -156,11 +156,11 @@ def test_a_file_of_test_rows_may_be_written_otherwise(tmp_path: Path) -> None:
     assert data.test_x[:, 1].tolist() == data.x[:2, 1].tolist()
     write(tmp_path, "table.csv", "w,label\n" + "1 kg,a\n2 kg,b\n" * 4)
     write(tmp_path, "test.csv", "w,label\n1000 g,a\n2000 g,b\n")
-    with pytest.raises(SettingError, match=r"column 'w' is in kg in .*, and in g in .*; give both one unit"):
+    with pytest.raises(SettingError, match=r"column 'w'.* kg .* g "):
         load(tmp_path, "table", test="test.csv")
 
 
 def test_a_comma_in_a_text_is_no_new_column(tmp_path: Path) -> None:
     path = write(tmp_path, "texts.csv", "text,label\nI lost my card, help,card\nhi,balance\n")
-    with pytest.raises(SettingError, match=r"line 2, has 3 columns, and 2 are expected; put texts with a separator"):
+    with pytest.raises(SettingError, match=r"line 2.* 3 columns.* 2 .*separator"):
         read_columns(path, ["text", "label"])

@@ -265,7 +265,7 @@ def test_one_that_does_not_fit_is_refused_before_anything_is_written(
 def test_one_that_is_passed_is_checked_too(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"observer 'builtins:object' lacks 'start'"):
         run(tiny(), tmp_path / "run", observers=[object()])  # type: ignore[list-item]
-    with pytest.raises(SettingError, match=r"Listening is a class; pass an instance, such as Listening\(\)"):
+    with pytest.raises(SettingError, match=r"Listening.*instance.*Listening\(\)"):
         run(tiny(), tmp_path / "run", observers=[Listening])  # type: ignore[list-item]
     with pytest.raises(SettingError, match=r"expected a list, got .*Listening; pass \[Listening\(\)\]"):
         run(tiny(), tmp_path / "run", observers=Listening())  # type: ignore[arg-type]

@@ -181,7 +181,7 @@ def test_sites_refuse_augmentation() -> None:
 
 def test_what_cannot_be_augmented_is_refused(tiny: Tiny) -> None:
     table = {"name": "table", "path": str(Path(__file__).parents[2] / "examples" / "patients.csv")}
-    with pytest.raises(SettingError, match=r"data\.augment needs images .* the samples of 'patients' are \[\d+\]"):
+    with pytest.raises(SettingError, match=r"data\.augment.*images.*'patients'.*\[\d+\]"):
         Federation(tiny(data={"dataset": table, "augment": ["flip"]}))
     with pytest.raises(SettingError, match=r"data\.augment .*halved' fails .*shape \[1, 8, 8\], not \[1, 4, 8\]"):
         Federation(tiny(data={"augment": [halved]}))

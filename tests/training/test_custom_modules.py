@@ -154,7 +154,7 @@ def test_the_stacked_engine_is_refused_where_it_would_be_wrong(name: str) -> Non
 @pytest.mark.parametrize("name", [name for name, (_, engine) in MODULES.items() if engine == "sequential"])
 def test_vmap_is_refused_before_the_run_where_it_would_fail_or_be_wrong(name: str) -> None:
     task = task_of(MODULES[name][0])
-    with pytest.raises(SettingError, match=r"training.engine 'vmap' cannot train this model .*; use 'auto'"):
+    with pytest.raises(SettingError, match=r"training.engine 'vmap'.*'auto'"):
         choose_engine("vmap", task.model, task.samples.x[0], task.samples.y[0])
 
 

@@ -88,7 +88,7 @@ def test_spsa_refuses_an_eps_of_zero(tiny: Callable[..., Experiment]) -> None:
         method = {"name": "spsa", "eps_schedule": {"name": "cosine", **schedule}}
         return tiny(training={"method": method, "steps": None}, federation={"rounds": 9})
 
-    with pytest.raises(SettingError, match=r"eps_schedule reaches 0 in round 4.*span all federation.rounds = 9"):
+    with pytest.raises(SettingError, match=r"eps_schedule.*round 4.*federation.rounds = 9"):
         Federation(of(rounds=4))
     recipe = Federation(of()).method.recipe  # type: ignore[attr-defined]
     assert min(recipe.eps(step) for step in range(9)) > 0

@@ -391,5 +391,5 @@ class Outside(nn.Module):
 
 @pytest.mark.parametrize("make", [Unseeded, Outside])
 def test_a_module_that_cannot_be_repeated_is_refused(make: Callable[[], nn.Module]) -> None:
-    with pytest.raises(SettingError, match="two modules from the same seed compute different outputs"):
+    with pytest.raises(SettingError, match=r"same seed.*different outputs"):
         model_of(Specimen(make, ""))

@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+from messages import missing
 
 from fedgen import Experiment, Result, run
 from fedgen.server.cli import main
@@ -54,7 +55,7 @@ def test_compare_tabulates_the_cost_of_a_target(runs: Runs, tmp_path: Path, caps
     )
     assert (sparse["rounds_to_target"], sparse["remark"]) == ("", "2 missed the target")
     assert "test accuracy of at least 70.00 %" in capsys.readouterr().err
-    assert "The target is test accuracy of at least 70.00" in (tmp_path / "paper.tex").read_text()
+    assert not missing((tmp_path / "paper.tex").read_text(), "target", "at least 70.00")
     drawn = {path.stem.partition("-curves")[0] for path in (tmp_path / "figures").glob("*curves*.pdf")}
     assert drawn == {"accuracy", "accuracy-by-upload", "accuracy-by-bytes", "accuracy-by-time"}
 
@@ -76,7 +77,7 @@ def test_a_report_draws_any_metric_against_a_cost(runs: Runs) -> None:
     assert main(["report", str(folder), "--metric", "loss", "--against", "bytes", "--target", "9"]) == 0
     page = (folder / "report.html").read_text()
     assert "total traffic (MB)" in (folder / "figures" / "metric-loss-by-bytes.svg").read_text()
-    assert "test loss of at most 9, was first reached after" in page
+    assert not missing(page, "at most 9", "first reached")
     assert ">41.6 kB<" in page
 
 

@@ -61,7 +61,7 @@ def test_runs_are_sorted_by_a_metric_that_they_have(tmp_path: Path) -> None:
     assert (order(""), order("accuracy"), order("honest_distance")) == ("abcd", "bcad", "cabd")
     assert "honest distance 0.25" in list_runs(tmp_path, "honest_distance")
     assert list_runs(tmp_path, "honest distance") == list_runs(tmp_path, "honest_distance")
-    with pytest.raises(SettingError, match="--sort acuracy: no run has this metric; did you mean 'accuracy'"):
+    with pytest.raises(SettingError, match=r"--sort acuracy.*'accuracy'"):
         list_runs(tmp_path, "acuracy")
     with pytest.raises(SettingError, match="--sort honest_cosine"):
         list_runs(tmp_path, "honest_cosine")

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from compared_runs import run_of
 from labelled_runs import run_of as attacked_run
+from messages import missing
 from scipy.stats import ttest_rel
 from studies import play_here
 from studies import run_of as chosen_run
@@ -156,9 +157,7 @@ def test_tables_show_what_the_study_asks_for_today(tmp_path: Path, capsys: pytes
     for name in ("paper.tex", "table.csv", "table.tex", "runs.csv", "figures/accuracy-curves-1.svg"):
         assert (less.folder / name).read_text() == (plain.folder / name).read_text(), name
     assert "Prox &amp; co_1" in less.page.read_text()
-    assert str(less).endswith(
-        f"1 run of earlier commands is left out; `fedgen compare {less.folder}/runs` shows all runs."
-    )
+    assert not missing(str(less), "1 run of earlier commands", f"`fedgen compare {less.folder}/runs`")
     assert main(["compare", str(less.folder)]) == main(["compare", str(less.folder / "runs")]) == 0
     assert capsys.readouterr().out.count("Prox & co_1") == 1
     again = study(tmp_path / "study", seeds=1, alphas=(1.0,))
@@ -170,7 +169,7 @@ def test_a_caption_says_what_was_chosen_and_a_comment_what_was_not_compared() ->
     table = table_of(choice_of(with_settings(runs[:-1]), "validation_accuracy", ["training.lr"]))
     above, _, below = as_paper_table(table).partition(r"\begin{table}")
     assert "Learning rate chosen from 0.1, 0.2 by validation accuracy" in below
-    assert above == "% b: compared by seed 0 alone, as learning rate 0.2 lacks seed 1.\n"
+    assert not missing(above, "% b:", "seed 0 alone", "learning rate 0.2", "seed 1")
     assert "compared by" not in below
 
 

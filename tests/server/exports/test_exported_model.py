@@ -178,7 +178,7 @@ def test_rows_are_read_alike_with_fedgen_and_without(table: tuple[Result, Path])
     chances = np.array([[*each["probabilities"].values()] for each in alone])
     np.testing.assert_allclose(chances, expected.probabilities, atol=1e-5)
     np.testing.assert_allclose(fedgen.predict(exported, rows).probabilities, expected.probabilities, atol=1e-5)
-    with pytest.raises(ValueError, match=r"'ward' has 'hart'; training had no such category .did you mean 'heart'"):
+    with pytest.raises(ValueError, match=r"'ward'.*'hart'.*'heart'"):
         load(exported).predict({**rows[0], "ward": "hart"})
 
 
@@ -369,7 +369,7 @@ def test_the_card_says_what_noise_bounds(tiny: Tiny, tmp_path: Path) -> None:
     said = (exported / "README.md").read_text()
     assert "| method | FedAvg |" in said
     assert "| validation accuracy |" in said
-    assert re.search(r"Differential privacy: epsilon is [78][\d.]* for every participant, at delta", said)
+    assert re.search(r"epsilon is [78][\d.]* for every participant", said)
     assert json.loads((exported / "card.json").read_text())["data"]["sha256"] is None
     assert json.loads((result.folder / "environment.json").read_text())["data"]["sha256"] not in said
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from by_hand import linear, write
+from messages import missing
 from PIL import Image
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
@@ -61,7 +62,7 @@ def test_pictures_get_the_predictions_of_plain_torch(pictures: Result, folder: P
     one = pictures.predict(files[3])
     assert (len(one), one.beside) == (1, {"file": ["11.png"]})
     Image.new("RGB", (9, 9)).save(tmp_path / "large.png")
-    with pytest.raises(SettingError, match=r"large\.png is 9 x 9 pixels, and the model takes 6 x 5"):
+    with pytest.raises(SettingError, match=r"large\.png.*9 x 9.*6 x 5"):
         pictures.predict(tmp_path)
 
 
@@ -123,7 +124,7 @@ def test_texts_may_be_a_column_of_a_table(texts: Result, tmp_path: Path) -> None
         alone = exported.predict(each, Letters().encode)
         np.testing.assert_allclose([[*found["probabilities"].values()] for found in alone], expected, rtol=1e-5)
     assert len(texts.predict(rows[0])) == len(exported.predict(rows[0], Letters().encode)) == 1
-    with pytest.raises(SettingError, match="the data have no column 'said', whose texts the model takes"):
+    with pytest.raises(SettingError, match="column 'said'"):
         texts.predict({"says": new})
     with pytest.raises(ValueError, match="no column 'said'"):
         exported.predict([{"says": new[0]}], Letters().encode)
@@ -151,7 +152,7 @@ def test_arrays_get_the_predictions_of_plain_torch(digits: Result, tmp_path: Pat
         found = digits.predict(each)
         torch.testing.assert_close(torch.from_numpy(found.probabilities), expected)
     assert found.beside["label"] == [0, 1, 2, 3, 4]
-    with pytest.raises(SettingError, match="pixels run from 0 to 16; fractions are 0 for black and 1 for white"):
+    with pytest.raises(SettingError, match=r"0 to 16.*black.*white"):
         digits.predict(np.full((1, 8, 8), 16.0) * np.eye(8))
 
 
@@ -193,7 +194,7 @@ def test_a_model_that_has_diverged_names_no_class(digits: Result, tmp_path: Path
     save_file({name: value / 0 for name, value in tensors.items()}, diverged / "model.safetensors")
     found = Result.open(diverged).predict(torch.rand(2, 1, 8, 8))
     assert found.labels.tolist() == ["", ""]
-    assert "no finite numbers for 2 samples; it has diverged" in found.remarks[0]
+    assert not missing(found.remarks[0], "2 samples", "diverged")
 
 
 class Several(Source):

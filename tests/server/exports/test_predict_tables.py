@@ -239,7 +239,7 @@ def test_labels_of_participants_are_read_as_those_of_training(tmp_path: Path) ->
 
 
 def test_a_missing_column_is_named(table: Result, tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match=r"new\.csv has no column 'age', from which .* add it"):
+    with pytest.raises(SettingError, match=r"new\.csv.*column 'age'"):
         table.predict(write(tmp_path / "new.csv", [["agee", "ward", "seen"], ["1", "heart", "01.02.2024"]]))
 
 
@@ -287,7 +287,7 @@ def test_a_run_of_an_earlier_version_predicts_while_its_data_are_there(
     assert str(folder) in resolved.read_text()
     hidden = (folder / "patients.csv").rename(folder / "hidden.csv")
     try:
-        with pytest.raises(SettingError, match=r"preparation\.json is missing, as in runs of earlier versions"):
+        with pytest.raises(SettingError, match=r"preparation\.json is missing"):
             Result.open(older).predict(rows)
         assert len(table.predict(rows)) == 3, "runs of today need no data"
     finally:

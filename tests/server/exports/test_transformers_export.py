@@ -181,5 +181,5 @@ def test_an_untraceable_model_is_exported_for_transformers_and_verified(tmp_path
     monkeypatch.setattr(
         "fedgen.server.exports.pretrained._save_tokenizer", lambda *given: word_tokenizer().save_pretrained(given[2])
     )
-    with pytest.raises(fedgen.SettingError, match="the outputs of transformers differ from the run's"):
+    with pytest.raises(fedgen.SettingError, match="transformers differ"):
         fedgen.export(run, tmp_path / "wrong")

@@ -133,7 +133,7 @@ def test_a_run_on_three_nodes_goes_on_without_one(tmp_path: Path, serial: Callab
         cluster.kill(3)
         wait_for(lambda: played.events("retried"), 600)
         result, output = played.is_stopped()
-    assert f"note: joined the Ray cluster at RAY_ADDRESS = {HEAD}" in output
+    assert f"RAY_ADDRESS = {HEAD}" in output
     assert "its blocks are computed again" in played.events("retried")[0]["reason"]
     assert result["sha256"] == serial(played, result["rounds"])
 

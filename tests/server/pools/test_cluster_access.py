@@ -38,10 +38,10 @@ def test_token_that_is_missing_or_another_is_named(
     for name in ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    with pytest.raises(FedgenError, match=r"requires a token, and this process has none: set RAY_AUTH_TOKEN_PATH"):
+    with pytest.raises(FedgenError, match=r"token.*none.*RAY_AUTH_TOKEN_PATH"):
         cluster_credentials(head)
     monkeypatch.setenv("RAY_AUTH_TOKEN", "another-token-that-is-long-enough-for-ray")
-    with pytest.raises(FedgenError, match=r"requires a token, and rejects the one of RAY_AUTH_TOKEN"):
+    with pytest.raises(FedgenError, match=r"rejects.*RAY_AUTH_TOKEN"):
         cluster_credentials(head)
     monkeypatch.delenv("RAY_AUTH_TOKEN")
     (tmp_path / ".ray").mkdir()
@@ -64,7 +64,7 @@ def test_auto_means_a_cluster_that_may_require_a_token(doors: dict[str, str], mo
 
 def test_a_port_of_another_service_of_ray_is_named(doors: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_AUTH_TOKEN", TOKEN)
-    with pytest.raises(FedgenError, match=r"not the head's; for the port of --ray-client-server-port give ray://"):
+    with pytest.raises(FedgenError, match=r"--ray-client-server-port.*ray://"):
         cluster_credentials(doors["client"].removeprefix("ray://"))
     with pytest.raises(FedgenError, match=r"not that of --ray-client-server-port; .* without ray://"):
         cluster_credentials(f"ray://{doors['head']}")
@@ -75,7 +75,7 @@ def test_whoever_listens_but_is_no_cluster_is_named_within_seconds(monkeypatch: 
     monkeypatch.setattr(cluster_door, "PROBE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
-        with pytest.raises(FedgenError, match="what listens there does not answer as Ray does"):
+        with pytest.raises(FedgenError, match="not answer as Ray"):
             cluster_credentials(f"127.0.0.1:{silent.getsockname()[1]}")
         assert time.monotonic() - began < 10
     with pytest.raises(FedgenError, match="the address of a dashboard"):

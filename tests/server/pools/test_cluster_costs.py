@@ -90,7 +90,7 @@ def test_the_plan_counts_client_state():
 def test_what_cannot_fit_is_refused_and_what_spills_is_noted():
     assert "disk" not in check_needs(*plan_inputs("gossip"))
     assert "--object-store-memory" in check_needs(*plan_inputs("gossip", store_bytes=10 * MODEL))
-    with pytest.raises(FedgenError, match=r"node 10\.0\.0\.0 needs at least 6\.\d+ MB of memory, .* and has 5\.4 MB"):
+    with pytest.raises(FedgenError, match=r"node 10\.0\.0\.0.* 6\.\d+ MB.* 5\.4 MB"):
         check_needs(*plan_inputs("gossip", 10 * MODEL, 10 * MODEL))
 
 

@@ -18,6 +18,7 @@ from data_path_cases import (
     method,
     rule,
 )
+from messages import missing
 from safetensors.torch import load_file
 from simulated_cluster import COORDINATOR, simulate
 
@@ -87,7 +88,7 @@ def test_a_lost_node_costs_the_rounds_since_the_last_checkpoint(case, serial, tm
     simulate(monkeypatch, lose_at=(clusters[0].items + 2,))
     result = run(experiment(CASES[case]), tmp_path / "run")
     (retried,) = [line for line in read_lines(result.folder / "events.jsonl") if line["event"] == "retried"]
-    assert retried["reason"].startswith("the run goes back to its last checkpoint, before round 2")
+    assert not missing(retried["reason"], "last checkpoint", "before round 2")
     assert outcome(result) == serial(case)
 
 

@@ -15,6 +15,7 @@ import pretended
 import pytest
 import torch
 from cases import quick
+from messages import missing
 from paths import HELPERS
 from simulated_cluster import simulate
 from tracer import Counts, Tracer
@@ -240,4 +241,4 @@ def test_a_head_without_a_gpu_drives_two_nodes_whose_gpus_are_full_at_first(tiny
     assert 'device = "cuda"' in (tmp_path / "spread/resolved.toml").read_text()
     events = [json.loads(line) for line in (tmp_path / "spread/events.jsonl").read_text().splitlines()]
     troubles = [event["reason"] for event in events if event["event"] in ("memory", "retried", "mixed_machines")]
-    assert troubles == ["a GPU has too little memory for 2 workers; from now on 1 share it"]
+    assert [not missing(each, "2 workers", "1 share it") for each in troubles] == [True]

@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from messages import missing
 from process_pools import copying, experiment  # noqa: F401
 
 from fedgen import run
@@ -120,4 +121,4 @@ def test_a_run_continues_with_the_workers_that_the_system_allows(tmp_path, monke
     result = run(experiment(), tmp_path / "run")
     (event,) = [line for line in read_lines(result.folder / "events.jsonl") if line["event"] == "workers"]
     assert result.state == "completed"
-    assert event["reason"].startswith("the run continues with 1 worker: the limit of processes was reached")
+    assert not missing(event["reason"], "1 worker", "limit of processes")

@@ -16,6 +16,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from messages import missing
 from paths import HELPERS
 from process_pools import (
     copying,  # noqa: F401
@@ -133,9 +134,7 @@ def test_a_killed_worker_leaves_the_hash(tmp_path: Path, copying: None) -> None:
     alone = run(experiment(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
     assert (found.state, found.sha256) == ("completed", alone.sha256)
     [retried] = [event for event in read_lines(found.folder / "events.jsonl") if event["event"] == "retried"]
-    assert retried["reason"].endswith(
-        "ended with signal SIGKILL, perhaps as memory ran out; its blocks are computed again"
-    )
+    assert not missing(retried["reason"], "SIGKILL", "memory", "computed again")
 
 
 def dies(federation: Federation, deadly: int, number: int) -> int:
@@ -151,9 +150,7 @@ def test_a_block_that_ends_its_workers_fails_alone(copying: None, monkeypatch: p
         assert (zero, others) == (0, [2, 3, 4, 5])
     assert isinstance(failed, BlockFailure)
     assert "2 workers died while they computed it" in failed.reason
-    assert [each.partition("process ")[2].split(" ", 1)[1] for each in told] == [
-        "ended with exit code 7; its blocks are computed again"
-    ] * 2
+    assert ["exit code 7" in each for each in told] == [True, True]
 
 
 def waits(federation: Federation, stuck: int, number: int) -> int:

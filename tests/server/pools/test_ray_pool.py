@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from typing import Any
 
 import pytest
 import torch
+from messages import missing
 
 from fedgen import Experiment, Observer, Result, RoundRecord, registry, resume, run
 from fedgen.contracts import Context
@@ -162,7 +164,7 @@ def test_block_that_kills_its_worker_ends_as_that_blocks_failure(
     deadly = with_deed(tmp_path, "os._exit(1)", monkeypatch)
     result = run(deadly, tmp_path / "run", search_path=(str(tmp_path),))
     assert_one_client_lost(result, "2 workers died while they computed it, the last 1 with no other block")
-    assert "if memory runs out, lower runtime.workers or training.block" in result.message
+    assert not missing(result.message, "memory", "runtime.workers", "training.block")
 
 
 @pytest.mark.extra
@@ -174,7 +176,7 @@ def test_worker_whose_gpu_fails_is_replaced(tmp_path: Path, monkeypatch: pytest.
     expected = run(failing.replace(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
     assert (result.state, result.sha256) == ("completed", expected.sha256)
     [retried] = [event for event in read_lines(tmp_path / "run" / "events.jsonl") if event["event"] == "retried"]
-    assert "died (the GPU failed in this process: CUDA error: device-side assert)" in retried["reason"]
+    assert not missing(retried["reason"], "died", "CUDA error: device-side assert")
 
 
 def sleeps(federation: Federation, shared: int, number: int) -> int:
@@ -256,9 +258,9 @@ def foreign(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_more_workers_than_cpus_go_on_with_those_that_start(foreign: None) -> None:
     with pool_of(50, experiment(1)) as (pool, told):
         assert len(set(pool.map(pid, range(20), None))) == 2
-    joined, missing = told
+    joined, fewer = told
     assert joined.startswith("joined: uses the Ray at ")
-    assert missing.startswith("workers: 2 of 50 Ray workers run: the cluster has 2 CPUs, ")
+    assert not missing(fewer, "2 of 50", "2 CPUs")
 
 
 @pytest.mark.extra
@@ -292,9 +294,7 @@ def test_workers_without_a_cpu_end_the_run_and_come_when_there_is_one(foreign: N
     holder = ray.remote(num_cpus=2)(RayWorker).remote()
     ray.get(holder.__ray_ready__.remote())
     short = experiment(1, runtime={"worker_timeout_s": 2.0})
-    with pytest.raises(
-        FedgenError, match=r"within runtime.worker_timeout_s = 2: the cluster has 2 CPUs, 0 of them free"
-    ):
+    with pytest.raises(FedgenError, match=r"runtime.worker_timeout_s = 2.*2 CPUs, 0 "):
         RayPool(Federation(short), 2, Interrupt())
     threading.Timer(2.0, ray.kill, [holder]).start()
     with pool_of(1, experiment(1)) as (pool, _):
@@ -325,7 +325,7 @@ def in_first_worker(folder: Path, deed: str, monkeypatch: pytest.MonkeyPatch, **
 def test_worker_that_hangs_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_supervisor, "PATIENCE_S", 0.5)
     with pool_of(2, in_first_worker(tmp_path, "time.sleep(3600)", monkeypatch), tmp_path) as (pool, told):
-        assert told[-1] == "workers: 1 of 2 Ray workers run: they are slow to start, or hang"
+        assert re.search("1 of 2.*slow to start", told[-1])
         [hung] = [seat for seat in pool._slots if not seat.greeted]
         hung.since -= pool._worker_timeout_s
         deadline = time.monotonic() + 60
@@ -367,7 +367,7 @@ def test_worker_that_dies_while_it_starts_is_replaced(tmp_path: Path, monkeypatc
         assert list(pool.map(pid, [0], None))
     (tmp_path / "marker").unlink()
     monkeypatch.setattr(ray_supervisor, "DEATHS", 0)  # the first try is the last
-    with pytest.raises(FedgenError, match=r"a Ray worker did not start in 1 tries \(ActorDiedError"):
+    with pytest.raises(FedgenError, match=r"1 tries \(ActorDiedError"):
         RayPool(Federation(in_first_worker(tmp_path, "os._exit(1)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
 
 
@@ -391,7 +391,7 @@ def test_a_node_whose_workers_keep_dying_as_they_start_is_avoided(
     foreign: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_supervisor, "DEATHS", 0)
-    with pytest.raises(FedgenError, match=r"no usable node is left; on node [\d.:a-f]+, a Ray worker did not start"):
+    with pytest.raises(FedgenError, match=r"no usable node.*node [\d.:a-f]+.*did not start"):
         RayPool(Federation(in_first_worker(tmp_path, "os._exit(2)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
 
 
@@ -401,10 +401,7 @@ def test_what_keeps_a_worker_from_starting_is_said_in_a_sentence(
     lacking = in_first_worker(tmp_path, "import not_there_at_all", monkeypatch)
     with pytest.raises(FedgenError) as raised:
         RayPool(Federation(lacking), 1, Interrupt(), (str(tmp_path),))
-    assert str(raised.value) == (
-        "a Ray worker on this machine did not start: No module named 'not_there_at_all'; install it on that machine or "
-        "put it beside the experiment file"
-    )
+    assert re.search("Ray worker.*No module named 'not_there_at_all'.*install it", str(raised.value))
 
 
 @pytest.mark.extra
@@ -482,7 +479,7 @@ def test_machines_of_a_cluster_are_compared(foreign: None, monkeypatch: pytest.M
     assert "node" in reason
     assert "another" in reason
     monkeypatch.setattr(ray_supervisor, "introduction", lambda _: {**real, "data": "other"})
-    with pytest.raises(FedgenError, match=r"no usable node is left; node .* has different data .*runtime.data_dir"):
+    with pytest.raises(FedgenError, match=r"no usable node.*different data.*runtime.data_dir"):
         RayPool(federation, 1, Interrupt())
 
 

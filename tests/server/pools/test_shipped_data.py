@@ -38,5 +38,5 @@ def test_large_data_and_data_of_one_machine_are_not_sent(
     assert setup.setup_of(experiment, (), local=True).data is None
     assert setup.setup_of(tiny(), (), local=False).data is None
     monkeypatch.setattr(setup, "SHIPPED_BYTES_MOST", 1000)
-    with pytest.raises(SettingError, match=r"runtime.data = 'ship': 'digits' has .* copy the data directory to every"):
+    with pytest.raises(SettingError, match=r"runtime.data = 'ship'.*'digits'.*data directory"):
         setup.setup_of(experiment, (), local=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from messages import missing
 
 from fedgen import Experiment, run
 from fedgen.server.store.journal import read_lines
@@ -70,5 +71,5 @@ def test_rounds_in_which_more_lie_than_the_rule_withstands_are_named(tmp_path: P
     broken = [line for line in read_lines(folder / "events.jsonl") if line["event"] == "bound_broken"]
     assert [(line["round"], line["byzantine"], line["f"]) for line in broken] == [(1, 4, 2), (2, 4, 2)]
     report = (folder / "report.html").read_text()
-    assert "in 2 rounds more clients were Byzantine than aggregation.f = 2" in report
+    assert not missing(report, "in 2 rounds", "than aggregation.f = 2")
     assert "Nothing out of the ordinary happened" not in report

@@ -51,9 +51,9 @@ def test_every_client_holds_back_a_share_of_its_own(tiny: Callable[..., Experime
 
 
 def test_what_cannot_be_held_back_is_refused(tiny: Callable[..., Experiment]) -> None:
-    with pytest.raises(SettingError, match=r"client_test = 0.01: no client has enough samples .* the largest has"):
+    with pytest.raises(SettingError, match=r"client_test = 0.01.*the largest"):
         Federation(tiny(data={"clients": 100, "client_test": 0.01}))
-    with pytest.raises(SettingError, match=r"finetune_steps = 3 has no effect .* set data.client_test"):
+    with pytest.raises(SettingError, match=r"finetune_steps = 3.*data.client_test"):
         tiny(federation={"finetune_steps": 3})
 
 

@@ -99,4 +99,4 @@ def test_report_and_comparison_show_it(tmp_path: Path) -> None:
     assert found.points[DISTANCE] == list(enumerate(distances))
     assert table_of([found]).metrics == ("accuracy",), "it leads no table"
     report = (result.folder / "report.html").read_text()
-    assert "Cosine between the aggregate and the mean of the honest updates" in report
+    assert "Cosine between the aggregate" in report

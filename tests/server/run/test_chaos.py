@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from messages import missing
 
 from fedgen.server.cli import main
 from fedgen.server.run.chaos import COMPUTING, Chaos
@@ -38,5 +39,5 @@ def test_seconds_are_read() -> None:
 def test_anything_else_is_refused_before_the_run(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "experiment.toml").touch()
     assert main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "run"), "--chaos", text]) == 2
-    assert f"--chaos '{text}': expected kill-worker= and seconds, such as kill-worker=2s" in capsys.readouterr().err
+    assert not missing(capsys.readouterr().err, f"--chaos '{text}'", "kill-worker=2s")
     assert not (tmp_path / "run").exists()

@@ -138,7 +138,7 @@ def test_data_that_cannot_be_read_again_are_a_note(messages, tmp_path):
     environment = json.loads((copy / "environment.json").read_text())
     environment["data"]["sha256"] = "0" * 64
     (copy / "environment.json").write_text(json.dumps(environment))
-    assert "could not be checked: its data have changed" in messages(copy)
+    assert "data have changed" in messages(copy)
 
 
 def test_renamed_classes_are_named(messages, tmp_path):

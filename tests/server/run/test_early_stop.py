@@ -12,6 +12,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from messages import missing
 from safetensors.torch import load_file
 
 from fedgen import Experiment, Observer, RoundRecord, resume, run
@@ -70,10 +71,7 @@ def test_a_killed_run_ends_early_like_one_that_nothing_happened_to(
     assert whole.best is not None
     accuracy = whole.history["validation_accuracy"]
     assert whole.best.round == whole.rounds - 4 == accuracy.argmax()
-    assert (
-        whole.message.partition(";")[0]
-        == f"ended early, as validation accuracy has not improved in the 3 rounds since round {whole.best.round}"
-    )
+    assert not missing(whole.message, "ended early", "validation accuracy", f"3 rounds since round {whole.best.round}")
     assert (whole.state, whole.best.by) == ("completed", "validation_accuracy")
     assert bool(whole.records[-1].peers) is (loop != "star"), "what only the last round has"
     with pytest.raises(KeyboardInterrupt):
@@ -100,7 +98,7 @@ def test_more_rounds_do_not_wake_a_run_that_ended_early(patient: Callable[..., E
     assert (again.state, again.rounds, again.sha256) == (first.state, first.rounds, first.sha256)
     assert again.message == first.message
     notes = [line["reason"] for line in read_lines(tmp_path / "run" / "events.jsonl") if line["event"] == "note"]
-    assert "no round is left to run, with any --rounds: this run ended early" in notes[-1]
+    assert not missing(notes[-1], "--rounds", "ended early")
 
 
 def test_a_run_made_longer_ends_like_one_planned_so(patient: Callable[..., Experiment], tmp_path: Path) -> None:
@@ -117,7 +115,7 @@ def test_without_validation_samples_no_round_is_best(tiny: Callable[..., Experim
     result = run(tiny(data=data), tmp_path / "run")
     assert (result.best, result.to_json()["best"]) == (None, None)
     assert not (tmp_path / "run" / "best.safetensors").exists()
-    with pytest.raises(SettingError, match=r"'validation_loss' is not measured in this run; .*train_loss"):
+    with pytest.raises(SettingError, match=r"'validation_loss'.*train_loss"):
         run(tiny(data=data, federation={"stop": {"on": "validation_loss"}}), tmp_path / "other")
     assert not (tmp_path / "other").exists()
 

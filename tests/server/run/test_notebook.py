@@ -155,7 +155,7 @@ def test_what_a_script_defines_itself_is_used_and_recorded(tmp_path: Path, monke
         main.__file__ = "run/main_code.py"
         patched.setitem(sys.modules, "__main__", main)
         assert resume("run", rounds=3).state == "completed", "its text is as good as the script"
-    with pytest.raises(SettingError, match=r"defines Net and middle itself; define the same, as .*main_code\.py does"):
+    with pytest.raises(SettingError, match=r"Net and middle.*main_code\.py"):
         resume(tmp_path / "run")
 
 
@@ -177,7 +177,7 @@ def test_cells_that_are_no_module_are_left_out_and_the_last_definition_counts(mo
 
 
 def test_a_part_without_a_name_of_its_own_is_refused() -> None:
-    with pytest.raises(SettingError, match=r"<lambda> cannot be imported from .*: define it by its own name"):
+    with pytest.raises(SettingError, match=r"<lambda>.*imported.*name"):
         Experiment(aggregation={"rule": lambda updates, f: updates[0]})
     assert Experiment(model={"loss": torch.nn.functional.mse_loss}).model.loss == "torch.nn.functional:mse_loss"
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from messages import missing
 
 import fedgen
 from fedgen.federation import Federation
@@ -120,7 +121,7 @@ def test_a_model_that_cannot_be_loaded_is_a_note(tiny, run_in, monkeypatch):
     monkeypatch.setattr("fedgen.server.run.scoring.free_bytes", lambda: 100)
     result = run_in(tiny())
     assert (result.state, result.saved_metrics) == ("completed", None)
-    assert "the saved model was not scored: loading it takes" in (result.folder / "events.jsonl").read_text()
+    assert not missing((result.folder / "events.jsonl").read_text(), "not scored", "loading it takes")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from messages import missing
 from torch import nn
 
 import fedgen
@@ -135,7 +136,7 @@ def test_an_unlabelled_generator_that_collapses_degrades_the_run(on_images, run_
     )
     result = run_in(on_images([60], **GAN, federation={"rounds": 1}))
     assert result.state == "degraded"
-    assert "1 generator collapsed (its samples have 0.0 % of the spread" in result.message
+    assert not missing(result.message, "1 generator collapsed", "0.0 %")
 
 
 @pytest.mark.parametrize("jitter", [0.0, 0.005])

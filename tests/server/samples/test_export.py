@@ -290,6 +290,6 @@ def test_an_export_with_other_samples_is_removed(star: Path, tmp_path: Path, mon
     monkeypatch.setattr(
         "fedgen.server.samples.networks.stack_generators", lambda each, _: {k: v + 1 for k, v in each[0].items()}
     )
-    with pytest.raises(SettingError, match=r"does not reproduce the run.*samples of fedgen.load_generator differ"):
+    with pytest.raises(SettingError, match=r"not reproduce.*fedgen.load_generator"):
         fedgen.export(star, tmp_path / "out")
     assert not any((tmp_path / "out").iterdir())

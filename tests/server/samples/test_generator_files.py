@@ -150,7 +150,7 @@ def test_the_command_line_asks_for_the_best_round(
     assert "rounds, the best" in capsys.readouterr().out
     assert main(["export", folder, "--best", "--out", str(tmp_path / "exported")]) == 0
     assert main(["sample", str(tmp_path / "exported"), "--n", "9", "--best", "--out", str(tmp_path / "y.npz")]) == 2
-    assert "holds one generator, not the rounds of a run" in capsys.readouterr().err
+    assert "holds one generator" in capsys.readouterr().err
     unjudged = run(experiment(data={"validation": 0.0}, federation={"rounds": 1}), tmp_path / "run")
     with pytest.raises(SettingError, match=r"no best round yet.*data\.validation"):
         fedgen.sample(unjudged.folder, 1, best=True)

@@ -14,6 +14,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from messages import missing
 from torch import Tensor, nn
 
 import fedgen
@@ -281,7 +282,7 @@ def test_an_unfinished_run_is_sampled_by_its_newest_checkpoint(star: Path, tmp_p
 def test_files(star: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sample", str(star), "--n", "25", "--label", "3", "--out", str(tmp_path / "x.npz")]) == 0
     said = capsys.readouterr().out
-    assert "25 samples of the generator of servergen after 2 rounds (3: 25)" in said
+    assert not missing(said, "25 samples", "servergen after 2 rounds", "(3: 25)")
     assert "may reveal training data" in said
     with np.load(tmp_path / "x.npz", allow_pickle=False) as arrays:
         expected = fedgen.sample(star, 25, 3)

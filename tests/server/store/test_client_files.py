@@ -106,7 +106,7 @@ def test_a_damaged_row_costs_the_checkpoints_that_need_it(
     result = resume(tmp_path / "run")
     assert (result.state, hashes(result)) == ("degraded", hashes(expected))
     assert "round-000007.safetensors is damaged" in result.message
-    assert f"{file} is damaged: it does not hold what client" in result.message
+    assert f"{file} is damaged" in result.message
     file.unlink()
     with pytest.raises(FedgenError, match=rf"no checkpoint .* can be read: .*{file.name} cannot be read: No such file"):
         resume(tmp_path / "run")
@@ -119,7 +119,7 @@ def test_a_row_that_is_damaged_during_the_run_ends_it(in_files: None, tmp_path: 
         for path in folder.glob("*.clients"):
             path.write_bytes(bytes(path.stat().st_size))
 
-    with pytest.raises(RunFailed, match="is damaged: it does not hold what client"):
+    with pytest.raises(RunFailed, match=r"is damaged.*client"):
         run(Experiment(**tables("star", 30)), tmp_path / "run", observers=[Acting(damage)])
 
 

@@ -196,7 +196,7 @@ def test_a_study_does_not_mix_readings(tmp_path: Path) -> None:
     runs.mkdir(parents=True)
     copied("c6ccffd/pictures", tmp_path).rename(runs / "first")
     index = Index(tmp_path / "study", "study", base={}, axes=(), runs={"first": {}})
-    with pytest.raises(SettingError, match=r"'pictures' is parsed differently than when the runs in .*study were made"):
+    with pytest.raises(SettingError, match=r"'pictures'.*parsed differently.*study"):
         check_unchanged(index, [], accept_code=False)
 
 

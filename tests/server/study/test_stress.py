@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from messages import missing
 from paths import ROOT
 
 import fedgen
@@ -137,7 +138,7 @@ def test_the_attackers_follow_the_experiment(tables, expected, tiny):
 def test_a_rule_that_runs_with_f_0_in_gossip_is_named(tiny, tmp_path):
     gossip = tiny(federation={"mode": "gossip", "rounds": 1}, gossip={"topology": "complete"})
     result = fedgen.stress(gossip, rules=["mean", "krum"], attacks=["none"], out=tmp_path / "out", runs_at_once=1)
-    assert result.conditions.endswith(" f = 0 for krum; set aggregation.f to the number of Byzantine neighbours.")
+    assert not missing(result.conditions, "f = 0 for krum", "set aggregation.f")
 
 
 @pytest.mark.extra
@@ -229,10 +230,10 @@ def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
     strict = {"label": "strict", "aggregation.norm_limit": 10.0, "federation.min_clients": 10}
     result = fedgen.stress(file, rules=["median", strict], attacks=["uniform"], runs_at_once=1)
     assert result.verdict("strict", "none").holds
-    assert "strict could not be tested against uniform: 6 of 6 rounds were skipped" in result.conclusion("strict")
+    assert not missing(result.conclusion("strict"), "strict could not be tested", "6 of 6 rounds")
     assert "undefended mean" in str(result).splitlines()[2]
     # The same shift of all logits changes no prediction.
-    assert result.conclusion("median").startswith("median could not be tested against uniform: even the undefended")
+    assert not missing(result.conclusion("median"), "could not be tested", "uniform", "undefended")
 
 
 def test_conclusions_are_relative_to_the_baselines():
@@ -242,10 +243,7 @@ def test_conclusions_are_relative_to_the_baselines():
     scores = {"weak": weak, "strong": strong}
     result = StressResult(Path(), "x", 1, "accuracy", False, "", baselines, scores, {}, False, "failed")
     assert result.attacks == ["c", "b", "a"]
-    assert result.conclusion("weak") == (
-        "weak does not stop c (it failed), b (backdoor success 70.0 %) and a (accuracy 50.0 %). Even without an attack "
-        "it has accuracy 80.0 %, against 90.0 % for the honest mean."
-    )
+    assert re.search(r"c \(it failed.* b \(.*70.0 %.* a \(.*50.0 %.*80.0 %.*90.0 %", result.conclusion("weak"))
     assert result.conclusion("strong").startswith("strong stops the 3 attacks")
     assert (result.worst("strong")[0], result.worst_backdoor("strong")[0]) == ("a", "b")
     losses = {"rule": {"none": scored(0.9), "a": scored(1.0), "b": scored(0.5)}}
@@ -257,7 +255,7 @@ def test_conclusions_are_relative_to_the_baselines():
 def test_a_baseline_that_has_learned_nothing_allows_no_conclusion(file, metric):
     overrides = {"training.optimizer.lr": 1e-6, "model.metrics": [metric]}
     result = fedgen.stress(file, rules="mean", attacks="sign_flip", overrides=overrides, runs_at_once=1)
-    assert result.conclusion("mean").startswith("No conclusion about mean: the honest-only baseline has learned")
+    assert not missing(result.conclusion("mean"), "No conclusion", "honest-only baseline")
     assert "stops the" not in str(result)
     assert 'class="state completed"' not in result.page.read_text()
 

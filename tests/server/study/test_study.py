@@ -206,7 +206,7 @@ def test_rows_and_columns_are_named_as_in_tables() -> None:
     varied = {"aggregation.rule": ["mean", "median"], "training.epochs": [1, 2]}
     sweep = parse_sweep({"grid": varied, "rows": "epochs", "columns": "aggregation.rule"}, "file")
     assert sweep.sides == Sides(("training.epochs",), ("aggregation.rule",))
-    with pytest.raises(SettingError, match=r"sweep\.rows: 'rul' is not a setting that varies; did you mean 'rule'"):
+    with pytest.raises(SettingError, match=r"sweep\.rows: 'rul'.*'rule'"):
         parse_sweep({"grid": varied, "rows": "rul"}, "file")
     with pytest.raises(SettingError, match="already"):
         parse_sweep({"grid": varied, "rows": "rule", "columns": "rule"}, "file")

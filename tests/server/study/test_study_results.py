@@ -66,7 +66,7 @@ def test_a_part_that_is_chosen_alike_everywhere_is_shown() -> None:
 
 def test_a_choice_at_the_edge_of_what_was_tried_is_told() -> None:
     runs = [run_of(lr, 0, score) for lr, score in ((0.1, 0.9), (0.2, 0.8), (0.3, 0.7))]
-    assert "Learning rate 0.1 is the smallest that was tried; a better one may lie beyond." in chosen(runs)[1]
+    assert "0.1 is the smallest" in chosen(runs)[1]
     assert "beyond" not in chosen([*runs, run_of(0.05, 0, 0.2)])[1]
     assert "beyond" not in chosen(runs[:2])[1]
 
@@ -175,7 +175,7 @@ def test_refused_runs_are_rows_of_their_study(
     assert main(["compare", str(study.folder / RUNS)]) == 0
     said = capsys.readouterr()
     assert said.out.splitlines()[-1].split() == ["Multi-Krum", "2", "-", "0", "2", "refused"]
-    assert "2 refused: aggregation.rule = 'multi_krum' needs at least 7" in said.err
+    assert not missing(said.err, "2 refused", "aggregation.rule = 'multi_krum'", "at least 7")
     kept = sweep(Experiment(**SMALL), out=study.folder, grid={"aggregation.f": [0]}, seeds=1)
     assert (kept.state, len(kept.planned)) == ("completed", 8), "the exit code is of the runs that are asked for"
     assert set(kept.index.refused) == set(study.index.refused)

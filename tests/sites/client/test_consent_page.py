@@ -54,7 +54,7 @@ def test_it_names_what_has_changed_since_the_last_one(site: Site) -> None:
     assert "first experiment" in explained(site, **PRIVATE)["What is new"], "it is the one that was accepted"
     longer = {**PRIVATE, "federation": {"rounds": 6}}
     said = explained(site, **longer)["What is new"]
-    assert said == f"Since {offer.digest[:16]}, which was accepted last: federation.rounds is 6 (was 5)."
+    assert not missing(said, offer.digest[:16], "federation.rounds is 6 (was 5)")
 
 
 def test_each_way_to_learn_has_its_words(tmp_path: Path, site: Site) -> None:
@@ -66,7 +66,7 @@ def test_each_way_to_learn_has_its_words(tmp_path: Path, site: Site) -> None:
     assert "as a few bytes" in bytewise["What leaves this site"]
     secure = explained(site, privacy={"sums": "secure"})
     assert "learns only the sum of all answers" in secure["Who can read it"]
-    assert "only the sum of 2 or more of the 3 sites" in secure["What protects it"]
+    assert not missing(secure["What protects it"], "sum of 2 or more", "3 sites")
     server = explained(site, privacy={"unit": "participant", "epsilon": 4.0})
     assert "not against the server" in server["What protects it"]
 
@@ -96,4 +96,4 @@ def test_a_question_is_not_told_as_training(tmp_path: Path) -> None:
     words = describe_offer(site, trial)
     assert "train" not in " ".join([*trial.sentences, words["With whom"]]).lower()
     assert words["What protects it"].startswith("Groups of fewer than 10 rows are withheld")
-    assert words["What is new"].endswith("accepted last: all of it, as that one had the method 'sgd'.")
+    assert not missing(words["What is new"], "all of it", "method 'sgd'")

@@ -31,6 +31,7 @@ from malicious import (
     with_column,
     write_rows,
 )
+from messages import missing
 from site_runs import joined  # noqa: F401
 
 import fedgen
@@ -124,7 +125,7 @@ def test_different_experiments_make_no_sum(tmp_path: Path) -> None:
     """The others would be asked about rows that they do not have."""
     offers = [offer_of(tmp_path, privacy=SECURE, **once("question", where=where)) for where in ([], ["age > 110"])]
     runs = [Run(site, offers[number > 0], keys=True) for number, site in enumerate(network(tmp_path))]
-    with pytest.raises(Declined, match="has not signed the same keys for this experiment"):
+    with pytest.raises(Declined, match="signed the same keys"):
         Sum(runs, -1)
 
 
@@ -142,7 +143,7 @@ def test_a_round_has_one_input(second_run: str, tmp_path: Path) -> None:
 
     first = round_one("a", {})
     assert torch.equal(round_one("c", {}), first)
-    with pytest.raises(Declined, match="has sent another input for the sum of round 1"):
+    with pytest.raises(Declined, match=r"another input.*round 1"):
         round_one(second_run, {0: {}})
 
 
@@ -162,11 +163,11 @@ def test_the_smallest_sum_is_promised_and_held(tmp_path: Path) -> None:
     names = [f"site{number}" for number in range(12)]
     offer = offer_of(tmp_path, names, privacy=SECURE, federation={"cohort": 3})
     site = hospital(tmp_path, patients(40), "site0")
-    assert "only the sum of 2 or more of the 3 sites of a round" in page(site, offer)["What protects it"]
+    assert not missing(page(site, offer)["What protects it"], "sum of 2 or more", "3 sites")
     careful = hospital(tmp_path, patients(40), "site0", fewest_participants=3)
     reason = refusal(offered(careful, offer))
     assert "would reveal a sum of 2 sites" in reason
-    assert reason.endswith("or allow.fewest_participants = 2 in the site file")  # `sites ask` has no cohort
+    assert "allow.fewest_participants = 2" in reason  # `sites ask` has no cohort
 
 
 @pytest.mark.parametrize(("fewest", "helpers"), [(2, 1), (3, 2)])
@@ -215,7 +216,7 @@ def test_intervals_cover_every_value(edges: list[int], rows: list[float], tmp_pa
     ages = replace(Intervals.begin(np.array(edges)), rows=np.array(rows))
     sketch = ColumnSketch((ages, *run.method.counting.begin().columns[1:]), 40.0)  # type: ignore[attr-defined]
     request = run.request(-3, **{PREFIX + name: value for name, value in sketch.tensors().items()})
-    assert "must begin at its first value and rise" in refusal(run.ask(request))
+    assert "first value and rise" in refusal(run.ask(request))
 
 
 @pytest.mark.parametrize(("column", "missing"), [*product(["age", "ward"], get_args(Missing))])
@@ -426,7 +427,7 @@ def test_a_simulation_fails_if_a_round_is_not_charged(method: type, unit: str, m
         privacy={"epsilon": 0.1, "unit": unit},
         runtime={"backend": "serial"},
     )
-    with pytest.raises(FedgenError, match=r"privacy\.epsilon = 0\.1 is required, .* has bypassed the noise"):
+    with pytest.raises(FedgenError, match=r"privacy\.epsilon = 0\.1.*bypassed"):
         fedgen.run(experiment, tmp_path / "run")
     assert fedgen.Result.open(tmp_path / "run").rounds == 0
 
@@ -528,7 +529,7 @@ def test_a_check_downloads_no_model(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     offer = offer_of(tmp_path)
     model = {"name": "somebody/model", "revision": "a" * 40}
     named = replace(offer, experiment=dump(parse_experiment(offer.experiment).replace(model=model)))
-    with pytest.raises(FedgenError, match="names the model 'somebody/model', which is not on this machine"):
+    with pytest.raises(FedgenError, match=r"'somebody/model'.*this machine"):
         check.check_models_are_here(hospital(tmp_path, patients(40)), named)
 
 

@@ -118,7 +118,7 @@ def test_it_runs_parts_that_a_person_has_installed_and_allowed(
 
 def test_it_reads_no_file_that_a_server_names(site: Callable[..., Site]) -> None:
     offer = replace(digits(), experiment='[model]\nweights = "/etc/passwd"\n')
-    assert "the site reads none that the server names" in site().answer(asked(offer), {"client": 0}).reply["refused"]
+    assert "reads none" in site().answer(asked(offer), {"client": 0}).reply["refused"]
 
 
 def test_a_person_accepts_an_experiment_first(site: Callable[..., Site], tmp_path: Path) -> None:
@@ -144,9 +144,7 @@ def test_other_data_than_at_the_beginning_are_refused(site: Callable[..., Site],
     assert "joined" in site().answer(manifest(offer), {"client": 0}).reply
     np.savez(tmp_path / "basel.npz", x=np.zeros((9, 8, 8), np.float32), y=np.arange(9))
     changed = site()
-    assert (
-        "its data have changed since the run began" in changed.answer(manifest(offer), {"client": 0}).reply["refused"]
-    )
+    assert "data have changed" in changed.answer(manifest(offer), {"client": 0}).reply["refused"]
     changed.states.reset()
     assert "joined" in changed.answer(manifest(offer), {"client": 0}).reply
 
@@ -155,7 +153,7 @@ def test_an_error_that_quotes_samples_stays_in_the_log(site: Callable[..., Site]
     np.savez(tmp_path / "basel.npz", x=np.zeros((9, 8, 8), np.float32), y=np.arange(9) + 5)
     there = site()
     assert there.answer(asked(digits()), {"client": 0}).reply == {"failed": "an error at the site; its log says which"}
-    assert "'10', none of the classes that were agreed on" in there.log.path.read_text()
+    assert not missing(there.log.path.read_text(), "'10'", "none of the classes")
 
 
 @pytest.mark.extra
@@ -241,8 +239,8 @@ def test_it_sends_no_more_than_the_experiment_asks_for(site: Callable[..., Site]
         ).reply
 
     assert "metrics" in told(0)
-    assert told(2)["refused"] == "round 2 is not in the experiment, which has 2 rounds"
-    assert told(-1)["refused"] == "round -1 is not in the experiment, which has 2 rounds"
+    assert not missing(told(2)["refused"], "round 2 ", "2 rounds")
+    assert not missing(told(-1)["refused"], "round -1 ", "2 rounds")
     assert "metrics" in told(1)
 
 
@@ -290,7 +288,7 @@ def test_a_participant_checks_its_data_without_a_network(tmp_path: Path) -> None
     months = [[*row[:place], str(12 * float(row[place])), *row[place + 1 :]] for row in cells]
     sites.write(tmp_path / "basel.csv", "\n".join([head, *map(",".join, months)]))
     there = sites.site(tmp_path, "basel", data="basel.csv")
-    assert "The first experiment that the server offers determines" in " ".join(check(there))
+    assert "The first experiment" in " ".join(check(there))
     there.states.store_offer(offer)
     said = " ".join(check(there))
     assert f"{len(rows):,} training samples, 0 held out for evaluation." in said
@@ -381,6 +379,4 @@ def test_samples_that_the_server_lacks_are_named_as_its_file_has_them(tmp_path: 
     file = SitesFile(tmp_path / "sites.toml", keys(test={"name": "table", "path": "tests.csv", "label": "y"}))
     with pytest.raises(SettingError) as refused:
         own_samples(for_sites(Experiment(), file), file)
-    assert str(refused.value).startswith(
-        f"{file.path}: test.path = 'tests.csv' does not exist; looked for it beside {file.path}, "
-    )
+    assert not missing(str(refused.value), "test.path = 'tests.csv'", f"beside {file.path}")

@@ -17,6 +17,7 @@ import sites
 import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from messages import missing
 from site_runs import experiment, joined  # noqa: F401
 from site_samples import write_samples
 from sites import Asking, offer_to
@@ -153,7 +154,7 @@ def test_without_noise_the_number_of_answers_is_limited(site: Callable[..., Site
         server = Asking(there, offer, run)
         told = [server.train(0, ord(run) + place / 100).reply for place in range(most + 1)]
         assert ["token" in each for each in told] == [True] * most + [False]
-        assert "distinct requests to 'train' than an experiment with 1 needs" in told[-1]["refused"]
+        assert not missing(told[-1]["refused"], "requests to 'train'", "experiment with 1")
     assert "token" in server.train(0, ord("a")).reply  # which it has answered in another run
     there.states.accept(offer.digest[:16])
     assert "token" in server.train().reply

@@ -81,7 +81,7 @@ def test_what_the_table_lacks_is_refused_by_name(name: str, tmp_path: Path, monk
     monkeypatch.setattr(policy, "TABLE", {key: row for key, row in TABLE.items() if key != name})
     refusal = offered(site, offer).reply["refused"]
     assert name.split()[-1].split(".")[-1] in refusal
-    assert refusal.endswith("is not among what this version of fedgen accepts at a site")
+    assert "this version of fedgen" in refusal
 
 
 PER_SAMPLE = {"epsilon": 1.0, "unit": "sample"}

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import sites
+from messages import missing
 from site_runs import experiment, joined, played  # noqa: F401
 from sites import MemoryTransport, offer_to
 from stored_runs import STORED
@@ -67,7 +68,7 @@ def test_another_experiment_does_not_lessen_what_was_given(stored: Path) -> None
     (run,) = [path.parent.name for path in stored.glob("basel.state/runs/*/epsilon") if path.read_text() == "1.0"]
     weak = {"privacy": {"epsilon": 0.01, "unit": "sample"}, "training": {"steps": 1}, "federation": {"rounds": 2}}
     server = sites.Asking(site, offer_to(sites.NAMES, **weak), run)
-    assert "earlier runs have spent an epsilon of 1, and" in server.reply["refused"]
+    assert not missing(server.reply["refused"], "earlier runs", "epsilon of 1,")
 
 
 @pytest.mark.extra

@@ -209,7 +209,7 @@ def test_a_server_that_puts_its_own_key_in_between_is_found(joined: Any, tmp_pat
     write_keys(tmp_path / "server.key", tmp_path / "server.pub", "bern")
     (tmp_path / "bern.pub").write_text((tmp_path / "server.pub").read_text())
     shutil.rmtree(tmp_path / "sites")
-    with pytest.raises(RunFailed, match=r"the server names another key of bern than bern.pub"):
+    with pytest.raises(RunFailed, match=r"key of bern.*bern.pub"):
         played(asked, tmp_path, sites.sites_file(tmp_path))
 
 

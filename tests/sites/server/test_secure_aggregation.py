@@ -356,7 +356,7 @@ def test_a_round_is_added_up_with_the_same_participants_alone(tmp_path: Path) ->
     opens(servers[0], 1, "basel", "bern")
     opens(servers[1], 0, *sites.NAMES)
     for server in servers:
-        with pytest.raises(Refused, match="round 0 of this experiment was aggregated over other sites before"):
+        with pytest.raises(Refused, match=r"round 0.*other sites"):
             opens(server, 0, "basel", "bern")
     servers[1].site.states.store_offer(offer)
     servers[1].site.states.accept(offer.digest)

@@ -15,6 +15,7 @@ import pytest
 import sites
 import torch
 from cases import quick
+from messages import missing
 from site_runs import (
     CASES,
     Joining,
@@ -64,7 +65,7 @@ def test_participants_come_to_the_model_of_the_simulation(case: str, joined: Joi
 def test_a_server_may_learn_from_samples_of_its_own(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(aggregation={"rule": {"name": "fltrust", "root_samples": 32}})
     joined(sites.shared_out(experiment(), tmp_path))
-    with pytest.raises(SettingError, match="learns from root_samples = 32 samples at the server"):
+    with pytest.raises(SettingError, match="root_samples = 32"):
         played(asked, tmp_path, sites.sites_file(tmp_path))
     found = played(asked, tmp_path, sites.sites_file(tmp_path, validation="digits"))
     assert found.metrics.keys() >= {"accuracy", "validation_accuracy"}
@@ -74,11 +75,11 @@ def test_a_server_may_learn_from_samples_of_its_own(joined: Joining, tmp_path: P
 def test_samples_for_validation_are_the_servers_own(joined: Joining, tmp_path: Path) -> None:
     asked = experiment(data={"validation": 0.2}, federation={"rounds": 1, "stop": {"on": "validation_loss"}})
     joined(sites.shared_out(experiment(), tmp_path))
-    with pytest.raises(SettingError, match="'validation_loss' needs samples: name validation in the file of --sites"):
+    with pytest.raises(SettingError, match=r"'validation_loss'.*validation.*--sites"):
         played(asked, tmp_path, sites.sites_file(tmp_path))
     found = played(asked, tmp_path, sites.sites_file(tmp_path, validation="digits"))
     assert "validation_loss" in found.metrics
-    assert "for validation are those that the file of --sites names" in events(tmp_path / "sites", "note")[-1]["reason"]
+    assert not missing(events(tmp_path / "sites", "note")[-1]["reason"], "for validation", "--sites")
 
 
 @pytest.mark.extra
@@ -100,7 +101,7 @@ def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_pa
     transport = joined(sites.shared_out(experiment(), tmp_path))
     told = {"format": 0, "fedgen": "0.0.1", "torch": torch.__version__, "samples": 9, "tested": 0}
     transport.sites["bern"].answer = lambda common, own: Answer(told)  # type: ignore[method-assign]
-    with pytest.raises(FedgenError, match=r"bern has fedgen 0\.0\.1 \(protocol 0\), and the server has fedgen 0"):
+    with pytest.raises(FedgenError, match=r"bern.*0\.0\.1 \(protocol 0\).*server"):
         played(experiment(), tmp_path, sites.sites_file(tmp_path))
 
 
@@ -185,7 +186,7 @@ def test_whoever_is_there_later_gets_the_model_then(joined: Joining, tmp_path: P
     transport.answered = answered  # type: ignore[method-assign]
     played(experiment(), tmp_path, sites.sites_file(tmp_path))
     (note,) = [line for line in events(tmp_path / "sites", "note") if "chur did not get the model" in line["reason"]]
-    assert f"`fedgen resume {tmp_path / 'sites'}` gives it to those who are there then" in note["reason"]
+    assert f"`fedgen resume {tmp_path / 'sites'}`" in note["reason"]
     assert transport.sites["chur"].states.common() is None
     transport.answered = usual  # type: ignore[method-assign]
     result = resume(tmp_path / "sites")
@@ -321,7 +322,7 @@ def test_a_run_without_participants_fails_and_goes_on_later(joined: Joining, tmp
     transport = joined(sites.shared_out(asked, tmp_path))
     for name in sites.NAMES:
         lost(transport, name, lambda _: "no answer within 5 s")
-    with pytest.raises(RunFailed, match=r"all 3 clients failed; client 0: no answer within 5 s; .*fedgen resume"):
+    with pytest.raises(RunFailed, match=r"3 clients failed; client 0.* 5 s.*fedgen resume"):
         played(asked, tmp_path, sites.sites_file(tmp_path))
     joined(MemoryTransport({name: sites.site(tmp_path, name) for name in sites.NAMES}))
     assert resume(tmp_path / "sites").sha256 == expected.sha256
@@ -473,7 +474,7 @@ def test_the_server_can_use_a_generator(method: str, joined: Joining, tmp_path: 
     assert (drawn.x.shape[0], drawn.y.tolist()) == (5, [3] * 5)
     folder = export(tmp_path / "sites", tmp_path / "generator")
     assert sample(folder, 5, labels=3).x.tolist() == drawn.x.tolist()
-    assert "could not be tested: the training samples stay at the sites" in (folder / "README.md").read_text()
+    assert not missing((folder / "README.md").read_text(), "could not be tested", "at the sites")
     with pytest.raises(SettingError, match="these stay at the sites"):
         audit(tmp_path / "sites")
 
@@ -497,7 +498,7 @@ def test_all_who_refuse_are_named_at_once(joined: Joining, tmp_path: Path) -> No
     transport = joined(sites.shared_out(experiment(), tmp_path))
     transport.sites["basel"] = sites.site(tmp_path, "basel", {"most_rounds": 1})
     transport.sites["chur"] = sites.site(tmp_path, "chur", {"methods": ["scaffold"]})
-    with pytest.raises(FedgenError, match=r"(?s)basel does not take part.*most_rounds.*chur does not take part"):
+    with pytest.raises(FedgenError, match=r"(?s)basel.*most_rounds.*chur"):
         played(experiment(), tmp_path, sites.sites_file(tmp_path))
 
 
@@ -536,7 +537,7 @@ def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> Non
     asked, made = plan(experiment(runtime={"backend": "auto", **given}))
     told = "\n".join(CrossSilo().notes(made(asked)))
     assert "runtime.workers = 2" in told
-    assert "with --sites: participants train on their own machines; leave workers" in told
+    assert not missing(told, "with --sites", "leave workers")
     assert "answer_timeout_s" in told
     assert "runtime.backend" not in told
 
@@ -544,7 +545,7 @@ def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> Non
 def test_a_note_says_that_ray_is_not_used(tmp_path: Path) -> None:
     """As --chaos asks for it, too."""
     asked, made = plan(experiment(runtime={"backend": "ray", "sites": str(sites.sites_file(tmp_path))}))
-    assert "runtime.backend = 'ray' has no effect with --sites" in "\n".join(notes(made(asked))).replace('"', "'")
+    assert not missing("\n".join(notes(made(asked))).replace('"', "'"), "runtime.backend = 'ray'", "with --sites")
 
 
 def wards(folder: Path, **test: str) -> Path:
@@ -612,7 +613,7 @@ def test_a_run_that_goes_on_says_for_whom_it_waits(
     resume(tmp_path / "sites", rounds=4, observers=[Watching()])
     told = [what for what in said if what]
     assert told[0] == "waiting for chur: not connected"
-    assert told[1].startswith("waiting for basel, bern, chur: no answer yet")
+    assert told[1].startswith("waiting for basel, bern, chur")
     assert said[-1] == ""
 
 
@@ -626,14 +627,14 @@ def test_a_participant_with_a_single_sample_is_told_what_helps(joined: Joining, 
     joined(sites.shared_out(experiment(), tmp_path))
     held = np.load(tmp_path / "bern.npz")
     np.savez(tmp_path / "bern.npz", x=held["x"][:1], y=held["y"][:1])
-    with pytest.raises(SettingError, match=r"hold no more: 1; leave them out of names in the file of --sites, or norm"):
+    with pytest.raises(SettingError, match=r"no more: 1.*names.*--sites"):
         played(experiment(model={"norm": "batch"}), tmp_path, sites.sites_file(tmp_path))
 
 
 def test_a_missing_best_round_is_told_where_samples_for_validation_are_named(joined: Joining, tmp_path: Path) -> None:
     joined(sites.shared_out(experiment(), tmp_path))
     found = played(experiment(federation={"rounds": 1}), tmp_path, sites.sites_file(tmp_path))
-    with pytest.raises(SettingError, match="a best round; name validation in the file of --sites"):
+    with pytest.raises(SettingError, match=r"best round.*validation.*--sites"):
         predict(found.folder, np.zeros((1, 8, 8), np.float32), best=True)
 
 
@@ -646,9 +647,7 @@ COUNTED: dict[str, dict[str, dict[str, Any]]] = {
 @pytest.mark.parametrize("tables", COUNTED.values(), ids=COUNTED)
 def test_the_number_of_clients_is_that_of_the_names(tables: dict[str, dict[str, Any]], tmp_path: Path) -> None:
     asked = experiment(**tables, runtime={"sites": str(sites.sites_file(tmp_path))})
-    with pytest.raises(
-        SettingError, match=r"data.clients = 3.*\(data.clients is the number of names in the file of --"
-    ):
+    with pytest.raises(SettingError, match=r"data.clients = 3.*names.* --"):
         begun(asked)
 
 

@@ -117,7 +117,7 @@ def test_what_is_no_run_and_no_folder_is_refused(exact: Result, tmp_path: Path) 
 def test_a_run_that_held_nothing_out_is_refused(run_in: Callable[..., Result], tmp_path: Path) -> None:
     path = tmp_path / "few.csv"
     path.write_text("".join(PATIENTS.read_text().splitlines(keepends=True)[:100]))
-    with pytest.raises(SettingError, match=r"held only \d+ out, of 40 that it takes; set data.validation"):
+    with pytest.raises(SettingError, match=r"only \d+ out, of 40.*data.validation"):
         fedgen.audit(run_in(experiment(path)).folder)
 
 
@@ -228,7 +228,7 @@ def test_a_model_that_has_learned_its_people_by_heart_gives_them_away(run_in: Ca
     assert [(leak.attack, leak.seen) for leak in found.leaks] == [("membership", "the model")]
     rows, updates = found.verdicts
     assert (rows.safe, updates.safe) == (False, None)
-    assert rows.advice.endswith("run again with a smaller epsilon, such as privacy.epsilon = 1.")
+    assert rows.advice.endswith("privacy.epsilon = 1.")
     assert found.released.what == "model"
     with pytest.raises(SettingError, match="a model, and no rows with columns"):
         fedgen.audit(learned.folder, ["age"])
@@ -241,8 +241,8 @@ def test_the_page_says_first_what_is_released_and_what_follows(run_in: Callable[
     head = re.sub(r"<[^>]+>", " ", page.partition("<header>")[2].partition("</header>")[0])
     told = " ".join(head.split())
     assert "any number, with 5 columns: age, pressure, smoker, ward, diabetes" in told
-    assert re.search(r"epsilon 10 a weak guarantee: 10 for every row, at delta 1e-05", told)
-    assert told.index("If you share only the rows") < told.index("If others also see the sums behind them")
+    assert re.search("epsilon 10 .*weak.*every row.*1e-05", told)
+    assert told.index("only the rows") < told.index("also see the sums")
     assert [page.index(f'id="{each}"') for each in ("singling-out", "linkability", "inference")]
     assert found.planted is not None
     assert f"can show an epsilon of up to {found.planted.visible:.1f}" in page
