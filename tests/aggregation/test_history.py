@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 
-from fedgen import resume
 from fedgen.aggregation.history import History, scores_of
 from fedgen.aggregation.mean import Mean
 from fedgen.aggregation.mixing import AdaptiveClipping
@@ -113,15 +112,11 @@ def test_scores_equal_their_formulas():
     np.testing.assert_allclose(scores_of(updates, previous), expected, atol=1e-12)
 
 
-def test_auto_excludes_sign_flips_in_a_run_and_resumes_with_its_history(tiny, run_in):
-    def experiment(count):
-        return tiny(
-            data={"partition": {"name": "dirichlet", "alpha": 0.3}},
-            federation={"rounds": count, "cohort": 1.0, "evaluate_every": 10},
-            aggregation={"rule": "auto"},
-            byzantine={"attack": {"name": "sign_flip", "scale": 3.0}, "clients": 2},
-        )
-
-    whole = run_in(experiment(20))
-    assert whole.records[-1].aggregation["byzantine"] == 0
-    assert resume(run_in(experiment(10), "half").folder, rounds=20).sha256 == whole.sha256
+def test_auto_excludes_sign_flips_in_a_run(tiny, run_in):
+    experiment = tiny(
+        data={"partition": {"name": "dirichlet", "alpha": 0.3}},
+        federation={"rounds": 20, "cohort": 1.0, "evaluate_every": 10},
+        aggregation={"rule": "auto"},
+        byzantine={"attack": {"name": "sign_flip", "scale": 3.0}, "clients": 2},
+    )
+    assert run_in(experiment).records[-1].aggregation["byzantine"] == 0

@@ -9,7 +9,6 @@ import plain_defences as plain
 import pytest
 import torch
 
-import fedgen
 from fedgen.aggregation.alignins import AlignIns, sign_agreement
 from fedgen.aggregation.flame import Flame
 from fedgen.aggregation.fldetector import FLDetector, hessian_product
@@ -93,14 +92,12 @@ def test_fldetector_works_on_some_columns_and_with_changing_cohorts():
     assert memory["removed"].tolist() == [0, 1, 2]
 
 
-def test_fldetector_resumes_with_its_history(tiny, run_in):
+def test_fldetector_finds_the_attackers_once_it_has_a_history(tiny, run_in):
     tables = {
         "aggregation": {"rule": {"name": "fldetector", "start": 3, "window": 2}, "f": 2},
         "byzantine": {"attack": "gaussian", "clients": 2},
     }
     whole = run_in(tiny(**tables, federation={"cohort": 12, "rounds": 6}), "whole")
-    part = run_in(tiny(**tables, federation={"cohort": 12, "rounds": 2}), "part")
-    assert fedgen.resume(part.folder, rounds=6).sha256 == whole.sha256
     assert [record.aggregation["exclusion_recall"] for record in whole.records] == [0, 0, 0, 0, 1, 1]
 
 

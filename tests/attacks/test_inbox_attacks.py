@@ -123,12 +123,14 @@ def test_mail_keeps_what_is_heard_and_who_said_it() -> None:
 @pytest.mark.short(attack="ipm")
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("attack", registry.members("attack"))
-def test_every_attack_runs_on_single_inboxes(attack: str, clock: str, run_in: Callable[..., Result]) -> None:
+def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_in: Callable[..., Result]) -> None:
     rounds = 3 if clock == "rounds" else 25
     tables = {"federation": {"rounds": rounds}, "gossip": {"clock": clock}}
     result = run_in(attacked(attack, "median", "variance_correction", **tables))
     assert result.state == "completed"
     assert np.isfinite(result.metrics["consensus_distance"])
+    honest = run_in(attacked("none", "median", "variance_correction", **tables), "honest")
+    assert (result.sha256 == honest.sha256) == (attack == "none")
 
 
 @pytest.mark.short(backend="ray", clock="rounds")

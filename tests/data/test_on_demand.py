@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset, random_split
 
-import fedgen
 from fedgen.basics import lazy_samples
 from fedgen.basics.lazy_samples import is_random, reads_on_demand
 from fedgen.data import imported, scan
@@ -100,16 +99,6 @@ def test_transforms_act_in_the_data_set_of_a_training_function(tiny: Tiny) -> No
 
 def test_a_transform_that_few_samples_have_is_found(tiny: Tiny) -> None:
     assert is_random(load_dataset(experiment_of(tiny, "rare")).x)
-
-
-@pytest.mark.extra
-def test_one_hash_in_processes_and_after_a_resume_with_poisoning(tiny: Tiny, run_in: RunIn) -> None:
-    tables = {"data": {"client_test": 0.2}, "byzantine": {"attack": "backdoor", "clients": 1}, "training": {"block": 2}}
-    experiment = experiment_of(tiny, "numpy", federation={"rounds": 3}, **tables)
-    whole = run_in(experiment.replace(runtime={"backend": "processes", "workers": 2}), "whole")
-    resumed = fedgen.resume(run_in(experiment.replace(federation={"rounds": 1}), "begun").folder, rounds=3)
-    assert (resumed.sha256, resumed.metrics) == (whole.sha256, whole.metrics)
-    assert "backdoor_rate" in whole.metrics
 
 
 def test_the_second_reading_draws_once_as_stored_runs_did(tiny: Tiny) -> None:

@@ -298,14 +298,6 @@ def test_the_jury_chooses_the_likeliest_of_each_label() -> None:
     assert silent.isfinite().all()
 
 
-@pytest.mark.extra
-def test_a_jury_survives_absent_clients_and_a_resume(tmp_path: Path) -> None:
-    settings = experiment({"name": "servergen", "keep": 0.5}, federation={"rounds": 4, "cohort": 2})
-    whole = run(settings, tmp_path / "whole")
-    run(settings.replace(federation={"rounds": 2}), tmp_path / "half")
-    assert resume(tmp_path / "half", rounds=4).sha256 == whole.sha256
-
-
 @pytest.mark.slow
 @pytest.mark.short(method="servergen")
 @pytest.mark.parametrize(

@@ -1,57 +1,27 @@
 """Custom GANs with BatchNorm and dropout, such as the usual DCGAN."""
 
 import json
-import sys
-from dataclasses import dataclass
 
 import numpy as np
 import pytest
 import torch
-from torch import nn
+from dcgan import LAYERS
 from torch.nn.functional import softplus
 
 import fedgen
 from fedgen.errors import SettingError
-from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.generative.model import GanModel
 from fedgen.server.samples.trained import generators_of_run
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
 
-class Centred(nn.Module):
-    """Mixes the samples of a batch without being BatchNorm."""
-
-    def forward(self, x):
-        return x - x.mean(0)
-
-
-LAYERS = {"batch": lambda: nn.BatchNorm2d(4), "centred": Centred, "dropout": nn.Dropout, "none": nn.Identity}
-
-
-@dataclass(frozen=True)
-class Dcgan:
-    layer: str = "batch"
-
-    def generator(self, latent, classes, shape):
-        first = [nn.Unflatten(1, (-1, 1, 1)), nn.ConvTranspose2d(latent + classes, 4, 4), nn.BatchNorm2d(4)]
-        return BodyGenerator(
-            classes, nn.Sequential(*first, nn.ReLU(), nn.Dropout(0.3), nn.ConvTranspose2d(4, 1, 4, 2, 1))
-        )
-
-    def discriminator(self, shape):
-        body = nn.Sequential(nn.Conv2d(1, 4, 4, 2, 1), LAYERS[self.layer](), nn.LeakyReLU(0.2), nn.Flatten())
-        return BodyDiscriminator(64, body, nn.Linear(64, 1))
-
-
 @pytest.fixture
-def dcgan(tiny, monkeypatch):
-    monkeypatch.setitem(sys.modules, "usual", sys.modules[__name__])
-
+def dcgan(tiny):
     def make(method, rounds=2, mode="star", **tables):
         return tiny(
             data={"clients": 4},
-            model={"name": "gan", "networks": "usual:Dcgan", "latent": 8},
+            model={"name": "gan", "networks": "dcgan:Dcgan", "latent": 8},
             training={"method": {**method, "classifiers": ["knn"], "judged": 50}, "steps": 2},
             federation={"mode": mode, "rounds": rounds, "evaluate_every": 100},
             gossip={"topology": "ring"} if mode == "gossip" else {},
@@ -67,18 +37,16 @@ def dcgan(tiny, monkeypatch):
     [
         ({"name": "fedsyn", "noise": 1e-3}, "star", "median"),
         ({"name": "servergen", "keep": 0.5}, "star", "mean"),
-        pytest.param({"name": "fedsyn"}, "gossip", "mean", marks=pytest.mark.extra),
-        pytest.param({"name": "fedsyn", "sync": "generator"}, "star", "mean", marks=pytest.mark.extra),
-        pytest.param({"name": "fedsyn", "sync": "discriminator"}, "star", "mean", marks=pytest.mark.extra),
+        pytest.param({"name": "fedsyn"}, "gossip", "mean", marks=pytest.mark.slow),
+        pytest.param({"name": "fedsyn", "sync": "generator"}, "star", "mean", marks=pytest.mark.slow),
+        ({"name": "fedsyn", "sync": "discriminator"}, "star", "mean"),
     ],
 )
-def test_it_trains_resumes_and_exports(dcgan, run_in, tmp_path, method, mode, rule):
+def test_it_trains_and_exports(dcgan, run_in, tmp_path, method, mode, rule):
     whole = run_in(dcgan(method, 2, mode, aggregation={"rule": rule}), "whole")
     assert whole.state == "completed"
     assert all(record.clients.admitted == 4 for record in whole.records)
     assert 'engine = "sequential"' in (whole.folder / "resolved.toml").read_text()
-    half = run_in(dcgan(method, 1, mode, aggregation={"rule": rule}), "half")
-    assert fedgen.resume(half.folder, rounds=2).sha256 == whole.sha256
     folder = fedgen.export(whole.folder, tmp_path / "export")
     assert json.loads((folder / "card.json").read_text())["programs"]
     exported = fedgen.load_generator(folder, own_code=True)
@@ -100,7 +68,7 @@ def test_sampling_normalises_by_the_statistics_of_the_averaged_generator(dcgan, 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_a_discriminator_that_mixes_samples_gets_real_and_generated_batches_separately(dcgan, layer):
     torch.manual_seed(0)
-    gan = GanModel(networks={"name": "usual:Dcgan", "layer": layer}, objective="unconditional", latent=8)
+    gan = GanModel(networks={"name": "dcgan:Dcgan", "layer": layer}, objective="unconditional", latent=8)
     gan = gan.module((1, 8, 8), 10)
     assert gan.design.separate == (layer in ("batch", "centred"))
     if layer != "dropout":

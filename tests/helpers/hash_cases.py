@@ -6,6 +6,9 @@ from itertools import product
 from fedgen import Experiment, registry
 from fedgen.native.library import missing
 
+DEFAULT = object()
+"""Removes a key of `BASE["training"]`."""
+
 BASE = {
     "experiment": {"seed": 3},
     "data": {"clients": 12},
@@ -19,7 +22,10 @@ BASE = {
 
 @dataclass(frozen=True)
 class Case:
-    """An experiment, and the backends on which CI runs it. `SLOW=1` runs it on all."""
+    """An experiment, and the backends on which CI runs it. `SLOW=1` runs it on all three.
+
+    "collective" adds Ray with that transport.
+    """
 
     layers: tuple[dict, ...]
     in_ci: str
@@ -29,6 +35,7 @@ class Case:
         tables = {}
         for layer in (BASE, *self.layers):
             tables |= {name: tables.get(name, {}) | keys for name, keys in layer.items()}
+        tables["training"] = {key: value for key, value in tables["training"].items() if value is not DEFAULT}
         if "name" not in tables["model"]:
             tables["model"] = {"hidden": [8], **tables["model"]}
         if tables["federation"].get("mode") == "gossip":
@@ -57,6 +64,7 @@ EVENTS = {"federation": {"mode": "gossip", "rounds": 20, "evaluate_every": 10}, 
 CORRECTED = {"aggregation": {"wrappers": ["variance_correction"]}}
 BATCH_NORM = {"model": {"norm": "batch"}}
 SPSA = {"training": {"method": "spsa", "steps": None, "block": 3}}
+EVERYONE = {"federation": {"cohort": 1.0, "rounds": 12, "evaluate_every": 6}}
 SEARCHED_ALIE = {"name": "alie", "optimize": True}
 REMEMBERING = {"name": "free_rider", "noise": 0.01}
 
@@ -78,6 +86,8 @@ RULES = {
     },
     "krum under searched alie": case(KEPT, rule("krum"), attacked(SEARCHED_ALIE), in_ci="ray"),
     "krum under an attack with a memory": case(KEPT, rule("krum"), attacked(REMEMBERING), in_ci=""),
+    "auto": case(rule("auto", f=2), attacked({"name": "sign_flip", "scale": 3.0}), EVERYONE),
+    "fldetector": case(rule({"name": "fldetector", "start": 3, "window": 2}, f=2), attacked("gaussian"), EVERYONE),
     "root update": case(rule({"name": "fltrust", "root_samples": 40}, "arc"), attacked(SEARCHED_ALIE), in_ci="ray"),
 }
 
@@ -261,19 +271,50 @@ GENERATORS = {
     "fedsyn, shared generator": case(gan(MLP, "fedsyn", sync="generator"), *CLIPPED, in_ci=""),
     "fedsyn, shared discriminator": case(gan(MLP, "fedsyn", sync="discriminator"), *CLIPPED, in_ci=""),
     "servergen": case(gan(MLP, "servergen"), *CLIPPED, in_ci="ray"),
+    "servergen, absent clients": case(gan(MLP, "servergen", keep=0.5), federation={"cohort": 2}),
+    "fedsyn, BatchNorm": case(gan("dcgan:Dcgan", "fedsyn", noise=1e-3), rule("median")),
+    "fedsyn, local BatchNorm": case(gan("dcgan:Dcgan", "fedsyn", sync="generator"), in_ci=""),
+    "fedsyn in gossip, BatchNorm": case(gan("dcgan:Dcgan", "fedsyn"), RING, in_ci=""),
+    "servergen, BatchNorm": case(gan("dcgan:Dcgan", "servergen", keep=0.5)),
+    "fedsyn, LoRA": case(gan(GAUSSIAN, "fedsyn"), model={"trained": "lora"}, federation={"rounds": 2}),
     "fedsyn, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), federation={"rounds": 2}, in_ci=""),
-    "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}, in_ci=""),
+    "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}),
     "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}, in_ci="ray"),
 }
 
 SHARED = {"training": {**SPSA["training"], "method": {"name": "spsa", "shared": True, "samples": 80}}}
 """With so many directions, the clients' rows stay with the workers."""
 SHARED_DIRECTIONS = {
-    "shared spsa": case(SHARED, rule("flag", "history"), attacked("alie"), faults={"loss": 0.1}, in_ci="ray"),
+    "shared spsa": case(
+        SHARED, rule("flag", "history"), attacked("alie"), faults={"loss": 0.1}, in_ci="ray collective"
+    ),
     "shared spsa in gossip": case(
-        SHARED, LOSSY, rule("flag"), attacked("alie", per_neighbour=True), federation={"mode": "gossip"}, in_ci="ray"
+        SHARED,
+        LOSSY,
+        rule("flag"),
+        attacked("alie", per_neighbour=True),
+        federation={"mode": "gossip"},
+        in_ci="ray collective",
     ),
 }
 
+FIT = {"training": {"fit": "random_user_code:noisy_fit"}}
+FLOWER = {"name": "flower", "app": "random_user_code:noisy_app"}
+APP = {"training": {"method": FLOWER, "steps": DEFAULT, "batch_size": DEFAULT}}
+USER_CODE = {
+    "own fit": case(FIT, in_ci="processes"),
+    "own fit in gossip": case(FIT, federation={"mode": "gossip"}),
+    "own transform": case(
+        data={"augment": [{"name": "crop", "padding": 1}, "flip", "random_user_code:noisy_image"]}, in_ci="processes"
+    ),
+    "own data set, poisoned": case(
+        attacked("backdoor"),
+        data={"dataset": "random_user_code:NoisyImages", "partition": "iid", "client_test": 0.2},
+        in_ci="processes",
+    ),
+    "Flower client": case(APP, in_ci="processes"),
+    "Flower client in gossip": case(APP, RING, in_ci="processes"),
+}
+
 CASES = RULES | ATTACKS | TRAINING | PEERS | TICKS | DELTAS | COMPRESSION | CLOCKS | GGEUR | GENERATORS
-CASES |= SHARED_DIRECTIONS
+CASES |= SHARED_DIRECTIONS | USER_CODE

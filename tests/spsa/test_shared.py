@@ -6,7 +6,6 @@ from itertools import zip_longest
 import numpy as np
 import pytest
 import torch
-from hash_cases import SHARED_DIRECTIONS
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
@@ -289,15 +288,6 @@ def test_a_round_with_too_few_messages_is_skipped(mode, run_in):
     assert skipped == [each["round"] for each in events(result, "skipped")] != []
     assert len(logged(result)) == 6 - len(skipped)
     assert replay(result.folder).confirmed
-
-
-@pytest.mark.extra
-@pytest.mark.ray
-@pytest.mark.parametrize("name", SHARED_DIRECTIONS)
-def test_the_collective_transport_gives_the_serial_hash(name, run_in):
-    serial = SHARED_DIRECTIONS[name].experiment()
-    collective = serial.replace(runtime={"backend": "ray", "workers": 2, "transport": "collective"})
-    assert run_in(collective, "collective").sha256 == run_in(serial).sha256
 
 
 @pytest.mark.extra

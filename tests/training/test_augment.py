@@ -7,7 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -31,13 +30,7 @@ Tiny = Callable[..., Experiment]
 RunIn = Callable[..., Result]
 
 CROP = {"name": "crop", "padding": 1}
-NOISE = f"{__name__}:noisy"
-
-
-def noisy(image: Tensor) -> Tensor:
-    """Draws from all three generators, and is not finite on the zeros of padding."""
-    factor = torch.rand(()) + np.random.rand() + random.random()
-    return image / image.max() * factor
+NOISE = "random_user_code:noisy_image"
 
 
 def halved(image: Tensor) -> Tensor:
@@ -133,14 +126,6 @@ def test_methods_with_their_own_steps_are_augmented(name: str, tiny: Tiny) -> No
 
     assert torch.equal(augmented := rows([CROP, NOISE]), rows([CROP, NOISE]))
     assert not torch.equal(augmented, rows([]))
-
-
-@pytest.mark.extra
-def test_one_hash_in_processes_and_after_a_resume(tiny: Tiny, run_in: RunIn) -> None:
-    experiment = tiny(data={"augment": [CROP, "flip", NOISE]}, training={"block": 2}, federation={"rounds": 3})
-    whole = run_in(experiment.replace(runtime={"backend": "processes", "workers": 2}), "whole")
-    begun = run_in(experiment.replace(federation={"rounds": 1}), "begun")
-    assert fedgen.resume(begun.folder, rounds=3).sha256 == whole.sha256
 
 
 def test_frozen_layers_are_cached_only_in_evaluation(

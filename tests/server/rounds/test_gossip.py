@@ -234,14 +234,27 @@ def test_lies_are_about_the_model_that_is_sent(run_in: Callable[..., Result]) ->
     torch.testing.assert_close(peers_of(result)["model"], expected, rtol=1e-4, atol=1e-6)
 
 
+@pytest.fixture(scope="module")
+def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str], str]:
+    @cache
+    def measure(attack: str, rule: str) -> str:
+        tables = {"byzantine": {"attack": attack, "clients": 2}, "aggregation": {"rule": rule, "f": 1, "slice": 64}}
+        result = run(gossip(**tables, federation={"rounds": 2}), tmp_path_factory.mktemp("attacked") / "run")
+        assert result.state == "completed"
+        assert np.isfinite(result.metrics["consensus_distance"])
+        return result.sha256
+
+    return measure
+
+
 @pytest.mark.slow
 @pytest.mark.short(rule="median")
-@pytest.mark.parametrize("attack", registry.members("attack"))
+@pytest.mark.parametrize("attack", [name for name in registry.members("attack") if name != "none"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
-def test_every_attack_runs_on_a_graph(attack: str, rule: str, run_in: Callable[..., Result]) -> None:
-    result = run_in(gossip(byzantine={"attack": attack, "clients": 2}, aggregation={"rule": rule, "f": 1, "slice": 64}))
-    assert result.state == "completed"
-    assert np.isfinite(result.metrics["consensus_distance"])
+def test_every_attack_changes_the_models_on_a_graph(
+    attack: str, rule: str, hash_under: Callable[[str, str], str]
+) -> None:
+    assert hash_under(attack, rule) != hash_under("none", rule)
 
 
 def test_garbage_rejects_its_sender_and_nobody_else(run_in: Callable[..., Result]) -> None:

@@ -15,14 +15,16 @@ from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.store.checkpoint import load_newest
 
+pytestmark = pytest.mark.usefixtures("brief_features")
+
 QUICK = {("ditto", "serial"), ("gossip, corrected", "serial")}
 """The cases that `make test` runs."""
 
 
 def parameters():
     for name, case in CASES.items():
-        for backend in ("serial", "processes", "ray"):
-            marks = [pytest.mark.ray] if backend == "ray" else []
+        for backend in dict.fromkeys(["serial", "processes", "ray", *case.in_ci.split()]):
+            marks = [pytest.mark.ray] if backend in ("ray", "collective") else []
             if (name, backend) not in QUICK:
                 marks.append(pytest.mark.extra if backend in case.in_ci.split() else pytest.mark.slow)
             yield pytest.param(name, backend, marks=marks)
@@ -59,7 +61,8 @@ def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, referenc
     if backend == "serial":
         shutil.copytree(expected.folder, folder)
     else:
-        assert outcome(run(experiment.replace(runtime={"backend": backend, "workers": 2}), folder)) == outcome(expected)
+        runtime = {"backend": "ray", "transport": backend} if backend == "collective" else {"backend": backend}
+        assert outcome(run(experiment.replace(runtime={**runtime, "workers": 2}), folder)) == outcome(expected)
     run_state = interrupt(folder, experiment.federation.rounds)
     if name.startswith("ticks"):
         assert len(run_state.loop_state["deliveries"]), "messages are in flight"

@@ -1,0 +1,54 @@
+"""A user's own code that draws from the global generators of torch, NumPy and Python."""
+
+import random
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from torch.nn.functional import cross_entropy
+
+
+def noisy_fit(model, loader, context):
+    """Draws from three generators, and keeps an optimiser and a counter."""
+    optimizer = torch.optim.Adam(model.parameters(), context.lr * random.random())
+    if context.state:
+        optimizer.load_state_dict(context.state["optimizer"])
+    for x, y in loader:
+        optimizer.zero_grad()
+        cross_entropy(model(x + np.random.rand() * torch.randn_like(x)), y).backward()
+        optimizer.step()
+    context.state.update(optimizer=optimizer.state_dict(), rounds=context.state.get("rounds", 0) + 1)
+
+
+def noisy_image(image):
+    """Draws from all three generators, and is not finite on the zeros of padding."""
+    factor = torch.rand(()) + np.random.rand() + random.random()
+    return image / image.max() * factor
+
+
+class NoisyImages:
+    """A torch data set with a random transform, which is read on demand."""
+
+    def __init__(self, train=True):
+        self.images = torch.rand(96, 1, 4, 4, generator=torch.Generator().manual_seed(int(train)))
+
+    def __len__(self):
+        return len(self.images)
+
+    def __getitem__(self, number):
+        return self.images[number] + np.random.rand(), number % 2
+
+
+noisy_app = ClientApp()
+
+
+@noisy_app.train()
+def train(message, context):
+    """Adds noise that grows with the rounds that the client remembers."""
+    history = context.state.setdefault("history", MetricRecord({"rounds": 0}))
+    history["rounds"] += 1
+    step = 0.01 * history["rounds"] * np.random.rand()
+    arrays = {name: value + step for name, value in message.content["arrays"].to_torch_state_dict().items()}
+    reply = {"arrays": ArrayRecord(arrays), "metrics": MetricRecord({"num-examples": 1})}
+    return Message(RecordDict(reply), reply_to=message)
