@@ -35,16 +35,29 @@ class Dataset:
     """The samples of a supervised task. Raises SettingError if the arrays do not fit together.
 
     Attributes:
-        x, test_x: [s, ...], float32, or int64 for tokens; may be `LazySamples`, or float64 until they are scaled.
-        y, test_y: Targets of one `kind` (see `Targets`). `classes` names the classes, labels or tokens, in order.
-        domain, test_domain, client: int64[s], each sample's domain and owner, as indices into `domains` and `clients`.
+        name: The data set's name in messages.
+        x: The training samples [s, ...]: float32, or int64 for tokens. They may be `LazySamples`, or float64 until they
+            are scaled.
+        y: The training targets, in the form of `kind` (see `Targets`).
+        test_x: The test samples, in the form of `x`.
+        test_y: The test targets, in the form of `y`.
+        classes: The names of the classes, labels or tokens, in order.
+        domain: int64[s], each training sample's index into `domains`.
+        test_domain: The same for the test samples.
+        domains: The names of the domains.
+        kind: The type of the targets.
+        client: int64[s], each training sample's owner, as an index into `clients`.
+        clients: The names of the owners.
         columns: {name: [s]}, further attributes of the training samples, by which they may be partitioned.
         lost_owners: One sentence for each owner who has rows in the file but no training sample.
-        scaling: The transformation back to the data's units. `is_standardised` is set by `standardised`.
-        schema, overview, draft: For a table, how its columns were read, and the text of a schema file if it has none.
+        scaling: The transformation back to the data's units.
+        schema: For a table, how its columns were read.
+        overview: For a table, a summary of each column.
+        draft: For a table without a schema file, a function that returns the text of one.
         remarks: Sentences on how the samples were made, printed before a run.
         places: The positions of the training samples in a file from which other samples were split off.
         intake: Reads further samples in the same way; None for arrays and images.
+        is_standardised: Whether `standardised` made this data set.
     """
 
     name: str

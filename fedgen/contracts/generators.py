@@ -19,9 +19,11 @@ from fedgen.parameters import Tensors
 class StandaloneGenerator(ABC):
     """A generator that samples without the model and the data of its run.
 
-    `output` is its `OutputForm` and `label_distribution`[classes] its label distribution, if known. With `even`, labels
-    are stratified (within one of the expected count) rather than drawn independently. Unless it is `conditional`, a
-    sample does not depend on its label.
+    Attributes:
+        output: The range of the values, as an `OutputForm`.
+        label_distribution: [classes], if it is known.
+        even: Whether labels are stratified (within one of the expected count) rather than drawn independently.
+        conditional: Whether a sample depends on its label.
     """
 
     output: Literal["unit", "symmetric", "linear"] = "linear"

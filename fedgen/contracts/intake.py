@@ -20,11 +20,16 @@ from fedgen.old_names import old_functions
 
 @dataclass(frozen=True)
 class RawSamples:
-    """New samples x[s, ...] before scaling.
+    """New samples before scaling.
 
-    `beside` {column: cells[s]} holds identifiers and known labels. `blank` bool[s] marks incomplete samples, which get
-    no prediction; `others` of them are no samples at all, such as totals. `places` gives each file and line, for
-    errors.
+    Attributes:
+        x: The samples [s, ...].
+        beside: {column: cells[s]}, their identifiers and known labels.
+        blank: bool[s], the incomplete samples, which get no prediction.
+        remarks: Sentences on how the samples were read.
+        places: The file and line of each sample, for errors.
+        form: The format of their file.
+        others: How many of the incomplete samples are no samples at all, such as totals.
     """
 
     x: Array
@@ -38,9 +43,13 @@ class RawSamples:
 
 @dataclass(frozen=True)
 class InputReader(ABC):
-    """A reader of new samples. `preparation.json` stores its `name` and fields; `what` names its input in errors.
+    """A reader of new samples, whose name and fields are stored in `preparation.json`.
 
-    `exported_code` holds the module, function and required packages with which an exported folder reads samples.
+    Attributes:
+        name: The reader's name in that file.
+        what: What errors call its input.
+        has_answers: Whether its samples are prompts with answers.
+        exported_code: The module, function and required packages with which an exported folder reads samples.
     """
 
     name: ClassVar[str]

@@ -82,10 +82,15 @@ CLIENT = "client"
 
 @dataclass(frozen=True)
 class EvalData:
-    """The data with which an `Evaluator` evaluates a state: all training samples (`real_*`) and a held-out set.
+    """The data with which an `Evaluator` evaluates a state.
 
-    Metrics that need no held-out set are computed if `first` is set. `client_state` {name: [n, ...]} is that of the
-    honest clients, or of the one peer, with their numbers under `CLIENT`.
+    Attributes:
+        real_x: All training samples.
+        real_y: Their targets.
+        x: The held-out samples.
+        y: Their targets.
+        first: Whether to compute the metrics that need no held-out set too.
+        client_state: {name: [n, ...]} of the honest clients, or of the one peer, with their numbers under `CLIENT`.
     """
 
     real_x: Tensor

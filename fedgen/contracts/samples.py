@@ -24,10 +24,13 @@ class Change:
 
 @dataclass(frozen=True)
 class Samples:
-    """The samples of n clients, gathered on demand from the shared arrays pool_x[t, ...] and pool_y[t, ...].
+    """The samples of n clients, gathered on demand from arrays that all clients share.
 
-    `index` int64[n, m] is the position of sample j of client i. Padding points at a sample of zeros. A position p >= t
-    means the sample at p - t with `change` applied.
+    Attributes:
+        pool_x: The shared inputs [t, ...].
+        pool_y: The shared targets [t, ...].
+        index: int64[n, m], the position of sample j of client i. Padding points at a sample of zeros.
+        change: An attack's modification. A position p >= t means the sample at p - t with this change applied.
     """
 
     pool_x: Tensor

@@ -24,8 +24,11 @@ RowCondition: TypeAlias = Any
 class TableSchema(ABC):
     """The core's view of a table's schema.
 
-    Each of `columns` has a `name`, `role`, `kind` and `unit`, and became the features x[:, first : first + width].
-    `dropped` counts rows left out for an empty cell. `declared` means that nothing was inferred from the data.
+    Attributes:
+        columns: Each has a `name`, `role`, `kind` and `unit`, and became the features x[:, first : first + width].
+        dropped: The number of rows that were left out for an empty cell.
+        rules: The constraints between columns that the schema declares.
+        declared: Whether nothing was inferred from the data.
     """
 
     columns: Sequence[Any]

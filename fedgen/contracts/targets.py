@@ -33,10 +33,13 @@ _FORMS: dict[str, tuple[torch.dtype, int, str]] = {
 
 @dataclass(frozen=True)
 class Targets:
-    """The prediction task. `outputs` is the number of model outputs per sample, or per position for tokens.
+    """The prediction task.
 
-    "classes" has y[s] int64 and "tokens" y[s, t] int64 (or IGNORED), as indices into `names`. "numbers" has y[s, ...]
-    float32, and "labels" y[s, c] float32 of 0 and 1.
+    Attributes:
+        kind: "classes" has y[s] int64 and "tokens" y[s, t] int64 (or IGNORED), as indices into `names`. "numbers" has
+            y[s, ...] float32, and "labels" y[s, c] float32 of 0 and 1.
+        outputs: The number of model outputs per sample, or per position for tokens.
+        names: The names of the classes, labels or tokens.
     """
 
     kind: TargetKind

@@ -11,8 +11,13 @@ from typing import Any
 class TokenFormat:
     """The layout of token sequences int64[s, t].
 
-    `opening` and `closing` are 1 if all sequences begin or end with one token, such as [CLS] and [SEP], else 0.
-    `always_padded` means that all end in `padding`. `intake` holds the tokenizer's settings, if there is one.
+    Attributes:
+        padding: The padding token, if there is one.
+        opening: 1 if all sequences begin with the same token, such as [CLS], else 0.
+        closing: 1 if all sequences end with the same token, such as [SEP], else 0.
+        always_padded: Whether all sequences end in `padding`.
+        intake: The tokenizer's settings, if there is one.
+        folder: The data directory, in which the tokenizer's files are looked up.
     """
 
     padding: int | None
