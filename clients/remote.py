@@ -23,7 +23,7 @@ from fedgen.parameters import Tensors, canonical
 Record = TypeVar("Record")
 
 Fetch = Callable[[RemoteRef[Any]], Any]
-"""Copies a held value into this process; see `Pool.fetch`."""
+"""Copies a remote value into this process; see `Pool.fetch`."""
 
 Form = tuple[tuple[int, ...], torch.dtype]
 """The shape and the dtype of a tensor."""
@@ -117,28 +117,28 @@ class Remote(Tensor):
         return function(*fetch_remote(args), **fetch_remote(kwargs or {}))
 
 
-class HeldTensor(Remote):
+class NodeTensor(Remote):
     """One of the named tensors that a task has left on its node."""
 
-    held: RemoteRef[Tensors]
+    ref: RemoteRef[Tensors]
     key: str
     _fetch: Fetch
 
     @classmethod
-    def of(cls, held: RemoteRef[Tensors], key: str, form: Form, fetch: Fetch) -> HeldTensor:
+    def of(cls, ref: RemoteRef[Tensors], key: str, form: Form, fetch: Fetch) -> NodeTensor:
         tensor = cls.blank(form)
-        tensor.held, tensor.key, tensor._fetch = held, key, fetch
+        tensor.ref, tensor.key, tensor._fetch = ref, key, fetch
         return tensor
 
     def fetch(self) -> Tensor:
-        return on_host(self._fetch(self.held)[self.key])
+        return on_host(self._fetch(self.ref)[self.key])
 
     def defer(self) -> TensorRecipe:
-        return TensorRecipe(_held_tensor, (self.held, self.key))
+        return TensorRecipe(_node_tensor, (self.ref, self.key))
 
 
-def _held_tensor(components: Components, held: RemoteRef[Tensors], key: str) -> Tensor:
-    return held.value[key]
+def _node_tensor(components: Components, ref: RemoteRef[Tensors], key: str) -> Tensor:
+    return ref.value[key]
 
 
 class InitialTensor(Remote):
@@ -169,7 +169,7 @@ def _initial_tensor(components: Components, replica: int, key: str) -> Tensor:
 class Page:
     """Named tensors that a task leaves on its node as one object, with their forms for the coordinator."""
 
-    held: RemoteRef[Tensors]
+    ref: RemoteRef[Tensors]
     forms: dict[str, Form]
 
     @classmethod
@@ -178,4 +178,4 @@ class Page:
 
     def tensors(self, fetch: Fetch) -> Tensors:
         """Return its tensors as remote tensors."""
-        return {name: HeldTensor.of(self.held, name, form, fetch) for name, form in self.forms.items()}
+        return {name: NodeTensor.of(self.ref, name, form, fetch) for name, form in self.forms.items()}

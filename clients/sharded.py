@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.clients.remote import Fetch, Form, HeldTensor, Page, Remote, TensorRecipe, fetch_remote, portable
+from fedgen.clients.remote import Fetch, Form, NodeTensor, Page, Remote, TensorRecipe, fetch_remote, portable
 from fedgen.errors import FedgenError
 from fedgen.federation.components import Components
 from fedgen.machine.device import HOST, on_host, place_rows, rows_at
@@ -56,7 +56,7 @@ class Sharded(Remote):
     @property
     def nodes(self) -> list[str]:
         """The node of each row; "" for a row that is on none."""
-        of_pages = [tensor.held.node if isinstance(tensor, HeldTensor) else "" for tensor, _ in self.pages]
+        of_pages = [tensor.ref.node if isinstance(tensor, NodeTensor) else "" for tensor, _ in self.pages]
         return ["" if page == ZEROS else of_pages[page] for page in self.page.tolist()]
 
     def fetch(self) -> Tensor:

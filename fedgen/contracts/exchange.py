@@ -133,8 +133,8 @@ class Block:
         Returns:
             The stored tensor, with zeros for clients that have not stored it yet.
         """
-        held = self.client_state.get(name)
-        return torch.zeros_like(like) if held is None else held
+        stored = self.client_state.get(name)
+        return torch.zeros_like(like) if stored is None else stored
 
     def uniform(self, purpose: str, size: int, round: int | None = None) -> Tensor:
         """Draw uniform random numbers for each client from its own stream.

@@ -23,8 +23,8 @@ class SyntheticPool:
     def y(self) -> Tensor:
         return self.classes.repeat_interleave(len(self.x) // len(self.classes))
 
-    def class_shares(self, held: Tensor, share: float) -> Tensor:
-        """Return the class distribution [n, k] of the generated samples of clients with held[n, classes] real ones.
+    def class_shares(self, class_counts: Tensor, share: float) -> Tensor:
+        """Return the class distribution [n, k] of the generated samples of clients with class_counts[n, classes].
 
         q_c is proportional to max(0, 1 / classes - (1 - share) p_c), which a class lacks of a uniform mixture.
 
@@ -32,14 +32,16 @@ class SyntheticPool:
         >>> pool.class_shares(torch.tensor([[6, 2, 0, 0]]), 0.5).round(decimals=3).tolist()
         [[0.0, 0.2, 0.4, 0.4]]
         """
-        real = (1 - share) * held.double() / held.sum(1, keepdim=True).clamp_min(1)
-        lacking = (1 / held.shape[1] - real)[:, self.classes].clamp_min(1e-9)
+        real = (1 - share) * class_counts.double() / class_counts.sum(1, keepdim=True).clamp_min(1)
+        lacking = (1 / class_counts.shape[1] - real)[:, self.classes].clamp_min(1e-9)
         return lacking / lacking.sum(1, keepdim=True)
 
-    def draw(self, held: Tensor, share: float, width: int, streams: Streams, round: int, clients: Tensor) -> Tensor:
+    def draw(
+        self, class_counts: Tensor, share: float, width: int, streams: Streams, round: int, clients: Tensor
+    ) -> Tensor:
         """Return int64[n, width]: the pool's sample that replaces each place of a client in this round, or -1."""
         replaces, label, member = streams.uniform("synthetic", round, clients, 3 * width).view(-1, width, 3).unbind(2)
-        bounds = self.class_shares(held, share).cumsum(1)[:, :-1].contiguous()
+        bounds = self.class_shares(class_counts, share).cumsum(1)[:, :-1].contiguous()
         per_class = len(self.x) // len(self.classes)
         numbers = torch.searchsorted(bounds, label.double()) * per_class + (member.double() * per_class).long()
         return torch.where(replaces < share, numbers, -1)

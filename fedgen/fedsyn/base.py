@@ -193,7 +193,7 @@ class Generative(Method):
         """The initial model [d] of replica 0."""
         return self.learner.model.initial(self.facts.streams, 0)
 
-    def held(self, block: Block, columns: slice) -> Tensor:
+    def local_parameters(self, block: Block, columns: slice) -> Tensor:
         """Return each client's local network [n, p], which starts as replica 0's."""
         return NETWORK.of(block, self.first[columns].to(block.start).expand(len(block.clients), -1))
 

@@ -89,7 +89,7 @@ class FedSyn(Generative):
         begun, label_distribution = block.start.split([self.layout.size - self.classes, self.classes], 1)
         parts = [(self.travels, begun)]
         if self.sync != "both":
-            parts.append((self.stays, self.held(block, self.stays)))
+            parts.append((self.stays, self.local_parameters(block, self.stays)))
         trained = trainer.train(replace(block, start=self.rows_of(parts, len(begun))))
         changed = trained.rows[:, self.travels] - begun
         if self.noise:

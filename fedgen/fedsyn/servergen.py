@@ -109,7 +109,7 @@ class ServerGen(Generative):
 
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
         discriminators = self.objective(DISCRIMINATOR).columns
-        begun = replace(block, start=self._whole(block.start, self.held(block, discriminators)))
+        begun = replace(block, start=self._whole(block.start, self.local_parameters(block, discriminators)))
         trained = trainer.train(begun, objectives={DISCRIMINATOR})
         own = trained.rows[:, discriminators]
         state = {**trained.client_state, **NETWORK.keeping(own)}

@@ -117,18 +117,20 @@ def _bounded_by_class(parts: Sequence[Statistics]) -> list[Statistics]:
     """
     counts, means = torch.stack([part.counts for part in parts]), torch.stack([part.means for part in parts])
     variances = torch.stack([_variances(part) for part in parts])
-    held = counts > 0
-    claimed = held.sum(1, keepdim=True).double()
+    has_class = counts > 0
+    claimed = has_class.sum(1, keepdim=True).double()
     votes = (_median(claimed) / claimed.clamp_min(1)).clamp_max(1)
 
-    def factors(values: Tensor, held: Tensor) -> Tensor:
-        limit = 2 * _weighted_median(values, votes * held)
+    def factors(values: Tensor, has_class: Tensor) -> Tensor:
+        limit = 2 * _weighted_median(values, votes * has_class)
         return torch.where(values > limit, limit / values, 1.0)
 
-    centres = torch.stack([_weighted_median(means[:, c], votes * held[:, c, None]) for c in range(held.shape[1])])
-    nearer = factors((means - centres).norm(dim=2), held)
-    means = torch.where(held[..., None], centres + nearer[..., None] * (means - centres), 0.0)
-    fewer = counts * factors(counts, held)
+    centres = torch.stack(
+        [_weighted_median(means[:, c], votes * has_class[:, c, None]) for c in range(has_class.shape[1])]
+    )
+    nearer = factors((means - centres).norm(dim=2), has_class)
+    means = torch.where(has_class[..., None], centres + nearer[..., None] * (means - centres), 0.0)
+    fewer = counts * factors(counts, has_class)
     before, after = (each.sum(1, keepdim=True) if parts[0].shared else each for each in (counts, fewer))
     smaller = factors(variances, before > 0) * torch.where(before > 0, after / before, 0.0)
     return [

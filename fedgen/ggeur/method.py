@@ -163,10 +163,10 @@ class Ggeur(GgeurParameters):
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
         """Include the generated samples, assuming that the server accepts the statistics of all participants."""
-        if (held := self.facts.class_counts) is not None:
-            sent = (held >= (1 if self.epsilon else self.minimum_count)).long()
-            has_centre = sent.any(0) & ((held > 0) | (self.mode == "centred"))
-            lacking = (torch.tensor(self.target) - held).clamp_min(0) * has_centre
+        if (class_counts := self.facts.class_counts) is not None:
+            sent = (class_counts >= (1 if self.epsilon else self.minimum_count)).long()
+            has_centre = sent.any(0) & ((class_counts > 0) | (self.mode == "centred"))
+            lacking = (torch.tensor(self.target) - class_counts).clamp_min(0) * has_centre
             counts = counts + (lacking + self.prototypes * (sent.sum(0) - sent)).sum(1)
         return super().local_steps(counts, planned)
 

@@ -109,8 +109,8 @@ class StatisticsExchange:
 
 def describe_withheld(facts: RunInfo, minimum_count: int) -> str:
     """Name the classes that have samples, but too few at every client; "" if there is none or counts are unknown."""
-    held, names = facts.class_counts, facts.targets.names
-    withheld = [] if held is None else ((held < minimum_count).all(0) & held.any(0)).nonzero().flatten().tolist()
+    counts, names = facts.class_counts, facts.targets.names
+    withheld = [] if counts is None else ((counts < minimum_count).all(0) & counts.any(0)).nonzero().flatten().tolist()
     if not withheld:
         return ""
     listed = ", ".join(repr(names[label]) for label in withheld[:10]) + (", ..." if len(withheld) > 10 else "")

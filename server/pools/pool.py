@@ -91,7 +91,7 @@ class Pool(Protocol):
         """
         ...
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
         """Copy a value that stayed with the workers into this process."""
         ...
 
@@ -112,8 +112,8 @@ class PoolWrapper(Pool):
     def remote(self) -> bool:
         return self.pool.remote
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        return self.pool.fetch(held)
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        return self.pool.fetch(ref)
 
     def close(self) -> None:
         self.pool.close()
@@ -241,8 +241,8 @@ class SerialPool:
                 reason = self._federation.learner.trainer.stack.halve(error)
             self._on_event("memory", reason)
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        return held.value
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        return ref.value
 
     def close(self) -> None:
         pass
@@ -275,8 +275,8 @@ class Placed(Sequence[LazyItem], Generic[LazyItem]):
     Attributes:
         nodes: The preferred node of each item, one of `Pool.nodes` or ""; empty if any node will do.
         sizes: The number of clients in each item, for the progress display; empty for other items.
-        readers: Gives (held value, node that will read it) for a result, so that transfers overlap the other items.
-        aggregate: Gives the held stripe[c] of an aggregate in a result, if it has one; the items are in column order.
+        readers: Gives (remote value, node that will read it) for a result, so that transfers overlap the other items.
+        aggregate: Gives the remote stripe[c] of an aggregate in a result, if it has one; the items are in column order.
     """
 
     readers: Callable[[Any], Iterable[tuple[RemoteRef[Any], str]]] | None = None

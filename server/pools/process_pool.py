@@ -235,8 +235,8 @@ class ProcessPool:
         for leaf in leaves:
             yield self._apart[id(leaf)][1] if id(leaf) in large else Window.of(leaf) if is_common(leaf) else leaf
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        value: Any = held.value
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        value: Any = ref.value
         kept: Kept = value.opened() if isinstance(value, SharedMessage) else value
         return kept
 

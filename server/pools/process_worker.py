@@ -105,9 +105,9 @@ def _compute_blocks(worker: Worker, link: socket.socket) -> None:
         send(link, done)
 
 
-def _in_shared_memory(held: RemoteRef[Any]) -> RemoteRef[Any]:
+def _in_shared_memory(ref: RemoteRef[Any]) -> RemoteRef[Any]:
     """Move a value to its own shared memory, unless open files run short."""
-    return RemoteRef(SharedMessage.of(held.value)) if SharedMessage.affordable() else held
+    return RemoteRef(SharedMessage.of(ref.value)) if SharedMessage.affordable() else ref
 
 
 def tensor_bytes(result: object) -> int:

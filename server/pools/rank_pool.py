@@ -92,9 +92,9 @@ class RankPool:
             self.progress = 1.0, sum(placed.sizes), len(items)
             return with_leaves(results, RemoteRef, keep_here) if keep else results
 
-        def keep_here(held: RemoteRef[Any]) -> RemoteRef[Key]:
+        def keep_here(ref: RemoteRef[Any]) -> RemoteRef[Key]:
             numbers.append(next(self._numbers))
-            self._values[numbers[-1]] = held.value
+            self._values[numbers[-1]] = ref.value
             return RemoteRef(Key(link.rank, numbers[-1]), str(link.rank))
 
         try:
@@ -103,9 +103,9 @@ class RankPool:
             for number in numbers:
                 del self._values[number]
             raise
-        self.lendable += sum(held for _, held in replies)
-        for held in extract_leaves(replies[link.rank][0], RemoteRef)[1] if numbers else ():
-            self._free_with(held)
+        self.lendable += sum(count for _, count in replies)
+        for ref in extract_leaves(replies[link.rank][0], RemoteRef)[1] if numbers else ():
+            self._free_with(ref)
         by_rank = [iter(results) for results, _ in replies]
         return iter([next(by_rank[rank]) for rank in ranks])
 
@@ -116,10 +116,10 @@ class RankPool:
             except OutOfMemory as error:
                 add_gpu_note(self.federation.learner.trainer.stack.halve(error))
 
-    def _free_with(self, held: RemoteRef[Key]) -> RemoteRef[Key]:
+    def _free_with(self, ref: RemoteRef[Key]) -> RemoteRef[Key]:
         """Free a value when its owner drops the handle. The other ranks run the same code, and need it no longer."""
-        finalize(held, self._values.pop, held.value.number, None).atexit = False
-        return held
+        finalize(ref, self._values.pop, ref.value.number, None).atexit = False
+        return ref
 
     def on_own(self, work: Callable[[], Result]) -> Result:
         """Do work that differs between the ranks, and must therefore not draw from their shared secret."""
@@ -156,20 +156,20 @@ class RankPool:
     def hold_for_owner(self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep a value like `hold`, for tasks on that rank only."""
         number = next(self._agreed_numbers)
-        held: RemoteRef[Any] = RemoteRef(Key(rank, number), str(rank))
+        ref: RemoteRef[Any] = RemoteRef(Key(rank, number), str(rank))
         if rank == self.link.rank:
             self._values[number] = value
-            self._free_with(held)
-        return held
+            self._free_with(ref)
+        return ref
 
     def take(self, handles: Sequence[RemoteRef[Any]]) -> list[Any]:
-        """Withdraw held values that no task will need, and return those of this rank."""
+        """Withdraw remote values that no task will need, and return those of this rank."""
         self.lendable -= len(handles)
-        return [self._values.pop(held.value.number) for held in handles if held.value.rank == self.link.rank]
+        return [self._values.pop(ref.value.number) for ref in handles if ref.value.rank == self.link.rank]
 
-    def value_of(self, held: RemoteRef[Kept]) -> Kept:
+    def value_of(self, ref: RemoteRef[Kept]) -> Kept:
         """Return a value that this rank holds."""
-        key: Any = held.value
+        key: Any = ref.value
         value: Kept = self._values[key.number]
         return value
 
@@ -189,9 +189,9 @@ class RankPool:
                 borrowed |= values
         return with_leaves(record, Key, lambda key: borrowed[key] if key in borrowed else self._values[key.number])
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        key: Any = held.value
-        own: Any = self.value_of(held) if key.rank == self.link.rank else None
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        key: Any = ref.value
+        own: Any = self.value_of(ref) if key.rank == self.link.rank else None
         values: list[Kept] = self.link.gather(f"fetch {key}", own)
         return values[int(key.rank)]
 
@@ -240,7 +240,7 @@ class RankRows(SlicedRows):
         pool, rank = self.pool, self.pool.link.rank
         if rank >= len(self.parts):
             return []
-        chunks = tuple(RemoteRef(pool.value_of(held)) for held in self.parts[rank])
+        chunks = tuple(RemoteRef(pool.value_of(ref)) for ref in self.parts[rank])
         stripe = Stripe(columns_of(self.size, self.stripe)[rank], chunks)
         return reduce_stripe(pool.federation, Reduction(last, self.functions, self.slice), stripe)
 
@@ -257,8 +257,8 @@ class CollectiveTransport(Transport):
 
     def sum(self, sums: NodeSums, summation: Summation, what: str) -> StripeSums:
         pool, link = self.pool, self.pool.link
-        handles = {subtree: held for of_node in sums.values() for subtree, held in of_node.items() if held is not None}
-        own = [subtree for subtree, held in handles.items() if held.node == str(link.rank)]
+        handles = {subtree: ref for of_node in sums.values() for subtree, ref in of_node.items() if ref is not None}
+        own = [subtree for subtree, ref in handles.items() if ref.node == str(link.rank)]
         tree = TreeSum(summation.blocks)
         for subtree, total in zip(own, pool.take([*handles.values()]), strict=True):
             tree.add(subtree, total)

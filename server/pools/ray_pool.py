@@ -125,8 +125,8 @@ class RayPool(RaySupervisor):
         """Return how much client state may stay with the workers; None if that is the coordinator's memory."""
         return sum(node.store_bytes for node in nodes) // 2 or None
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        handle: Ref = held.value
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        handle: Ref = ref.value
         began = monotonic()
         while not self._ray.wait([handle], timeout=POLL_S)[0]:
             self._interrupt.check()
@@ -232,8 +232,8 @@ class RayPool(RaySupervisor):
             for note in (note for note in computed.notes if note not in self._notes):
                 self._notes.add(note)
                 self._on_event("note", note)
-            for held, ref in zip(computed.held, flight.kept, strict=False):
-                vars(held).update(value=ref, node=slot.node)
+            for ref, handle in zip(computed.refs, flight.kept, strict=False):
+                vars(ref).update(value=handle, node=slot.node)
             flight.job.results[flight.number] = computed.result
             self._forward(flight)
 

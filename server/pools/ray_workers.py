@@ -39,14 +39,14 @@ from fedgen.settings.conflicts import check_combinations
 class TaskResult:
     """A task's result, its time without fetching inputs, the bytes of its inputs and outputs, and notes about its GPU.
 
-    `held` lists the empty `RemoteRef` records inside the result, which the coordinator fills with handles.
+    `refs` lists the empty `RemoteRef` records inside the result, which the coordinator fills with handles.
     """
 
     result: Any
     seconds: float
     size_bytes: int = 0
     notes: Sequence[str] = ()
-    held: Sequence[RemoteRef[Any]] = ()
+    refs: Sequence[RemoteRef[Any]] = ()
 
 
 class RayWorker(Worker, Receiver):
@@ -87,7 +87,7 @@ class RayWorker(Worker, Receiver):
         return replace(self.start(setup), node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
-        """Run a pickled (task, shared input) on an item, and return `TaskResult`, followed by `keep` held values."""
+        """Run a pickled (task, shared input) on an item, and return `TaskResult`, followed by `keep` remote values."""
         task, shared = pickle.loads(pickled)
         shared, item = restore_leaves((shared, item), leaves)
         size_bytes = _tensor_bytes((shared, item))
@@ -103,10 +103,10 @@ class RayWorker(Worker, Receiver):
         size_bytes += _tensor_bytes(result) + self.take_shared_bytes()
         if not keep:
             return TaskResult(result, seconds, size_bytes, take_gpu_notes())
-        outline, held = extract_leaves(result, RemoteRef)
-        empty = [RemoteRef(None) for _ in held]
+        outline, refs = extract_leaves(result, RemoteRef)
+        empty = [RemoteRef(None) for _ in refs]
         computed = TaskResult(restore_leaves(outline, empty), seconds, size_bytes, take_gpu_notes(), empty)
-        return (computed, *(leaf.value for leaf in held), *[None] * (keep - len(held)))
+        return (computed, *(leaf.value for leaf in refs), *[None] * (keep - len(refs)))
 
     def excuse(self, file: str) -> None:
         """Stop blaming this node for a file that the coordinator cannot read either."""

@@ -54,8 +54,8 @@ class Transport:
         stripes = len(summation.stripes)
         on_nodes = Placed.of(list(sums.values()), list(sums))
         by_node = results_of(pool.map(add_on_node, on_nodes, summation, stripes), what)
-        for held in sums.values():
-            held.clear()  # frees them on the nodes
+        for of_node in sums.values():
+            of_node.clear()  # frees them on the nodes
         by_stripe = Placed.of(list(zip(*by_node, strict=True)), round_robin(stripes, pool.nodes))
         by_stripe.aggregate = itemgetter(0)
         results = results_of(pool.map(add_stripe, by_stripe, summation, keep=1), what)

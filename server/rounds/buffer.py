@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import Members, Training
-from fedgen.clients.remote import HeldTensor, fetch_remote
+from fedgen.clients.remote import NodeTensor, fetch_remote
 from fedgen.clients.stale import StaleUpdate, train_on_version
 from fedgen.contracts import Broadcast
 from fedgen.machine.device import on_host
@@ -200,4 +200,4 @@ class Arrived(Session):
 
     def node_of(self, clients: Tensor) -> str:
         update = self.updates.get(int(clients[0]))
-        return update.origin.held.node if update and isinstance(update.origin, HeldTensor) else ""
+        return update.origin.ref.node if update and isinstance(update.origin, NodeTensor) else ""

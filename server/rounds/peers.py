@@ -246,7 +246,7 @@ def _neighbours_nodes(session: Session) -> Callable[[list[PagedPeers]], Iterator
         for paged in plan:
             for peer, page in zip(paged.report.clients.tolist(), paged.sent or paged.own, strict=True):
                 neighbours = receivers.indices[receivers.indptr[peer] : receivers.indptr[peer + 1]].tolist()
-                yield from ((page.held, node) for node in {homes[neighbour] for neighbour in neighbours})
+                yield from ((page.ref, node) for node in {homes[neighbour] for neighbour in neighbours})
 
     return readers
 

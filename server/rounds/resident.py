@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
-from fedgen.clients.remote import Form, HeldTensor, Remote, fetch_remote, resolve_remote
+from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
@@ -138,8 +138,8 @@ def _spread(rank: Rank, rows: Tensor) -> Tensor:
     pages: list[Tensor] = []
     for page in rows.split(max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))):
         resident.pages += 1
-        held = pool.hold({"": page.clone()}, resident.pages % len(pool.nodes))
-        pages.append(HeldTensor.of(held, "", form_of(page), pool.fetch))
+        ref = pool.hold({"": page.clone()}, resident.pages % len(pool.nodes))
+        pages.append(NodeTensor.of(ref, "", form_of(page), pool.fetch))
     return concat_rows(pages)
 
 

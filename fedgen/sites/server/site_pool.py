@@ -94,8 +94,8 @@ class SitePool:
             return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(Measuring, shared)))
         return self._here.map(task, items, shared, keep)
 
-    def fetch(self, held: RemoteRef[Kept]) -> Kept:
-        return self._here.fetch(held)
+    def fetch(self, ref: RemoteRef[Kept]) -> Kept:
+        return self._here.fetch(ref)
 
     def close(self) -> None:
         self._transport.close()
