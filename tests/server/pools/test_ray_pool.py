@@ -19,7 +19,6 @@ from typing import Any
 
 import pytest
 import torch
-from messages import missing
 
 from fedgen import Experiment, Observer, Result, RoundRecord, registry, resume, run
 from fedgen.contracts import Context
@@ -164,7 +163,7 @@ def test_block_that_kills_its_worker_ends_as_that_blocks_failure(
     deadly = with_deed(tmp_path, "os._exit(1)", monkeypatch)
     result = run(deadly, tmp_path / "run", search_path=(str(tmp_path),))
     assert_one_client_lost(result, "2 workers died while they computed it, the last 1 with no other block")
-    assert not missing(result.message, "memory", "runtime.workers", "training.block")
+    assert re.search("memory.*runtime.workers.*training.block", result.message)
 
 
 @pytest.mark.extra
@@ -176,7 +175,7 @@ def test_worker_whose_gpu_fails_is_replaced(tmp_path: Path, monkeypatch: pytest.
     expected = run(failing.replace(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
     assert (result.state, result.sha256) == ("completed", expected.sha256)
     [retried] = [event for event in read_lines(tmp_path / "run" / "events.jsonl") if event["event"] == "retried"]
-    assert not missing(retried["reason"], "died", "CUDA error: device-side assert")
+    assert re.search("died.*CUDA error: device-side assert", retried["reason"])
 
 
 def sleeps(federation: Federation, shared: int, number: int) -> int:
@@ -260,7 +259,7 @@ def test_more_workers_than_cpus_go_on_with_those_that_start(foreign: None) -> No
         assert len(set(pool.map(pid, range(20), None))) == 2
     joined, fewer = told
     assert joined.startswith("joined: uses the Ray at ")
-    assert not missing(fewer, "2 of 50", "2 CPUs")
+    assert re.search("2 of 50.*2 CPUs", fewer)
 
 
 @pytest.mark.extra
