@@ -39,7 +39,7 @@ def sum_dtype(components: Components, broadcast: Broadcast, exact: torch.dtype) 
     return torch.float32 if large and noiseless and broadcast.reduce != "sum" else exact
 
 
-def view_of(
+def attack_context_of(
     components: Components,
     context: Context,
     weights: Tensor,
@@ -78,7 +78,7 @@ def honest_among(components: Components, decision: Decision) -> HonestMean | Non
 
 
 @dataclass(frozen=True)
-class Training:
+class ExchangeInputs:
     """The inputs of an exchange that all its blocks share.
 
     If `summed`, a block returns the sum of its rows, weighted unless `plain`. Otherwise it returns chunks of `stripe`
@@ -97,7 +97,7 @@ class Training:
 
 
 @dataclass(frozen=True)
-class Members:
+class BlockClients:
     """The clients[n] of a block, with their client_state {name: [n, ...]}.
 
     `state` {name: [n, ...]} holds the rows of gossip peers if the blocks do not share the tables of all peers. `sent`
@@ -107,7 +107,7 @@ class Members:
     clients: Tensor
     client_state: Tensors
     state: Tensors | None = None
-    sent: Callable[[Components, Training], Sent] | None = None
+    sent: Callable[[Components, ExchangeInputs], SentUpdates] | None = None
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ class TrainedBlock:
 
 
 @dataclass(frozen=True)
-class Sent:
+class SentUpdates:
     """The rows[n, d] and weights[n] that the clients[n] of a block send, before admission.
 
     `malformed` maps a position to the reason why its message could not be decoded. The other fields are as in
@@ -172,15 +172,15 @@ class Sent:
     sizes: dict[int, int] = field(default_factory=dict)
 
 
-def train_block(federation: Federation, training: Training, members: Members) -> TrainedBlock:
+def train_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock:
     """Train one block, apply row-wise attacks, and admit the rows."""
     if members.sent is not None:
         return admit_block(federation, training, members.sent(federation, training))
     added = _sum_block(federation, training, members)
-    return added or admit_block(federation, training, answer(federation, training, members))
+    return added or admit_block(federation, training, compute_updates(federation, training, members))
 
 
-def _sum_block(federation: Federation, training: Training, members: Members) -> TrainedBlock | None:
+def _sum_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock | None:
     """Sum a block without materialising its rows. Return None if they are needed, for example after a rejection."""
     broadcast = training.broadcast
     plain = federation.experiment.privacy.sums is None and not federation.experiment.compresses
@@ -202,7 +202,7 @@ def _sum_block(federation: Federation, training: Training, members: Members) -> 
     return TrainedBlock(BlockReport(members.clients, added.weights, {}, {}, {}, added.metrics), total=added.total)
 
 
-def answer(federation: Federation, training: Training, members: Members) -> Sent:
+def compute_updates(federation: Federation, training: ExchangeInputs, members: BlockClients) -> SentUpdates:
     """Run the clients' side of an exchange: their local computation, and row-wise attacks on it."""
     broadcast = training.broadcast
     reply_layout = broadcast.reply_layout
@@ -214,14 +214,16 @@ def answer(federation: Federation, training: Training, members: Members) -> Sent
         weights = weights.clone()
         got = upload(federation, channel, block, sent, weights)
         state = update.client_state | got.state
-        return Sent(
+        return SentUpdates(
             block.clients, got.rows, weights, got.malformed, failed, state, update.metrics, noisy_steps, got.sizes
         )
     sent, weights, malformed = decode_arrivals(federation, reply_layout, training.round, block.clients, sent, weights)
-    return Sent(block.clients, sent, weights, malformed, failed, update.client_state, update.metrics, noisy_steps)
+    return SentUpdates(
+        block.clients, sent, weights, malformed, failed, update.client_state, update.metrics, noisy_steps
+    )
 
 
-def admit_block(components: Components, training: Training, sent: Sent) -> TrainedBlock:
+def admit_block(components: Components, training: ExchangeInputs, sent: SentUpdates) -> TrainedBlock:
     """Run the server's side, which needs no samples: admission, and the sum if the rule needs no rows."""
     broadcast = training.broadcast
     reply_layout = broadcast.reply_layout
@@ -271,7 +273,7 @@ def admit_block(components: Components, training: Training, sent: Sent) -> Train
     return TrainedBlock(report, tuple(RemoteRef(data[:, stripe]) for stripe in stripes))
 
 
-def train_root(federation: Federation, training: Training, members: Members) -> RootUpdate:
+def train_root(federation: Federation, training: ExchangeInputs, members: BlockClients) -> RootUpdate:
     """Compute the server's own update on its root samples. It is never attacked."""
     broadcast = training.broadcast
     block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
@@ -282,7 +284,7 @@ def train_root(federation: Federation, training: Training, members: Members) -> 
 
 def sent_by(
     components: Components,
-    training: Training,
+    training: ExchangeInputs,
     layout: Layout,
     block: Block,
     update: Update,
@@ -301,7 +303,7 @@ def sent_by(
     if attack.omniscient or components.attacks_inboxes(training.broadcast.phase) or not byzantine.any():
         return update.rows, weights
     context = components.context(reference, layout, block.clients, training.round)
-    view = view_of(components, context, weights, start=start)
+    view = attack_context_of(components, context, weights, start=start)
     rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), view)
     if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
         raise FedgenError(

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples
-from fedgen.clients.cohort import Members
+from fedgen.clients.cohort import BlockClients
 from fedgen.contracts.method import EvalData
 from fedgen.contracts.old_parts import values_of
 from fedgen.errors import SettingError
@@ -44,7 +44,7 @@ def evaluate_state(federation: Federation, state: Tensors, part: SampleRange) ->
 
 @dataclass(frozen=True)
 class PeersPart:
-    """Some peers to evaluate on set `number`, of which `tallied` also report tallies. `state` is as in `Members`."""
+    """Peers to evaluate on set `number`, of which `tallied` also report tallies. `state` is as in `BlockClients`."""
 
     number: int
     peers: slice
@@ -102,7 +102,7 @@ def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Eval
 
 @dataclass(frozen=True)
 class EvaluationTarget:
-    """The server or a `peer`, to evaluate on set `number`. See `EvalData.client_state` and `Members.state`."""
+    """The server or a `peer`, to evaluate on set `number`. See `EvalData.client_state`, `BlockClients.state`."""
 
     number: int
     client_state: Tensors
@@ -131,7 +131,9 @@ def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTa
         first=candidate.number == 0,
         client_state=candidate.client_state,
     )
-    return {str(MetricName(name, evaluation.split)): value for name, value in evaluator.judge(state, eval_data).items()}
+    return {
+        str(MetricName(name, evaluation.split)): value for name, value in evaluator.evaluate(state, eval_data).items()
+    }
 
 
 @dataclass(frozen=True)
@@ -142,7 +144,7 @@ class Measuring:
     state: Tensors
 
 
-def measure_clients(federation: Federation, measuring: Measuring, members: Members) -> Tensors:
+def measure_clients(federation: Federation, measuring: Measuring, members: BlockClients) -> Tensors:
     """Return {metric: float64[n]} for clients that hold out samples."""
     x, y, counts = federation.held_out_by(members.clients)
     if members.state is not None:
@@ -178,7 +180,7 @@ def has_own_models(federation: Federation) -> bool:
 
 
 def _one_by_one(
-    federation: Federation, measuring: Measuring, members: Members, x: tuple[Tensor, ...], y: tuple[Tensor, ...]
+    federation: Federation, measuring: Measuring, members: BlockClients, x: tuple[Tensor, ...], y: tuple[Tensor, ...]
 ) -> Tensors:
     """Return {metric: float64[s, ...]} for the samples x[n][s, ...], y[n][s], each client with its own model."""
     models = _models(federation, measuring, members)
@@ -190,12 +192,12 @@ def _one_by_one(
     return {name: torch.cat([per_sample[name] for per_sample in metrics]) for name in metrics[0]}
 
 
-def _places(members: Members) -> Tensor:
+def _places(members: BlockClients) -> Tensor:
     """The rows of these peers in the tables of the state."""
     return members.clients if members.state is None else torch.arange(len(members.clients))
 
 
-def _models(federation: Federation, measuring: Measuring, members: Members) -> Tensor:
+def _models(federation: Federation, measuring: Measuring, members: BlockClients) -> Tensor:
     """Return the models [n, d] that clients use, after any fine-tuning steps."""
     method = federation.method
     model = measuring.state["model"]
@@ -208,7 +210,7 @@ def _models(federation: Federation, measuring: Measuring, members: Members) -> T
         return models
     # The schedule is of the federation's rounds, and may have come to a rate of 0.
     trainer = replace(federation.learner.trainer, epochs=None, steps=steps, keep_optimizer=False, schedule=Constant())
-    return trainer.train(method.prepared(broadcast, replace(block, start=models))).rows
+    return trainer.train(method.prepare_samples(broadcast, replace(block, start=models))).rows
 
 
 def _by_client(measure: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:

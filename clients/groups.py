@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.clients.cohort import BlockReport, Members, TrainedBlock, Training, sum_dtype, train_block
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock, sum_dtype, train_block
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging
 from fedgen.contracts import Columns
@@ -26,7 +26,7 @@ from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
 
 
-def summand(components: Components, training: Training, trained: TrainedBlock) -> Tensor | None:
+def summand(components: Components, training: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
     """Return a block's leaf [k, d]. Row 0 is its sum; with Byzantine clients, row 1 is the honest part of it."""
     total = trained.total
     if total is None:
@@ -71,7 +71,7 @@ class GroupTraining:
     and whether they stay in the memory of the device.
     """
 
-    training: Training
+    training: ExchangeInputs
     blocks: int
     paging: Paging | None
     holds_sum: bool
@@ -83,7 +83,7 @@ class GroupTraining:
 class Group:
     """The blocks of one plan, by their number. If they are summed, they are those of a subtree."""
 
-    members: dict[int, Members]
+    members: dict[int, BlockClients]
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.aggregation.admission import WEIGHT_LIMIT, admission_of, apart_in_inboxes, as_sent, decide
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.running_statistics import mixed_inboxes
-from fedgen.clients.cohort import apply_attack, view_of
+from fedgen.clients.cohort import apply_attack, attack_context_of
 from fedgen.clients.compressing import PUBLIC, for_one_receiver, public_or
 from fedgen.clients.peers import LENGTH, SOUND, Mail, Messages, observe
 from fedgen.clients.sharded import select_rows
@@ -161,7 +161,7 @@ def merge_block(components: Components, merge: Merge, delivery: Delivery) -> Mer
     if components.attacks_inboxes("train"):
         peers = attacked_inboxes(components, merge, peers)
     admitted, refused = _admit_messages(components, merge.layout, peers)
-    merged = (_merge_all if components.mixes else _merge_each)(components, merge, peers, admitted)
+    merged = (_merge_all if components.merges_batched else _merge_each)(components, merge, peers, admitted)
     diagnostics = merged.diagnostics | _honest_distance(components, merge, peers, admitted, merged)
     size = components.method.layout.size
     equal = torch.ones(len(clients), dtype=torch.float64)
@@ -212,7 +212,7 @@ def attacked_inboxes(components: Components, merge: Merge, peers: Receivers) -> 
             before = torch.from_numpy(mixing * messages.weights[received])
             copies = {name: value for name, value in memory.items() if name.startswith(PUBLIC)}
             memory = {name: value for name, value in memory.items() if name not in copies}
-            view = view_of(components, context, before, memory=memory, receiver=receiver)
+            view = attack_context_of(components, context, before, memory=memory, receiver=receiver)
             honest = LocalRows(messages.models[torch.from_numpy(received)].sub_(own_model), components.slice_width)
             rows, after, memory = apply_attack(components, honest, view)
             changed = (after != before).numpy()
@@ -332,7 +332,7 @@ def _with_blanks(inboxes: Sequence[Tensors]) -> Tensors:
 
 def _shares(components: Components, mail: Mail, admitted: Matrix) -> Array:
     """Return the neighbours' total mixing weight float64[k]. Under a robust rule, reported weights cannot change it."""
-    if components.facts.robust and not components.mixes:
+    if components.facts.robust and not components.merges_batched:
         admitted = with_data(admitted, admitted.data / mail.messages.weights[admitted.indices])
     return _share(components, normalise_rows(admitted)[1])
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
-from fedgen.clients.cohort import BlockReport, Members, Training
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, merge_block, merge_peers
 from fedgen.clients.peers import Mail, Models, train_peers
 from fedgen.clients.remote import Fetch, Page
@@ -32,7 +32,7 @@ MODEL = "model"
 class PeerTraining:
     """The inputs of training. The table into[N, d] takes the trained models, or None leaves them on the node."""
 
-    training: Training
+    training: ExchangeInputs
     paging: Paging
     into: Tensor | None
 
@@ -55,7 +55,9 @@ class PagedPeers:
         return report, models
 
 
-def train_on_worker(federation: Federation, shared: PeerTraining, plan: tuple[Members, list[int]]) -> list[PagedPeers]:
+def train_on_worker(
+    federation: Federation, shared: PeerTraining, plan: tuple[BlockClients, list[int]]
+) -> list[PagedPeers]:
     """Train consecutive blocks of these sizes, and leave their large results with the worker."""
     members, sizes = plan
     blocks = (with_leaves(members, Tensor, partial(_part, rows)) for rows in _ranges(sizes))
@@ -70,7 +72,7 @@ def _part(rows: slice, table: Tensor) -> Tensor:
     return canonical(table[rows])
 
 
-def _train_block(federation: Federation, shared: PeerTraining, members: Members) -> PagedPeers:
+def _train_block(federation: Federation, shared: PeerTraining, members: BlockClients) -> PagedPeers:
     trained = train_peers(federation, shared.training, members)
     models = trained.models.value
     report = trained.report

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import refused_statistics
 from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.cohort import BlockReport, Members, Training, decode_arrivals, sent_by, train_survivors
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, decode_arrivals, sent_by, train_survivors
 from fedgen.clients.compressing import publish
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.federation import Federation
@@ -132,7 +132,7 @@ class TrainedPeers:
     models: RemoteRef[Models]
 
 
-def train_peers(federation: Federation, training: Training, members: Members) -> TrainedPeers:
+def train_peers(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedPeers:
     """Train one block of peers, peer i from row i of start[N, d], or from its row in `members.state`."""
     broadcast, round = training.broadcast, training.round
     if members.state is None:

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from fedgen.basics.leaves import with_leaves
-from fedgen.clients.cohort import Members
+from fedgen.clients.cohort import BlockClients
 from fedgen.clients.evaluate import EvaluationTarget, Measuring, PeersPart
 from fedgen.clients.merging import Delivery, Merge
 from fedgen.clients.peers import Messages
@@ -25,7 +25,7 @@ Record = TypeVar("Record")
 
 ON_DEVICE: dict[type, tuple[str, ...]] = {
     Broadcast: ("start", "tensors"),
-    Members: ("state",),
+    BlockClients: ("state",),
     Measuring: ("state",),
     EvaluationTarget: ("state",),
     PeersPart: ("state",),

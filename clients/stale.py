@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from fedgen.clients.cohort import Members, Sent, Training, answer
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, SentUpdates, compute_updates
 from fedgen.clients.remote import Fetch, Page
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
@@ -21,18 +21,18 @@ ROWS, ORIGIN = "#rows", "#origin"
 class StaleUpdate:
     """A block's update, with the `origin_of` its version and the scale for its age."""
 
-    sent: Sent
+    sent: SentUpdates
     origin: Tensor
     scale: float = 1.0
 
     @classmethod
-    def of(cls, sent: Sent, page: Page, fetch: Fetch) -> StaleUpdate:
+    def of(cls, sent: SentUpdates, page: Page, fetch: Fetch) -> StaleUpdate:
         """Combine the results of `train_on_version`, with remote tensors for what is in the page."""
         tensors = page.tensors(fetch)
         rows, origin = tensors.pop(ROWS), tensors.pop(ORIGIN)
         return cls(replace(sent, rows=rows, client_state=tensors), origin)
 
-    def __call__(self, components: Components, training: Training) -> Sent:
+    def __call__(self, components: Components, training: ExchangeInputs) -> SentUpdates:
         """Return it as an update of the current model."""
         now = training.broadcast
         rows = self.sent.rows.to(now.start.device, copy=True)
@@ -40,11 +40,11 @@ class StaleUpdate:
 
 
 def train_on_version(
-    federation: Federation, versions: dict[int, Training], item: tuple[int, Members]
-) -> tuple[Sent, Page]:
+    federation: Federation, versions: dict[int, ExchangeInputs], item: tuple[int, BlockClients]
+) -> tuple[SentUpdates, Page]:
     """Run the clients' side of a block on one of the versions. Its rows and client state stay with the worker."""
     training = versions[item[0]]
-    sent = answer(federation, training, item[1])
+    sent = compute_updates(federation, training, item[1])
     origin = origin_of(training.broadcast, federation.method.layout)
     page = Page.of({ROWS: sent.rows, ORIGIN: origin, **sent.client_state})
     return replace(sent, rows=torch.empty(0), client_state={}), page

@@ -123,12 +123,15 @@ _MEMBERS = {
         "assessment": "state_evaluator",
         "idle": "ignored_settings",
         "own_models": "personalised_models",
+        "prepared": "prepare_samples",
+        "shows": "exposes",
         "takes": "target_types",
         "trainings": "step_multiplier",
     },
     "Model": {"arranged": "arrange", "moved": "apply_update"},
     "Partition": {"takes": "target_types"},
     "PrivacyMechanism": {"expects": "fixed_divisor"},
+    "RunInfo": {"sharers": "noise_shares"},
     "StandaloneGenerator": {"law": "label_distribution"},
     "Trainer": {"slopes": "gradients"},
 }
@@ -137,9 +140,10 @@ _MEMBERS = {
 _FIELDS = {
     "Broadcast": {"expects": "reply_layout", "lasting": "static_tensors"},
     "Declared": {"takes": "target_types"},
+    "Evaluator": {"judge": "evaluate"},
     "Generators": {"law": "label_distribution"},
     "Inbox": {"rows": "updates"},
-    "RunInfo": {"apart": "cross_silo", "held": "class_counts"},
+    "RunInfo": {"apart": "cross_silo", "fewest_summed": "min_clients_per_sum", "held": "class_counts"},
     "TrainedGenerator": {"law": "label_distribution"},
     "Traits": {"in_turns": "alternating", "once": "one_shot"},
 }

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from benchmarks.harness import table
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, resume_run, undisturbed, verdict, warm_up
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import BlockFailure, Item, Result, SerialPool, Shared, WorkLost
 from fedgen.server.run import runner
@@ -40,7 +40,7 @@ class Faulty(SerialPool):
                 self._interrupt.requested = True
             elif fate < 0.02:
                 raise WorkLost("a result was lost")
-            failed = fate < 0.04 and isinstance(shared, Training)
+            failed = fate < 0.04 and isinstance(shared, ExchangeInputs)
             yield BlockFailure("no worker computed it") if failed else result
 
 
@@ -53,7 +53,7 @@ class Failing(SerialPool):
         self, task: Task[Shared, Item, Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
         for number, result in enumerate(super().map(task, items, shared, keep)):
-            failed = isinstance(shared, Training) and (shared.round, number) in self.blocks
+            failed = isinstance(shared, ExchangeInputs) and (shared.round, number) in self.blocks
             yield BlockFailure("no worker computed it") if failed else result
 
 

@@ -67,7 +67,7 @@ class Broadcast:
 
     @property
     def reference(self) -> Tensor:
-        """The point [expects.size] from which a server's rows are differences; zero outside the model's columns."""
+        """The point [reply_layout.size] from which a server's rows are differences; zero outside the model."""
         if self.changes and len(self.start) == self.reply_layout.size:
             return self.start
         reference = torch.zeros(self.reply_layout.size, device=self.start.device)
@@ -170,7 +170,7 @@ class Update:
     """The result of a block's training: what its clients send and what they keep.
 
     Attributes:
-        rows: [n, expects.size], on the block's device.
+        rows: [n, reply_layout.size], on the block's device.
         weights: float64[n], the aggregation weights.
         client_state: {name: [n, ...]}. It is committed with the round, and only for admitted clients.
         metrics: {name: [n]}, such as the training loss.
@@ -187,7 +187,7 @@ class WeightedSum:
     """The result of a block whose rows are only summed. Its clients keep no state.
 
     Attributes:
-        total: float64[expects.size], equal to weights @ rows.
+        total: float64[reply_layout.size], equal to weights @ rows.
         norms: float64[n], the L2 norms of the rows.
         weights: float64[n], the aggregation weights.
         metrics: {name: [n]}, such as the training loss.

@@ -101,26 +101,27 @@ class EvalData:
     client_state: Tensors = field(default_factory=dict)
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Evaluator:
     """A method's own evaluation of a state, for metrics that are not means over samples.
 
     Attributes:
-        judge: judge(state, eval_data) returns {metric: value}. It runs as one task of a worker, on a state without
-            leading dimensions.
+        evaluate: evaluate(state, eval_data) returns {metric: value}. It runs as one task of a worker, on a state
+            without leading dimensions.
         lower_is_better: {metric: bool}, for the metrics that have a better direction.
         client_state: The names of the client state that it needs.
         generators: generators(state, client_state) returns the generators of one state, if the method trains any.
             client_state {name: [n, ...]} is that of the clients that have their own.
         notes: notes(state, eval_data) returns remarks on the final state, one sentence each.
-        first_only: The metrics that `judge` returns only if `EvalData.first` is set, so not for the validation set.
+        first_only: The metrics that `evaluate` returns only if `EvalData.first` is set: not for the validation set.
     """
 
-    judge: Callable[[Tensors, EvalData], Mapping[str, float]]
+    evaluate: Callable[[Tensors, EvalData], Mapping[str, float]]
     lower_is_better: Mapping[str, bool]
     client_state: frozenset[str] = frozenset()
     generators: Callable[[Tensors, Tensors], GeneratorState | None] = lambda state, client_state: None
-    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, exam: ()
+    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, eval_data: ()
     first_only: frozenset[str] = frozenset()
 
 
@@ -313,7 +314,7 @@ class Method(OldMethod, ABC):
         """
         return block.start
 
-    def prepared(self, broadcast: Broadcast, block: Block) -> Block:
+    def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
         """Replace the samples on which clients train, for example by augmenting them.
 
         Args:
@@ -383,7 +384,7 @@ class Method(OldMethod, ABC):
         return ""
 
     @property
-    def shows(self) -> Literal["", "rows", "networks"]:
+    def exposes(self) -> Literal["", "rows", "networks"]:
         """The data of individual participants that the state or its samples expose, if any.
 
         This is "rows" for what they sent, or "networks" for networks that stay with them. Noise on aggregates covers
@@ -441,7 +442,7 @@ class RunInfo:
         private: Whether the run has a target epsilon. Statistics of the samples, such as label frequencies, must
             then not be exposed exactly.
         cross_silo: Whether the participants are real sites, so that the server sees each one's row.
-        fewest_summed: With secure aggregation, the minimum number of clients in a sum over all clients; otherwise 0.
+        min_clients_per_sum: With secure aggregation, the minimum number of clients in a sum over all clients; else 0.
         schema: The columns, if the samples are rows of a table.
         suggested: Returns the schema with what all rows suggest, such as formulas. It is given only if no schema file
             declares that and all rows are on this machine.
@@ -466,7 +467,7 @@ class RunInfo:
     repeatable_noise: bool = False
     private: bool = False
     cross_silo: bool = False
-    fewest_summed: int = 0
+    min_clients_per_sum: int = 0
     schema: TableSchema | None = None
     suggested: Callable[[], TableSchema] | None = None
     draft: Callable[[], str] | None = None
@@ -480,12 +481,12 @@ class RunInfo:
     @property
     def shows_rows(self) -> bool:
         """Whether an untrusted server sees the row of each participant."""
-        return self.cross_silo and not self.fewest_summed
+        return self.cross_silo and not self.min_clients_per_sum
 
     @property
-    def sharers(self) -> int:
+    def noise_shares(self) -> int:
         """The number of clients whose noise shares add up to the full noise."""
-        return self.fewest_summed or self.clients
+        return self.min_clients_per_sum or self.clients
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

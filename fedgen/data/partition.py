@@ -38,7 +38,7 @@ class Ownership:
 
 @with_old_members
 class Partition(ABC):
-    """Base class of the "partition" components. `takes` lists the supported kinds of targets.
+    """Base class of the "partition" components. `target_types` lists the supported kinds of targets.
 
     `split` may declare further arguments, which it receives by name:
         x[s, ...]: The samples.

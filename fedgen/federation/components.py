@@ -79,7 +79,7 @@ class Components:
         if is_pretrained(experiment.model) and not is_planning():  # before its weights are downloaded
             check_combinations(experiment)
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
-        self.answers = example_data.has_answers
+        self.has_answers = example_data.has_answers
         with reporting_conflicts(experiment, self):
             self._build(experiment, example_data, counts, class_counts, probe, on_host)
         check_combinations(experiment, self)
@@ -134,7 +134,7 @@ class Components:
             repeatable_noise=experiment.privacy.noise == "repeatable",
             private=experiment.privacy.epsilon is not None,
             cross_silo=experiment.cross_silo,
-            fewest_summed=experiment.min_clients_of(experiment.data.clients)
+            min_clients_per_sum=experiment.min_clients_of(experiment.data.clients)
             if experiment.privacy.sums == "secure"
             else 0,
             schema=schema,
@@ -233,12 +233,12 @@ class Components:
         return self.method.common
 
     @property
-    def evaluated_state(self) -> frozenset[str]:
+    def evaluator_client_state(self) -> frozenset[str]:
         evaluator = self.method.state_evaluator()
         return frozenset() if evaluator is None else evaluator.client_state
 
     @property
-    def mixes(self) -> bool:
+    def merges_batched(self) -> bool:
         """Whether the rule merges the inboxes of many peers at once."""
         return self.rule.batched() is not None
 

@@ -65,7 +65,7 @@ class Federation(Components):
         probe: ProbeResult | None = None,
         on_host: bool | None = None,
     ) -> None:
-        self.asked = experiment
+        self.unresolved = experiment
         experiment = apply_suggestions(on_device(pin_revisions(experiment)))
         training = experiment.training
         prepare_process(training.threads, training.device, training.precision)

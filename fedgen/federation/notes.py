@@ -36,7 +36,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     """Return the warnings. The flags include those that need the data set, and those that need the training samples."""
     experiment = federation.experiment
     of_rule = []
-    if federation.rule.linear or federation.mixes:
+    if federation.rule.linear or federation.merges_batched:
         rule = within(experiment.aggregation.rule, experiment.aggregation.wrappers)
         of_rule = [
             NoEffect(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')
@@ -91,7 +91,7 @@ def _graph_notes(federation: Federation) -> list[str]:
 
 def _unused_aggregate(federation: Federation) -> str:
     """Name a subclass of a rule whose `aggregate` is bypassed by a shortcut that it inherits."""
-    rule, batched = federation.rule, federation.mixes and federation.experiment.merges_models
+    rule, batched = federation.rule, federation.merges_batched and federation.experiment.merges_models
     shortcut = "batched" if batched else "linear" if rule.linear else ""
     rules = [rule]
     while batched and isinstance(rules[-1], RuleWrapper):
@@ -123,13 +123,13 @@ def _undeclared_omniscience(federation: Federation) -> str:
 
 
 def _auto_rule_note(federation: Federation) -> str:
-    if federation.asked.aggregation.rule.name != "auto":
+    if federation.unresolved.aggregation.rule.name != "auto":
         return ""
     experiment = federation.experiment
-    added = experiment.training.wrappers[len(federation.asked.training.wrappers) :]
+    added = experiment.training.wrappers[len(federation.unresolved.training.wrappers) :]
     momentum = "".join(f", and clients have {wrapper.name}" for wrapper in added)
     aggregation = experiment.aggregation
-    rule = within(aggregation.rule, aggregation.wrappers[len(federation.asked.aggregation.wrappers) :])
+    rule = within(aggregation.rule, aggregation.wrappers[len(federation.unresolved.aggregation.wrappers) :])
     hint = " (for plain patches in images, see aggregation.unlearning_samples)"
     return (
         f'aggregation.rule = "auto" is {rule} with f = {aggregation.f}{momentum}; it limits untargeted attacks, but '

@@ -40,7 +40,7 @@ class GaussianSetup:
             minimum_count=MINIMUM_COUNT,
             bound=BOUND if self.facts.robust else None,
             by_class=self.facts.robust,
-            apart=False,
+            needs_rows=False,
             noise=None,
             phase=PHASE,
             setting="model.networks",

@@ -65,7 +65,7 @@ class FedSyn(Generative):
         return self.sync == DISCRIMINATOR
 
     @property
-    def shows(self) -> Literal["", "rows", "networks"]:
+    def exposes(self) -> Literal["", "rows", "networks"]:
         return "networks" if self.scattered else ""
 
     @property

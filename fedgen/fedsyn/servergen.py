@@ -81,7 +81,7 @@ class ServerGen(Generative):
         return self.with_label_distribution(self.part(self.objective(DISCRIMINATOR).columns))
 
     @property
-    def shows(self) -> Literal["", "rows", "networks"]:
+    def exposes(self) -> Literal["", "rows", "networks"]:
         return "rows" if self.keep < 1 else ""
 
     @property

@@ -92,16 +92,16 @@ class Ggeur(GgeurParameters):
         noise = None
         if self.epsilon is not None and self.clip is not None and isinstance(self.encoding, SumsUpload):
             facts = self.facts
-            finest = STEP if facts.fewest_summed else 0.0
+            finest = STEP if facts.min_clients_per_sum else 0.0
             budget = self.epsilon, self.delta, self.clip
-            noise = NoisySums(self.encoding, *budget, facts.sharers, facts.shows_rows, finest)
+            noise = NoisySums(self.encoding, *budget, facts.noise_shares, facts.shows_rows, finest)
         return StatisticsExchange(
             encoding=self.encoding,
             classes=self.facts.targets.classes,
             minimum_count=self.minimum_count,
             bound=self.bound if self.pooling == "bounded" or self.facts.robust else None,
             by_class=self.facts.robust,
-            apart=self.prototypes > 0,
+            needs_rows=self.prototypes > 0,
             noise=noise,
             repeatable=self.facts.repeatable_noise,
         )
@@ -158,8 +158,8 @@ class Ggeur(GgeurParameters):
             block = self.augmented(broadcast.tensors, block)
         return self.inner.client_update(broadcast, block)
 
-    def prepared(self, broadcast: Broadcast, block: Block) -> Block:
-        return self.inner.prepared(broadcast, self.augmented(broadcast.tensors, block))
+    def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
+        return self.inner.prepare_samples(broadcast, self.augmented(broadcast.tensors, block))
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
         """Include the generated samples, assuming that the server accepts the statistics of all participants."""
@@ -194,10 +194,10 @@ class Ggeur(GgeurParameters):
         others = tensors[PROTOTYPES][torch.arange(self.facts.clients) != client] if self.prototypes else None
         x = self._flat_embeddings(x)
         # How many samples a client lacks reveals how many it has: under a target epsilon all get the same number more.
-        apart = len(y) if self.facts.private else 0
+        real_count = len(y) if self.facts.private else 0
         generated = augment(
-            x[apart:],
-            y[apart:],
+            x[real_count:],
+            y[real_count:],
             Geometry(tensors[COUNTS], tensors[MEANS], tensors[ROOTS], tensors[REMAINDERS]),
             target=self.target,
             centre=MODES[self.mode][0],
@@ -206,9 +206,9 @@ class Ggeur(GgeurParameters):
             seed=self.facts.streams.seed_for("ggeur", client),
         )
         self._clip(generated.x[generated.real :])
-        if not apart:
+        if not real_count:
             return generated
-        return AugmentedSet(torch.cat([x.float(), generated.x]), torch.cat([y, generated.y]), apart)
+        return AugmentedSet(torch.cat([x.float(), generated.x]), torch.cat([y, generated.y]), real_count)
 
     def _flat_embeddings(self, x: Tensor) -> Tensor:
         """Copy embeddings to [s, d], normalised if `normalise` is set."""

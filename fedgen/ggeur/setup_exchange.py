@@ -35,15 +35,15 @@ class StatisticsPool:
 class StatisticsExchange:
     """The upload and pooling of class statistics. `setting` names the option that asks for it, in errors.
 
-    `bound` and `by_class` select `robust_pooled`. `apart` means that the individual rows are needed. `noise` makes the
-    sum private, and comes from the seeded streams if `repeatable`.
+    `bound` and `by_class` select `robust_pooled`. `needs_rows` means that the individual rows are needed. `noise`
+    makes the sum private, and comes from the seeded streams if `repeatable`.
     """
 
     encoding: Upload
     classes: int
     minimum_count: int
     bound: float | None
-    apart: bool
+    needs_rows: bool
     noise: NoisySums | None
     repeatable: bool = False
     by_class: bool = False
@@ -53,7 +53,7 @@ class StatisticsExchange:
     @property
     def summed(self) -> bool:
         """Whether only the pool is needed, so that rows may be summed in transit."""
-        return self.encoding.additive and self.bound is None and not self.apart
+        return self.encoding.additive and self.bound is None and not self.needs_rows
 
     def broadcast(self, model: Tensor) -> Broadcast:
         reduce: Literal["sum", "gather"] = "sum" if self.summed else "gather"

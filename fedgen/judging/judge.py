@@ -245,7 +245,7 @@ class SampleEvaluator:
     def against(
         self, reference: RealReference, test_x: Tensor, test_y: Tensor, fake_x: Tensor, fake_y: Tensor
     ) -> SampleEvaluation:
-        """Compute the metrics of `tstr` and `Reference.metrics`; all NaN if no sample is finite."""
+        """Compute the metrics of `tstr` and `RealReference.metrics`; all NaN if no sample is finite."""
         parts: list[Callable[[], SampleEvaluation]] = [
             lambda: self.tstr(fake_x, fake_y, test_x, test_y, reference.classes),
             lambda: SampleEvaluation(

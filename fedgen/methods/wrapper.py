@@ -13,13 +13,13 @@ from fedgen.parameters import Layout, Tensors
 
 
 @forward_to_inner(
-    "setup_rounds", "setup_protected", "common", "personal", "aggregates", "step_multiplier", "kept_rows", "shows"
+    "setup_rounds", "setup_protected", "common", "personal", "aggregates", "step_multiplier", "kept_rows", "exposes"
 )
 @forward_to_inner(
     "check_new_run",
     "notes",
     "personalised_models",
-    "prepared",
+    "prepare_samples",
     "spent",
     "planned",
     "log",

@@ -101,7 +101,7 @@ def _columns(turn: str, prefixes: tuple[str, ...], parameters: Layout) -> slice:
     return whole
 
 
-class TurnDraws:
+class ObjectiveDraws:
     """The random numbers for the turns of n clients, from one generator per client with seeds[n]."""
 
     def __init__(self, seeds: list[int], device: torch.device = HOST) -> None:

@@ -57,8 +57,8 @@ class KernelInput:
     """The kernel's input for n clients with s steps of at most b samples.
 
     Attributes:
-        x, y: float32[t, widths[0]] and int64[t], all samples; `held` int64[n, m] indexes each client's.
-        index: int64[n, s, b] into `held`, of which a step uses the first sizes[n, s].
+        x, y: float32[t, widths[0]] and int64[t], all samples; `client_samples` int64[n, m] indexes each client's.
+        index: int64[n, s, b] into `client_samples`, of which a step uses the first sizes[n, s].
         kept: The l + 1 dropout masks uint8[n, s, b, width], or None.
         start, control: float32[n, d], the start models (or [1, d] for all), and a term added to the gradients.
         free: float32[d], 0 for frozen columns.
@@ -66,7 +66,7 @@ class KernelInput:
 
     x: Array
     y: Array
-    held: Array
+    client_samples: Array
     index: Array
     sizes: Array
     kept: Sequence[Array | None]
@@ -124,7 +124,7 @@ def train(layers: Layers, descent: Descent, work: KernelInput, results: Results)
         raise RuntimeError(missing())
     n, s, b = work.index.shape
     t = len(work.y)
-    m = work.held.shape[1]
+    m = work.client_samples.shape[1]
     d = layers.columns
     depth = len(layers.relus)
     total = results.total
@@ -140,7 +140,7 @@ def train(layers: Layers, descent: Descent, work: KernelInput, results: Results)
         ctypes.addressof(places),
         _address(work.x, FLOAT, t, widths[0]),
         _address(work.y, INT, t),
-        _address(work.held, INT, n, m),
+        _address(work.client_samples, INT, n, m),
         _address(work.index, INT, n, s, b),
         _address(work.sizes, INT, n, s),
         _address(work.start, FLOAT, n if starts > 1 else 1, d),

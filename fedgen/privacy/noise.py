@@ -43,7 +43,7 @@ class NoisySums:
     share_b, so that all blocks together are one Gaussian mechanism with that multiplier.
 
     Each of the `participants` adds an equal share of the variance, so epsilon holds against anyone who sees only the
-    sum; `spent` accounts for missing shares. If the server sees the rows `apart`, each client adds the full noise.
+    sum; `spent` accounts for missing shares. With `full_noise_each`, each client adds the full noise.
     """
 
     sums: SumsUpload

@@ -231,7 +231,7 @@ TABLE: tuple[Combination, ...] = (
         (part_is("training.wrappers", "worker_momentum"), f.NO_GRADIENTS,
          "it averages weight updates, and clients of this method send none", "leave it out"),
         (f.NO_GRADIENTS, feature("an engine for gradients", lambda s: (
-            s["training.engine"] not in ("auto", "stacked", "sequential") and not s.built("answers")
+            s["training.engine"] not in ("auto", "stacked", "sequential") and not s.built("has_answers")
          ), "training.engine"),
          "the engine is for gradients, of which this method needs none", 'set training.engine = "auto"'),
         (engine_except("sequential", "planar", "reference"), f.ANSWERS,

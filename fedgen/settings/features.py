@@ -204,8 +204,8 @@ def _needs_each_row(setup: ExperimentSetup) -> bool:
 
 
 def _shows_clients(setup: ExperimentSetup) -> bool:
-    shows = setup.built("method").shows
-    return bool(shows == "networks" or (shows == "rows" and CENTRAL_NOISE.match(setup)))
+    exposes = setup.built("method").exposes
+    return bool(exposes == "networks" or (exposes == "rows" and CENTRAL_NOISE.match(setup)))
 
 
 def _has_no_global_classifier(setup: ExperimentSetup) -> bool:
@@ -302,7 +302,7 @@ def _has_other_loss(setup: ExperimentSetup) -> bool:
 OTHER_LOSS = feature("a loss other than `cross_entropy`", _has_other_loss, "model.loss")
 GAN = feature("a GAN", _is_gan, "model.name")
 NO_GAN = feature("a model that is no GAN", lambda s: not _is_gan(s), "model.name")
-ANSWERS = feature("prompts with answers", lambda s: s.built("answers") and not s.experiment.privacy.per_sample)
+ANSWERS = feature("prompts with answers", lambda s: s.built("has_answers") and not s.experiment.privacy.per_sample)
 RUNNING = feature("a model with running statistics", lambda s: s.built("method").layout.running)
 FROZEN = feature(
     "a model with frozen layers",

@@ -298,7 +298,7 @@ class Question(Method):
     @property
     def each(self) -> bool:
         """Whether the answer of every participant is reported, beside that of all."""
-        return not self.facts.fewest_summed and (self.facts.cross_silo or not self.private)
+        return not self.facts.min_clients_per_sum and (self.facts.cross_silo or not self.private)
 
     @property
     def layout(self) -> Layout:
@@ -324,7 +324,7 @@ class Question(Method):
         if self.private:
             normal = normal_of(self.facts, "question", block.round, block.clients, rows.shape[1])
             deviation = self._multiplier * self.summary.sensitivity / sqrt(self._sharers)
-            rows = add_noise(rows, deviation, normal, STEP if self.facts.fewest_summed else 0.0)
+            rows = add_noise(rows, deviation, normal, STEP if self.facts.min_clients_per_sum else 0.0)
         return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
 
     def _sums(self, x: Tensor, y: Tensor) -> Array:
@@ -345,7 +345,7 @@ class Question(Method):
     @property
     def _sharers(self) -> int:
         """The number of participants whose noise shares add up to the full noise."""
-        return 1 if self.facts.shows_rows else self.facts.sharers
+        return 1 if self.facts.shows_rows else self.facts.noise_shares
 
     def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         return (PrivacyCost("the answer", self._multiplier),) if self.private and round < 0 else ()
@@ -353,7 +353,7 @@ class Question(Method):
     def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         if not self.private:
             return ()
-        participation = 1.0 if self.facts.shows_rows else len(inbox.clients) / self.facts.sharers
+        participation = 1.0 if self.facts.shows_rows else len(inbox.clients) / self.facts.noise_shares
         return (PrivacyCost("the answer", self._multiplier * sqrt(participation)),) if participation else ()
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:

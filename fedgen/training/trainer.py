@@ -16,7 +16,7 @@ from fedgen.machine.device import HOST, Stack, computing_in, gpu_errors
 from fedgen.machine.generator import seed_generator
 from fedgen.models.features import add_term
 from fedgen.models.model import Model
-from fedgen.models.objectives import LossTerm, TrainingObjective, TurnDraws
+from fedgen.models.objectives import LossTerm, ObjectiveDraws, TrainingObjective
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.training.augment import Augmenter
@@ -102,10 +102,10 @@ class Task:
         nothing = self.adjustment.control is None and self.adjustment.clip_norm is None and not self.adjustment.proximal
         return nothing and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
 
-    def draws(self, clients: Sequence[int]) -> TurnDraws:
+    def draws(self, clients: Sequence[int]) -> ObjectiveDraws:
         """Return the random numbers that these clients draw for their objectives, starting at the first step."""
         seeds = self.draw_seeds
-        return TurnDraws([] if seeds is None else [int(seeds[client]) for client in clients], self.start.device)
+        return ObjectiveDraws([] if seeds is None else [int(seeds[client]) for client in clients], self.start.device)
 
     def parts(self, count: int) -> list[Task]:
         """Split the task into tasks of `count` clients; the last may have fewer."""

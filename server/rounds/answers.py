@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.clients.cohort import BlockReport, Training, train_block
+from fedgen.clients.cohort import BlockReport, ExchangeInputs, train_block
 from fedgen.clients.groups import (
     Group,
     GroupTraining,
@@ -65,7 +65,7 @@ class ExchangeResults:
     sums: StripeSums | None
 
 
-def collect_results(session: Session, training: Training, blocks: list[Tensor]) -> ExchangeResults:
+def collect_results(session: Session, training: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     federation, pool = session.federation, session.pool
     size = training.broadcast.reply_layout.size
@@ -94,7 +94,7 @@ def collect_results(session: Session, training: Training, blocks: list[Tensor]) 
 class ResultCollector:
     """The results of the blocks of one exchange by their number, as they arrive."""
 
-    def __init__(self, session: Session, training: Training, blocks: list[Tensor]) -> None:
+    def __init__(self, session: Session, training: ExchangeInputs, blocks: list[Tensor]) -> None:
         self._session, self._training, self._blocks = session, training, blocks
         self._tree = TreeSum(len(blocks))
         self._held: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
-from fedgen.clients.cohort import Members, Training
+from fedgen.clients.cohort import BlockClients, ExchangeInputs
 from fedgen.clients.remote import NodeTensor, fetch_remote
 from fedgen.clients.stale import StaleUpdate, train_on_version
 from fedgen.contracts import Broadcast
@@ -138,7 +138,7 @@ class BufferedRound(ScheduledRound):
         coming = [flight.client for flight in self.flights if flight.fate == ARRIVES and flight.client not in ready]
         work += [torch.tensor([client]) for client in coming[:spare]]
         used = {versions[int(block[0])] for block in work}
-        shared = {version: Training(version, self.broadcast_of(version)) for version in used}
+        shared = {version: ExchangeInputs(version, self.broadcast_of(version)) for version in used}
         nodes = in_ranges(np.ones(len(work)), pool.nodes, [*map(session.node_of, work)]) if pool.remote else ()
         items = Placed.of_blocks(work, lambda block: (versions[int(block[0])], session.members_of(block)), nodes)
         for number, result in enumerate(pool.map(train_on_version, items, shared, keep=1) if work else ()):
@@ -194,9 +194,9 @@ class Arrived(Session):
 
     updates: dict[int, StaleUpdate] = field(default_factory=dict)
 
-    def members_of(self, clients: Tensor) -> Members:
+    def members_of(self, clients: Tensor) -> BlockClients:
         update = self.updates.get(int(clients[0]))
-        return super().members_of(clients) if update is None else Members(clients, {}, sent=update)
+        return super().members_of(clients) if update is None else BlockClients(clients, {}, sent=update)
 
     def node_of(self, clients: Tensor) -> str:
         update = self.updates.get(int(clients[0]))

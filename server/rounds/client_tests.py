@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.clients.cohort import Members
+from fedgen.clients.cohort import BlockClients
 from fedgen.clients.evaluate import Measuring, has_own_models, measure_clients, needs_state
 from fedgen.evaluation.measure import BLOCK, is_mean
 from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName, Statistic, in_words
@@ -51,8 +51,8 @@ def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingStat
     federation = session.federation
     names = None if needs_state(federation) else ()
 
-    def members(clients: Tensor) -> Members:
-        return Members(clients, state_after(session, clients, kept, names), session.own_state(state, clients))
+    def members(clients: Tensor) -> BlockClients:
+        return BlockClients(clients, state_after(session, clients, kept, names), session.own_state(state, clients))
 
     items = Placed.of_blocks(blocks, members, [*map(session.node_of, blocks)] if session.pool.remote else ())
     round = session.run_state.round

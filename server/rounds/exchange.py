@@ -11,14 +11,14 @@ from torch import Tensor
 from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.cohort import (
+    BlockClients,
     BlockReport,
-    Members,
+    ExchangeInputs,
     RootUpdate,
-    Training,
     apply_attack,
+    attack_context_of,
     honest_among,
     train_root,
-    view_of,
 )
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
 from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
@@ -134,7 +134,7 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
         )
     averaged = broadcast.reduce == "aggregate" and federation.rule.linear
     summed = not federation.attack.omniscient and (averaged or broadcast.reduce == "sum")
-    training = Training(session.run_state.round, broadcast, summed)
+    training = ExchangeInputs(session.run_state.round, broadcast, summed)
     answers = collect_results(session, training, blocks)
     if federation.privacy_mechanism.fixed_divisor is not None and not len(answers.clients):
         inbox = empty_inbox(session, broadcast)
@@ -144,7 +144,7 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     return _summed_outcome(session, training, answers) if summed else _rows_outcome(session, training, answers)
 
 
-def _summed_outcome(session: Session, training: Training, answers: ExchangeResults) -> Outcome:
+def _summed_outcome(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> Outcome:
     """Build the decision on updates that the blocks have summed."""
     federation = session.federation
 
@@ -162,7 +162,7 @@ def _summed_outcome(session: Session, training: Training, answers: ExchangeResul
     return Outcome(inbox, answers.reports, answers.rejected, answers.failed, memory, None, 0, 0, quorum, honest)
 
 
-def _honest_of_sums(session: Session, training: Training, answers: ExchangeResults) -> HonestMean | None:
+def _honest_of_sums(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> HonestMean | None:
     if answers.sums is None or answers.sums.honest is None:
         return None
     weight = answers.weights[~session.federation.byzantine_among(answers.clients, training.round)].sum()
@@ -171,7 +171,7 @@ def _honest_of_sums(session: Session, training: Training, answers: ExchangeResul
     return HonestMean(LocalRows(answers.sums.honest[None]), 1 / weight[None], training.broadcast.reply_layout)
 
 
-def _rows_outcome(session: Session, training: Training, answers: ExchangeResults) -> Outcome:
+def _rows_outcome(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> Outcome:
     """Build the decision on updates that stay with the workers, after an omniscient attack."""
     federation, run_state = session.federation, session.run_state
     broadcast = training.broadcast
@@ -188,7 +188,7 @@ def _rows_outcome(session: Session, training: Training, answers: ExchangeResults
     limits = None
     crafted: dict[int, int] = {}
     expected = federation.quorum(len(weights), len(answers.rejected))
-    view = view_of(federation, replace(context, f=expected.f), weights, memory=memory)
+    view = attack_context_of(federation, replace(context, f=expected.f), weights, memory=memory)
     if federation.attack.omniscient and bool(view.byzantine.any()):
         rows, weights, memory = apply_attack(federation, rows, view)
         rows = rows.map(AsSent(broadcast.reply_layout.dtype))
@@ -230,7 +230,7 @@ def _resend(
     return tables.put(updates, byzantine.nonzero().flatten(), resent[ROWS]), resent_sizes(attackers, resent)
 
 
-def _effective_quorum(training: Training, quorum: Quorum) -> Quorum:
+def _effective_quorum(training: ExchangeInputs, quorum: Quorum) -> Quorum:
     """Return the quorum of an exchange. One row is enough if no rule is applied."""
     return quorum if training.broadcast.uses_aggregator else replace(quorum, f=quorum.asked, needed=1)
 
@@ -264,14 +264,14 @@ def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[
     return function(federation.learner, tensors)
 
 
-def _root(session: Session, training: Training) -> RootUpdate | None:
+def _root(session: Session, training: ExchangeInputs) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
     if session.federation.root is None or not training.broadcast.uses_aggregator:
         return None
     server = session.federation.server
     state = session.run_state.clients.take(server) if training.broadcast.reduce == "derive" else {}
     try:
-        (root,) = session.pool.map(train_root, [Members(server, state)], training)
+        (root,) = session.pool.map(train_root, [BlockClients(server, state)], training)
         if not isinstance(root, BlockFailure):
             return root
         reason = root.reason

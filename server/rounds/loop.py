@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.own_code import format_exception
-from fedgen.clients.cohort import BlockReport, Members
+from fedgen.clients.cohort import BlockClients, BlockReport
 from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, select_rows
 from fedgen.clients.stale import StaleUpdate
 from fedgen.errors import FedgenError
@@ -83,11 +83,11 @@ class Session:
             return NodeTables(self.federation, self.transport)
         return LocalTables(self.federation, self.spare)
 
-    def members_of(self, clients: Tensor) -> Members:
+    def members_of(self, clients: Tensor) -> BlockClients:
         """A block with the state that its clients keep, and with their own models if they flood their messages."""
         floods = self.federation.facts.gossip and not self.federation.experiment.merges_models
         models = {"model": select_rows(self.run_state.state["model"], clients)} if floods else None
-        return Members(clients, self.run_state.clients.handles(clients), models)
+        return BlockClients(clients, self.run_state.clients.handles(clients), models)
 
     def shared_state(self, state: Tensors) -> Tensors:
         """Return the part of a state that all items of a call share: all but the sharded tables."""

@@ -217,7 +217,7 @@ def _whole_sets(session: Session) -> list[int]:
 def _candidate(
     session: Session, number: int, holders: Tensor, block_states: Sequence[PendingState]
 ) -> EvaluationTarget:
-    needed = session.federation.evaluated_state
+    needed = session.federation.evaluator_client_state
     state = {**state_after(session, holders, block_states, needed), CLIENT: holders} if needed else {}
     return EvaluationTarget(number, state)
 

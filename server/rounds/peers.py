@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
 from fedgen.basics.leaves import RemoteRef, with_leaves
-from fedgen.clients.cohort import BlockReport, Members, Training, apply_attack, view_of
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, apply_attack, attack_context_of
 from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, Refused, merge_peers
 from fedgen.clients.peer_tasks import (
@@ -184,13 +184,13 @@ def _train_blocks(
 ) -> Iterator[tuple[BlockReport, Models] | BlockFailure]:
     """Yield each block's result. Its models have no rows if a worker has written them into own_models[N, d]."""
     pool = session.pool
-    training = Training(session.run_state.round, broadcast)
+    training = ExchangeInputs(session.run_state.round, broadcast)
     if not pool.remote and not is_common(own_models):
         for result in train(session, train_peers, training, blocks, session.members_of, keep=1):
             yield result if isinstance(result, BlockFailure) else (result.report, pool.fetch(result.models))
         return
 
-    def members(peers: Tensor) -> Members:
+    def members(peers: Tensor) -> BlockClients:
         return replace(session.members_of(peers), state=session.own_state({MODEL: broadcast.start}, peers))
 
     row_bytes = own_models.nbytes // len(own_models)
@@ -300,7 +300,9 @@ def _corrupt(
     nothing = start.new_zeros(layout.size)
     context = federation.context(nothing, layout, trained, run_state.round, memory=run_state.rule_memory)
     began = _widen_rows(tables, start, trained, layout.size)
-    view = view_of(federation, context, torch.from_numpy(weights)[trained], memory=run_state.attack_memory, start=began)
+    view = attack_context_of(
+        federation, context, torch.from_numpy(weights)[trained], memory=run_state.attack_memory, start=began
+    )
     rows, scaled, memory = apply_attack(federation, tables.rows(sent, trained), view)
     attacked = tables.table(rows.map(AsSent(layout.dtype)), trained)
     changed = weights.copy()
@@ -361,7 +363,7 @@ def merge(
         name: session.tables.blank(old) if everyone else _copy_table(session.tables, old)
         for name, old in before.items()
     }
-    stacked = ByPeer(len(own_models), run_state.rule_memory if federation.mixes else None)
+    stacked = ByPeer(len(own_models), run_state.rule_memory if federation.merges_batched else None)
     memories: list[Memories] = []
     scalars, by_weight = ByPeer(len(own_models), blank=torch.nan), ByPeer(len(own_models), blank=torch.nan)
     refused: Refused = {}
@@ -405,7 +407,7 @@ def _merge_blocks(
         items = _place_plans(
             session, plans, blocks, lambda peers, sizes: (*restrict_inputs(shared, inboxes, peers), sizes)
         )
-        pages = paging.pages + (not session.federation.mixes or session.federation.attacks_inboxes("train"))
+        pages = paging.pages + (not session.federation.merges_batched or session.federation.attacks_inboxes("train"))
         return pool.map(merge_on_node, items, paging, pages * max(map(len, plans)))
 
     results = sorted(_by_block(session.tables.plans(dict(enumerate(blocks)), row_bytes), call).items())

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of
-from fedgen.clients.cohort import apply_attack, decode_arrivals, view_of
+from fedgen.clients.cohort import apply_attack, attack_context_of, decode_arrivals
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.federation.components import Components
@@ -68,7 +68,7 @@ def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Ten
     layout = federation.method.layout
     equal = torch.ones(len(there), dtype=torch.float64)
     context = federation.context(models.new_zeros(layout.size), layout, there, round)
-    view = view_of(federation, context, equal, start=select_rows(models, there))
+    view = attack_context_of(federation, context, equal, start=select_rows(models, there))
     attacked = apply_attack(federation, tables.rows(models, there), view)[0]
     return tables.table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
 

@@ -46,7 +46,7 @@ def _generators(federation: Federation, run_state: RunState) -> Iterator[Generat
         candidates = [(run_state.state, honest)]
     else:
         candidates = [(state_of(federation, run_state.state, peer), torch.tensor([peer])) for peer in honest.tolist()]
-    names = federation.evaluated_state
+    names = federation.evaluator_client_state
     for state, holders in candidates:
         client_state = {**run_state.clients.take(holders, names), CLIENT: holders} if names else {}
         generator = evaluator.generators(state, client_state)

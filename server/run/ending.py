@@ -169,7 +169,7 @@ def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
     For GANs in gossip, they are those of the first honest peer that has any, as an export has the generators of all.
     """
     evaluator = federation.method.state_evaluator()
-    if evaluator is None or federation.evaluated_state:
+    if evaluator is None or federation.evaluator_client_state:
         return ()
     data = federation.dataset
     eval_data = EvalData(*federation.real, data.test_x[:], data.test_y)

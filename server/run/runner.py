@@ -1,4 +1,4 @@
-"""Execution of a run in this process: its rounds, its checkpoints, and its end in one of four states."""
+"""Execution of a run in this process: its rounds, its checkpoints, and its end."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Runner:
         return 0 if self.recovery.stopping.reason else self.federation.experiment.federation.rounds - run_state.round
 
     def run(self, run_state: RunState) -> Result:
-        """Run the remaining rounds and end in one of the four states, always with a complete run folder."""
+        """Run the remaining rounds. End as completed, degraded, failed or stopped, with a complete run folder."""
         guard.begin(self.folder)
         self.opening.add_notes()
         backend = self._backend(run_state)

@@ -83,7 +83,7 @@ def _owns_memory(values: Tensor) -> bool:
 
 
 @dataclass
-class HeldRows:
+class StoredRows:
     """The rows of one name that stay with the workers. A page is freed when none of its rows is current any more.
 
     empty[0, ...] has their shape and dtype, `rows` maps a client to (page, row), and `unwritten` rows are in no file.
@@ -237,7 +237,7 @@ class ClientStore:
         self._home = home
         self._files: dict[str, RowFile] = {}
         self._pages: dict[str, Pages] = {}
-        self._held: dict[str, HeldRows] = {}
+        self._held: dict[str, StoredRows] = {}
         self._empty: Tensors = {}  # [0, ...]: the shape and dtype of each name's rows
 
     def take(self, clients: Tensor, names: Collection[str] | None = None) -> Tensors:
@@ -290,7 +290,7 @@ class ClientStore:
         for name, table in state.items():
             empty = self._empty.setdefault(name, torch.empty(0, *table.shape[1:], dtype=table.dtype))
             if isinstance(table, Sharded):
-                self._held.setdefault(name, HeldRows(empty)).commit(clients.tolist(), table)
+                self._held.setdefault(name, StoredRows(empty)).commit(clients.tolist(), table)
                 continue
             if name in self._held:
                 self._held[name].drop(clients.tolist())
@@ -324,7 +324,9 @@ class ClientStore:
             if name not in self._files:
                 self._files[name] = RowFile.new(self._path(name), empty)
             if (pages := self._pages.get(name)) is not None:
-                newest = [client for client in pages.place if client not in self._held.get(name, HeldRows(empty)).rows]
+                newest = [
+                    client for client in pages.place if client not in self._held.get(name, StoredRows(empty)).rows
+                ]
                 for clients in in_pieces(newest, empty):
                     self._files[name].write(clients, pages.take(clients))
                 del self._pages[name]

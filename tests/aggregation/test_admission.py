@@ -19,7 +19,7 @@ from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.forged import Forged
 from fedgen.attacks.garbage import NUMBERS, WEIGHTS, Garbage
 from fedgen.basics.wire import METADATA, unpack_message
-from fedgen.clients.cohort import Members, Training, train_block
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, train_block
 from fedgen.contracts import AttackContext, Broadcast, Columns, Rows, Update
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import FedgenError
@@ -270,8 +270,8 @@ def one_block(experiment: Experiment, *, summed: bool = False, federation: Feder
     """(report, the admitted rows or None) of all clients in one block."""
     federation = federation or Federation(experiment)
     method = federation.method
-    training = Training(0, Broadcast(method.initial_state(0)["model"], federation.method.layout), summed)
-    trained = train_block(federation, training, Members(torch.arange(experiment.data.clients), {}))
+    training = ExchangeInputs(0, Broadcast(method.initial_state(0)["model"], federation.method.layout), summed)
+    trained = train_block(federation, training, BlockClients(torch.arange(experiment.data.clients), {}))
     chunks = [chunk.value for chunk in trained.chunks]
     return trained.report, torch.cat(chunks, dim=1) if chunks else trained.total
 

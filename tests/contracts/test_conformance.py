@@ -778,10 +778,10 @@ def test_a_state_that_is_no_mean_over_samples_is_assessed(
     x, y = home.dataset.test_x[:40], home.dataset.test_y[:40]
     eval_data = EvalData(home.dataset.x[:200], home.dataset.y[:200], x, y)
     before = fingerprint([state, eval_data])
-    judged = evaluator.judge(state, eval_data)
+    judged = evaluator.evaluate(state, eval_data)
     assert judged.keys() >= evaluator.lower_is_better.keys()
     assert all(isinstance(value, float) for value in judged.values())
-    assert dict(evaluator.judge(state, eval_data)) == pytest.approx(dict(judged), rel=0, abs=0, nan_ok=True)
+    assert dict(evaluator.evaluate(state, eval_data)) == pytest.approx(dict(judged), rel=0, abs=0, nan_ok=True)
     assert fingerprint([state, eval_data]) == before
 
 

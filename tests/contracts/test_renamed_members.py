@@ -95,9 +95,14 @@ class OldMethod(Negating, LocalSgd):
     takes = ("classes",)
     idle = (without("steps", "rate"),)
 
+    shows = "rows"
+
+    def prepared(self, broadcast, block):
+        return replace(super().prepared(broadcast, block), round=7)
+
     def assessment(self):
         assert super().assessment() is None
-        return Evaluator(lambda state, exam: {"answer": 42.0}, {})
+        return Evaluator(judge=lambda state, exam: {"answer": 42.0}, lower_is_better={})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +119,8 @@ def test_overrides_of_a_method_under_old_names_take_effect(tiny, run_in, name, f
     federation = Federation(experiment)
     block = federation.block(torch.arange(1), torch.ones(federation.method.layout.size), {}, 0)
     assert torch.equal(federation.method.personalised_models(block), factor * block.start)
-    assert federation.method.step_multiplier == 5
+    assert (federation.method.step_multiplier, federation.method.exposes) == (5, "rows")
+    assert federation.method.prepare_samples(None, block).round == 7
     assert target_types("method", name, globals()[name]) == ("classes",)
     assert any("rate = 1.0 has no effect" in note for note in notes(federation))
     assert run_in(experiment).metrics["answer"] == 42

@@ -21,7 +21,7 @@ from fedgen.generative.base import Judged, Objective
 from fedgen.generative.gan import Gan
 from fedgen.generative.networks.mlp import MlpGenerator
 from fedgen.models.model import Model
-from fedgen.models.objectives import TrainingObjective, TurnDraws, objectives_of
+from fedgen.models.objectives import ObjectiveDraws, TrainingObjective, objectives_of
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd, fuse_optimizer
@@ -175,7 +175,7 @@ def test_slopes_are_gradients_and_train_nothing(engine: str) -> None:
     gradients = trainer.gradients("generator", block.start, block.samples, seeds)
     objective = next(each for each in model.objectives if each.name == "generator")
     for client in range(2):
-        drawn = TurnDraws([int(seeds[client])]).take(objective, [4], 4)[0]
+        drawn = ObjectiveDraws([int(seeds[client])]).take(objective, [4], 4)[0]
         row = block.start[client].clone().requires_grad_()
         x, y = block.samples.take(block.samples.index[client])
         losses = objective.losses(lambda *inputs, row=row: model.forward(model.layout.view(row), *inputs), x, y, drawn)
@@ -307,11 +307,11 @@ def test_parameters_of_a_turn_lie_side_by_side() -> None:
 
 def test_numbers_are_drawn_client_by_client() -> None:
     objective = TrainingObjective("g", slice(0, 1), lambda call, x, y, drawn: drawn[:, 0], normals=2, uniforms=3)
-    both = TurnDraws([7, 8])
+    both = ObjectiveDraws([7, 8])
     first = both.take(objective, [2, 4], 4)
     assert first.shape == (2, 4, 5)
     assert (first[0, 2:] == 0).all()
-    alone = TurnDraws([8])
+    alone = ObjectiveDraws([8])
     assert torch.equal(alone.take(objective, [4], 4)[0], first[1])
     assert torch.equal(both.take(objective, [2, 3], 4)[1, :3], alone.take(objective, [3], 3)[0])
     assert ((first[..., 2:] >= 0) & (first[..., 2:] < 1)).all()

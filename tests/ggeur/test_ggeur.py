@@ -306,7 +306,7 @@ def test_normalised_embeddings_have_length_one_everywhere() -> None:
     augmented = method.augmented(broadcast.tensors, federation.block(torch.arange(2), broadcast.start, {}, 0))
     lengths = augmented.x.flatten(2).norm(dim=2)[augmented.mask]
     torch.testing.assert_close(lengths, torch.ones_like(lengths))
-    prepared = method.prepared(broadcast, federation.block(torch.arange(2), broadcast.start, {}, 0))
+    prepared = method.prepare_samples(broadcast, federation.block(torch.arange(2), broadcast.start, {}, 0))
     assert torch.equal(prepared.x, augmented.x), "clients that are fine-tuned see what they are trained on"
     x, y = federation.dataset.test_x[:50], federation.dataset.test_y[:50]
     unit = x / x.flatten(1).norm(dim=1)[:, None, None, None]

@@ -14,7 +14,7 @@ import torch
 from sites import NAMES
 
 from fedgen.basics.wire import bundle, decode, unbundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.contracts import Broadcast
 from fedgen.sites.client.check import try_offer
 from fedgen.sites.client.consent import describe_offer
@@ -140,7 +140,7 @@ class Run:
         return self.method.broadcast({**self.method.initial_state(0), **state}, round)
 
     def request(self, round: int, **state: torch.Tensor) -> bytes:
-        return training_request(Training(round, self.broadcast(round, **state)))
+        return training_request(ExchangeInputs(round, self.broadcast(round, **state)))
 
     def row(self, round: int, **state: torch.Tensor) -> torch.Tensor:
         message = given(self.ask(self.request(round, **state))).message

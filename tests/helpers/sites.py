@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedgen.basics.wire import bundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.settings.experiment import Experiment
@@ -139,4 +139,4 @@ class Asking:
         method = self.federation.method
         cast = method.broadcast(method.initial_state(0), round)
         cast = replace(cast, start=cast.start + start, **changes)
-        return self.site.answer(training_request(Training(round, cast)), {**self.own, **(own or {})})
+        return self.site.answer(training_request(ExchangeInputs(round, cast)), {**self.own, **(own or {})})

@@ -254,7 +254,7 @@ def test_the_clock_counts_generated_samples(parameters: dict[str, Any], tiny: Ti
     )
     federation, state = Federation(experiment), stored(run_in(experiment).folder).state
     block = federation.block(torch.arange(12), state["model"], {}, 0)
-    trained_on = federation.method.prepared(federation.method.broadcast(state, 0), block).counts
+    trained_on = federation.method.prepare_samples(federation.method.broadcast(state, 0), block).counts
     assert (trained_on > block.counts).any()
     assert federation.devices.training_s.tolist() == trained_on.tolist()
 

@@ -11,7 +11,7 @@ from compiled import needs_kernels
 
 from fedgen import Experiment
 from fedgen.clients import cohort
-from fedgen.clients.cohort import Members, TrainedBlock, Training, train_block
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, TrainedBlock, train_block
 from fedgen.federation import Federation
 
 Tiny = Callable[..., Experiment]
@@ -26,7 +26,9 @@ def adding(tiny: Tiny, engine: str, **tables: Any) -> Federation:
 
 def trained(federation: Federation, summed: bool = True) -> TrainedBlock:
     start = federation.method.initial_state(0)
-    return train_block(federation, Training(0, federation.method.broadcast(start, 0), summed), Members(CLIENTS, {}))
+    return train_block(
+        federation, ExchangeInputs(0, federation.method.broadcast(start, 0), summed), BlockClients(CLIENTS, {})
+    )
 
 
 def written(federation: Federation, monkeypatch: pytest.MonkeyPatch) -> TrainedBlock:

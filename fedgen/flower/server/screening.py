@@ -14,7 +14,7 @@ from flwr.app import Array, Message
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, as_sent, decide
-from fedgen.clients.cohort import apply_attack, decode_arrivals, honest_among, view_of
+from fedgen.clients.cohort import apply_attack, attack_context_of, decode_arrivals, honest_among
 from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.flower import private
@@ -213,7 +213,7 @@ class Screening:
 
     def _check_groups(self, groups: list[list[Match]]) -> None:
         """Raise SettingError if the rule cannot be applied to each model, or if "auto" has misjudged the cohort."""
-        experiment, asked = self.federation.experiment, self.federation.asked.aggregation
+        experiment, asked = self.federation.experiment, self.federation.unresolved.aggregation
         rule, f, fewest = asked.rule.name, experiment.aggregation.f, len(groups[-1])
         if any(group[0].model is None for group in groups):
             raise SettingError(
@@ -279,7 +279,7 @@ class Screening:
     ) -> tuple[Tensor, Tensor, dict[int, str]]:
         """Return rows and weights as they arrive, and why messages cannot be decoded; their rows are NaN."""
         federation, state = self.federation, self.session.run_state
-        view = view_of(
+        view = attack_context_of(
             federation, replace(context, f=federation.quorum(len(rows)).f), weights, memory=state.attack_memory
         )
         self._has_attacked = True

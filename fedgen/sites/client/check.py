@@ -13,7 +13,7 @@ import torch
 from fedgen import registry
 from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import lines
-from fedgen.clients.cohort import Members, Training, answer
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -108,9 +108,9 @@ def try_offer(site: Site, offer: Offer) -> Trial:
     client_split = ClientSplit.of_client(client, samples.training, samples.test, counts, None)
     federation = Federation(experiment, Loaded.of(samples.dataset), client_split)
     method = federation.method
-    training = Training(0, method.broadcast(method.initial_state(0), 0))
+    training = ExchangeInputs(0, method.broadcast(method.initial_state(0), 0))
     began = perf_counter()
-    sent = answer(federation, training, Members(torch.tensor([client]), {}))
+    sent = compute_updates(federation, training, BlockClients(torch.tensor([client]), {}))
     if sent.failed:
         raise SettingError(f"training failed here: {sent.failed[client]}")
     gate = site.gate_for(federation, client)

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import DTYPES
-from fedgen.clients.cohort import BlockReport, Sent, Training
+from fedgen.clients.cohort import BlockReport, ExchangeInputs, SentUpdates
 from fedgen.clients.evaluate import Measuring
 from fedgen.contracts import Aggregation, Broadcast, Inbox, PrivacyCost
 from fedgen.errors import FedgenError
@@ -112,7 +112,7 @@ class Gate:
         round = require_int(head["round"], "round")
         return round if round in self.judged else self.round(head)
 
-    def training(self, head: Mapping[str, Any], tensors: Tensors) -> Training:
+    def training(self, head: Mapping[str, Any], tensors: Tensors) -> ExchangeInputs:
         """Rebuild a training request from the experiment, taking only tensors from the server. Raises Refused."""
         round = self.round(head)
         sent = {name.removeprefix(TENSORS): value for name, value in tensors.items() if name.startswith(TENSORS)}
@@ -125,12 +125,12 @@ class Gate:
         if isinstance(method, Marginals) and (problem := method.problem_with({**self.first, **sent}, round)):
             raise Refused(f"round {round}: {problem}")
         cast = method.broadcast({**self.first, **sent, **model}, round)
-        expected = heading(Training(round, cast))
+        expected = heading(ExchangeInputs(round, cast))
         if wrong := sorted(key for key in expected.keys() | head.keys() if expected.get(key) != head.get(key)):
             raise Refused(f"round {round}: the server sent a {wrong[0]!r} that does not match the accepted experiment")
         if sent.keys() != cast.tensors.keys() or start.shape != cast.start.shape:
             raise Refused(f"round {round}: the server sent tensors that do not match the accepted experiment")
-        return Training(round, replace(cast, start=start, tensors=sent))
+        return ExchangeInputs(round, replace(cast, start=start, tensors=sent))
 
     def measuring(self, head: Mapping[str, Any], tensors: Tensors) -> Measuring:
         """Validate an evaluation request. In gossip it has no tensors, because each peer evaluates its own model."""
@@ -214,13 +214,13 @@ class Gate:
         added = () if release.linear else release.spent(replace(context, steps=noisy_steps))
         return (*by_method, *added) if added else EXACT
 
-    def spent_on(self, training: Training, steps: int | None = None) -> tuple[PrivacyCost, ...]:
+    def spent_on(self, training: ExchangeInputs, steps: int | None = None) -> tuple[PrivacyCost, ...]:
         return self.spent(training.round, self._by_method(training.broadcast, self.noise_of), steps)
 
     @property
     def noise_of(self) -> int:
         """The number of sites whose noise is certain to be in what the server sees."""
-        return (self.knows_peers and self.federation.facts.fewest_summed) or 1
+        return (self.knows_peers and self.federation.facts.min_clients_per_sum) or 1
 
     def _by_method(self, broadcast: Broadcast, participants: int) -> tuple[PrivacyCost, ...]:
         inbox = Inbox(torch.full((participants,), self.client), torch.ones(participants).double(), None, _never)
@@ -230,7 +230,7 @@ class Gate:
         """Return the planned cost of a round's answer. The method plans with the noise of the smallest sum."""
         method = self.federation.method
         planned = method.planned(round)
-        summed = self.federation.facts.fewest_summed
+        summed = self.federation.facts.min_clients_per_sum
         if planned and self.noise_of < summed:
             broadcast = method.broadcast(self.first, -method.setup_rounds)
             alone, together = (self._by_method(broadcast, count)[0].multiplier for count in (1, summed))
@@ -251,7 +251,7 @@ class Gate:
         """Whether exact losses stay at the site, as they must under a privacy guarantee."""
         return self.guarded or self.federation.facts.private
 
-    def beside(self, update: Sent | BlockReport) -> dict[str, Any]:
+    def beside(self, update: SentUpdates | BlockReport) -> dict[str, Any]:
         """Return the metadata that is sent with an update."""
         metrics = {} if self.keeps_metrics else update.metrics
         numbers = {name: [DTYPES[value.dtype], float(value[0])] for name, value in metrics.items()}

@@ -12,7 +12,7 @@ import torch
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import Malformed, bundle, encode
-from fedgen.clients.cohort import Members, Training, answer
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
 from fedgen.clients.evaluate import Measuring, measure_clients
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -129,18 +129,18 @@ class Joined:
         """Load the client state that was stored under a token."""
         return {name: value for name, value in self.states.take(self.manifest.run, token).items() if name != START}
 
-    def _members(self, state: Tensors) -> Members:
-        return Members(torch.tensor([self.gate.client]), state)
+    def _members(self, state: Tensors) -> BlockClients:
+        return BlockClients(torch.tensor([self.gate.client]), state)
 
     # Server-based training.
 
-    def _train_round(self, entry: SentAnswer, training: Training, state: Tensors, oldest: int) -> SiteOutput:
+    def _train_round(self, entry: SentAnswer, training: ExchangeInputs, state: Tensors, oldest: int) -> SiteOutput:
         federation, gate = self.federation, self.gate
         broadcast = training.broadcast
         round = entry.round
         phase = broadcast.phase
         self.log.note("asked", f"Round {round}: {phase}.", round=round, phase=phase, request=entry.request)
-        update = answer(federation, training, self._members(state))
+        update = compute_updates(federation, training, self._members(state))
         if update.failed:
             raise FedgenError(update.failed[gate.client])
         row, weight = update.rows[0], update.weights[0]

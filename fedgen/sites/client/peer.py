@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from torch import Tensor
 
 from fedgen.basics.wire import Malformed, bundle, decode, encode
-from fedgen.clients.cohort import BlockReport, Members, Training
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, merge_peers
 from fedgen.clients.peers import Messages, observe, train_peers
 from fedgen.federation import Federation
@@ -92,8 +92,8 @@ class Peer:
     def trained(self, own: PeerState, round: int) -> TrainedPeer:
         """Train for one round. Raises RuntimeError if training fails."""
         broadcast = self.federation.method.broadcast(self.together(own.state), round)
-        members = Members(torch.tensor([self.client]), own.client_state)
-        result = train_peers(self.federation, Training(round, broadcast), members)
+        members = BlockClients(torch.tensor([self.client]), own.client_state)
+        result = train_peers(self.federation, ExchangeInputs(round, broadcast), members)
         if result.report.failed:
             raise RuntimeError(result.report.failed[self.client])
         return TrainedPeer(result.models.value.own[0], float(result.report.weights[0]), result.report)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import DTYPES, Malformed, bundle, unbundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.evaluate import Measuring
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.version import PROTOCOL, __version__
@@ -53,13 +53,13 @@ class Answer:
     message: bytes = b""
 
 
-def training_request(training: Training) -> bytes:
+def training_request(training: ExchangeInputs) -> bytes:
     cast = training.broadcast
     others = {f"{TENSORS}{name}": value for name, value in cast.tensors.items()}
     return bundle(heading(training), {"start": cast.start, **others})
 
 
-def heading(training: Training) -> dict[str, Json]:
+def heading(training: ExchangeInputs) -> dict[str, Json]:
     """Return all fields of a training request but its tensors. A site derives the same from the experiment."""
     cast = training.broadcast
     layout = cast.reply_layout

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import Malformed, bundle
-from fedgen.clients.cohort import Sent, Training, admit_block
+from fedgen.clients.cohort import ExchangeInputs, SentUpdates, admit_block
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import LARGEST, on_grid, too_large
@@ -33,7 +33,7 @@ COMMON = "common"
 """The key under which the site adds the SHA-256 of a request's common part to its details."""
 
 
-def update_input(gate: Gate, training: Training, sent: Sent) -> tuple[Tensor, dict[str, Json]]:
+def update_input(gate: Gate, training: ExchangeInputs, sent: SentUpdates) -> tuple[Tensor, dict[str, Json]]:
     """Return the input int64[d], the weighted update and training metrics, and the metadata that is sent in clear.
 
     Raises FedgenError if the update would be rejected. The server cannot check that, so the site does.

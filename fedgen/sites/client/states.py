@@ -21,7 +21,7 @@ from torch import Tensor
 from fedgen.basics.json_types import Json
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import bundle, unbundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.files.atomic import atomic_path
@@ -347,7 +347,7 @@ class SiteReplica:
     def begin(cls, federation: Federation) -> SiteReplica:
         return cls(federation, federation.method.initial_state(0))
 
-    def step(self, round: int, received: int, entries: str) -> Training:
+    def step(self, round: int, received: int, entries: str) -> ExchangeInputs:
         """Apply `entries`, the base64 log from byte `received` on, and return the server's broadcast of this round.
 
         Raises Behind if an earlier part is missing, and FedgenError if the log leads to other weights than it records.
@@ -364,7 +364,7 @@ class SiteReplica:
             self.state = state
         self.received += len(more)
         self.log.update(more)
-        return Training(round, self.federation.method.broadcast(self.state, round))
+        return ExchangeInputs(round, self.federation.method.broadcast(self.state, round))
 
 
 LOG_FILE = "log.jsonl"

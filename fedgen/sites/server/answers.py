@@ -115,7 +115,7 @@ class Transport(Protocol):
 
 @dataclass(frozen=True)
 class Direct:
-    """A request to the single site in clients[1]. The fields are those of `Members` and `Request`."""
+    """A request to the single site in clients[1]. The fields are those of `BlockClients` and `Request`."""
 
     clients: Tensor
     client_state: Tensors

@@ -75,7 +75,7 @@ class CrossSilo(Deployment):
             "the participants' own files are in the place of data.dataset, data.partition and data.feature_skew, and "
             "samples for validation are those that the file of --sites names",
         ]
-        if federation.evaluated_state:
+        if federation.evaluator_client_state:
             sentences.append("the trained parameters stay with the participants, so the server evaluates none of them")
         return [*sentences, *self._remarks]
 

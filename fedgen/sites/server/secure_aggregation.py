@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import Malformed, unbundle
-from fedgen.clients.cohort import BlockReport, Members, TrainedBlock, Training
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock
 from fedgen.clients.evaluate import Measuring
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import off_grid
@@ -34,7 +34,7 @@ from fedgen.sites.client.request import (
 from fedgen.sites.client.secure_aggregation import MASKED, sum_parameters
 from fedgen.sites.server.answers import RowDetails, by_reason, reason_of
 
-Ask = Callable[[bytes, Sequence[Members], Sequence[Mapping[str, Json]], int], Sequence[Answer | str]]
+Ask = Callable[[bytes, Sequence[BlockClients], Sequence[Mapping[str, Json]], int], Sequence[Answer | str]]
 """Sends (request, sites, details of each, number of answers to wait for), and returns each answer or its absence."""
 
 
@@ -146,14 +146,14 @@ class SecureAggregation:
     ) -> None:
         self._manifest, self._experiment, self._note = manifest, experiment, note
         self._ask_each, self._present = ask, present
-        self._items: dict[int, Members] = {}
+        self._items: dict[int, BlockClients] = {}
 
-    def aggregate(self, items: Sequence[Members], training: Training) -> Iterator[TrainedBlock]:
+    def aggregate(self, items: Sequence[BlockClients], training: ExchangeInputs) -> Iterator[TrainedBlock]:
         """Yield one result per site. The first site in the sum carries the total of all."""
         begun, total = self._run_protocol(items, training.round, training_request(training))
         yield from _blocks(items, begun, total, training.broadcast.reply_layout.size)
 
-    def evaluate(self, items: Sequence[Members], measuring: Measuring) -> dict[int, dict[str, float]]:
+    def evaluate(self, items: Sequence[BlockClients], measuring: Measuring) -> dict[int, dict[str, float]]:
         """Return the mean of each metric for each site in the sum. Metrics that a site lacks are omitted."""
         last = self._experiment.federation.rounds  # also of a run that stops early
         begun, total = self._run_protocol(items, last, evaluation_request(Measuring(last, measuring.state)))
@@ -164,7 +164,7 @@ class SecureAggregation:
         means = {name: value / len(begun.left) for name, value, lacks in values if not lacks}
         return dict.fromkeys(begun.left, means)
 
-    def _run_protocol(self, items: Sequence[Members], round: int, common: bytes) -> tuple[Sum, Tensor | None]:
+    def _run_protocol(self, items: Sequence[BlockClients], round: int, common: bytes) -> tuple[Sum, Tensor | None]:
         """Run all rounds for a request. Return the state, and the sum int64[d] unless it stays masked."""
         self._items = {int(item.clients[0]): item for item in items}
         members = sorted(self._items)
@@ -232,7 +232,7 @@ class SecureAggregation:
         return self._ask(sum_request(step, begun.round), each, terms.fewest)
 
 
-def _blocks(items: Sequence[Members], begun: Sum, total: Tensor | None, size: int) -> Iterator[TrainedBlock]:
+def _blocks(items: Sequence[BlockClients], begun: Sum, total: Tensor | None, size: int) -> Iterator[TrainedBlock]:
     """Yield one result per site. The total has an update of `size` elements, followed by the metrics."""
     metrics: Tensors = {}
     if total is not None:

@@ -13,7 +13,7 @@ import torch
 from fedgen.basics.json_types import Json
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.wire import Malformed, bundle, decode
-from fedgen.clients.cohort import Members, Sent, TrainedBlock, Training, admit_block, train_block
+from fedgen.clients.cohort import BlockClients, ExchangeInputs, SentUpdates, TrainedBlock, admit_block, train_block
 from fedgen.clients.evaluate import Measuring, measure_clients
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
@@ -85,9 +85,9 @@ class SitePool:
     def map(
         self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
-        members = cast("Sequence[Members]", items)
+        members = cast("Sequence[BlockClients]", items)
         if task is train_block:
-            return cast("Iterator[Result | BlockFailure]", self._train_sites(members, cast(Training, shared)))
+            return cast("Iterator[Result | BlockFailure]", self._train_sites(members, cast(ExchangeInputs, shared)))
         if task is ask_directly:
             return cast("Iterator[Result | BlockFailure]", self._direct(cast("Sequence[Direct]", items)))
         if task is measure_clients:
@@ -110,7 +110,7 @@ class SitePool:
         answers = self._exchange({name: Request(common[name], facts[name]) for name in facts})
         return (answers[self._name(item)] for item in items)
 
-    def _train_sites(self, items: Sequence[Members], training: Training) -> Iterator[TrainedBlock]:
+    def _train_sites(self, items: Sequence[BlockClients], training: ExchangeInputs) -> Iterator[TrainedBlock]:
         """Yield the result of each site in the order of the clients."""
         if self._federation.experiment.privacy.sums == "secure":
             yield from self._sums.aggregate(items, training)
@@ -125,7 +125,7 @@ class SitePool:
             )
 
     def _ask_each(
-        self, common: bytes, items: Sequence[Members], more: Sequence[Mapping[str, Json]], enough: int
+        self, common: bytes, items: Sequence[BlockClients], more: Sequence[Mapping[str, Json]], enough: int
     ) -> list[Answer | str]:
         """Send a request with the additional details `more` for each site. See `_exchange` for `enough`."""
         requests = {
@@ -144,7 +144,7 @@ class SitePool:
         """Whether sites apply the updates to their own copy of the model."""
         return self._federation.declared.traits.replicated and not self._federation.method.setup_rounds
 
-    def _answers_with_log(self, items: Sequence[Members | Direct], common: bytes) -> dict[str, Answer | str]:
+    def _answers_with_log(self, items: Sequence[BlockClients | Direct], common: bytes) -> dict[str, Answer | str]:
         """Send a request together with the part of the update log that each site lacks."""
         answers = self._answers(items, common, self._log.rest)
         size = self._log.size()
@@ -163,29 +163,29 @@ class SitePool:
             self._log.received.update(dict.fromkeys(received, size))
         return answers
 
-    def _decode_answer(self, training: Training, item: Members, answer: Answer | str) -> Sent:
+    def _decode_answer(self, training: ExchangeInputs, item: BlockClients, answer: Answer | str) -> SentUpdates:
         """Decode an answer into what a simulated client returns. A site that sent nothing counts as failed."""
         reply_layout = training.broadcast.reply_layout
         (client,) = item.clients.tolist()
         nobody = torch.empty(0, dtype=torch.int64)
         nothing = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype)
         if reason := reason_of(answer):
-            return Sent(nobody, nothing, nobody.double(), {}, {client: reason}, {}, {})
+            return SentUpdates(nobody, nothing, nobody.double(), {}, {client: reason}, {}, {})
         assert isinstance(answer, Answer)
         try:
             details = RowDetails.of(answer.reply)
             row, weight = decode(answer.message, reply_layout, training.round, client)
         except Malformed as error:
             zeros = torch.zeros(1, reply_layout.size, dtype=reply_layout.dtype)
-            return Sent(item.clients, zeros, torch.ones(1, dtype=torch.float64), {0: str(error)}, {}, {}, {})
+            return SentUpdates(item.clients, zeros, torch.ones(1, dtype=torch.float64), {0: str(error)}, {}, {}, {})
         weights = torch.tensor([weight], dtype=torch.float64)
         metrics = {name: value for name, value in details.metrics.items() if name not in self._measured_here}
-        return Sent(item.clients, row[None], weights, {}, {}, details.state, metrics, details.noisy_steps)
+        return SentUpdates(item.clients, row[None], weights, {}, {}, details.state, metrics, details.noisy_steps)
 
-    def _evaluate_sites(self, items: Sequence[Members], measuring: Measuring) -> Iterator[Tensors]:
+    def _evaluate_sites(self, items: Sequence[BlockClients], measuring: Measuring) -> Iterator[Tensors]:
         """Yield {metric: float64[n]} per block: NaN for silent sites, and the overall mean with secure aggregation."""
         alone = [
-            Members(client[None], {name: value[place : place + 1] for name, value in item.client_state.items()})
+            BlockClients(client[None], {name: value[place : place + 1] for name, value in item.client_state.items()})
             for item in items
             for place, client in enumerate(item.clients)
         ]
@@ -202,11 +202,14 @@ class SitePool:
                 for name in sorted(names)
             }
 
-    def _name(self, item: Members | Direct) -> str:
+    def _name(self, item: BlockClients | Direct) -> str:
         return self._manifest.offer.names[int(item.clients[0])]
 
     def _answers(
-        self, items: Sequence[Members | Direct], common: bytes, more: Callable[[str], dict[str, Json]] = lambda name: {}
+        self,
+        items: Sequence[BlockClients | Direct],
+        common: bytes,
+        more: Callable[[str], dict[str, Json]] = lambda name: {},
     ) -> dict[str, Answer | str]:
         """Send a request, and return {name: answer or reason}. `more` gives additional details for each site."""
         return self._exchange(
@@ -280,7 +283,7 @@ class SitePool:
         self._slow = (self._slow - answers.keys()) | silent
         return answers
 
-    def _details(self, item: Members | Direct) -> dict[str, Any]:
+    def _details(self, item: BlockClients | Direct) -> dict[str, Any]:
         client = int(item.clients[0])
         facts: dict[str, Any] = {"client": client, "charter": self._manifest.digest, "oldest": self._oldest()}
         token = int(item.client_state[TOKEN][0]) if TOKEN in item.client_state else 0

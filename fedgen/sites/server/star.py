@@ -30,7 +30,9 @@ class SiteStar(StarLoop):
     ) -> Metrics:
         """Evaluate the state. Secure aggregation asks the sites only after the last round, and reveals only means."""
         federation = session.federation
-        metrics = evaluate_server(session, state) | ({} if federation.evaluated_state else assess(session, state, kept))
+        metrics = evaluate_server(session, state) | (
+            {} if federation.evaluator_client_state else assess(session, state, kept)
+        )
         if federation.experiment.privacy.sums != "secure":
             return metrics | evaluate_clients(session, state, kept, may_be_undefined=True)
         last = session.is_last(session.run_state.round, metrics | reported)

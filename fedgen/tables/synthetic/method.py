@@ -252,7 +252,7 @@ class Marginals(Method):
         """Add these clients' noise to their sums rows[n, c], by `parts` or else as a new run does in that phase."""
         words = words_of(self.facts, "marginals", round, clients, rows.shape[1])
         parts = parts or self.counting.deviations(phase, rows.shape[1])
-        sharers = self.facts.clients if self.noise == "each" else self.facts.sharers
+        sharers = self.facts.clients if self.noise == "each" else self.facts.noise_shares
         sent: Array = np.rint(rows) + np.hstack(
             [skellam(words[:, part], deviation**2 / sharers) for part, deviation in parts]
         )
@@ -265,7 +265,7 @@ class Marginals(Method):
         if not self.private:
             return ()
         counting, sketch = self.unpack_state(broadcast.tensors)
-        return self._spent(counting.sums(broadcast.phase, sketch), len(inbox.clients) / self.facts.sharers)
+        return self._spent(counting.sums(broadcast.phase, sketch), len(inbox.clients) / self.facts.noise_shares)
 
     def _spent(self, sums: Sequence[SumRelease], participation: float) -> tuple[PrivacyCost, ...]:
         """Return the privacy cost, given the fraction of participants whose noise is in the sum."""

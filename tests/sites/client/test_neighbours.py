@@ -28,7 +28,7 @@ from malicious import SCHEMA, Patient, charged, hospital, offer_of, once, patien
 from sites import NAMES, write
 
 from fedgen.basics.wire import bundle, encode, unbundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.evaluate import Measuring
 from fedgen.contracts import Broadcast, Method
 from fedgen.privacy import dp_sgd, local, noise
@@ -239,7 +239,7 @@ class Server:
         elif gate.gossips:
             return self.gossip(ask, round, token)
         else:
-            request = training_request(Training(round, broadcast_of(method, ask, round)))
+            request = training_request(ExchangeInputs(round, broadcast_of(method, ask, round)))
         answer = self.aggregate(ask, round, request, token) if gate.secure else self.send(request, token=token)
         self.token = answer.reply.get("token", self.token)
         return answer

@@ -21,7 +21,7 @@ from paths import ROOT
 
 from fedgen import Experiment
 from fedgen.basics.wire import Malformed, bundle, unbundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.evaluate import Measuring
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
@@ -235,7 +235,7 @@ def test_it_sends_no_more_than_the_experiment_asks_for(site: Callable[..., Site]
 
     def told(round: int) -> Any:
         return there.answer(
-            training_request(Training(round, method.broadcast(method.initial_state(0), round))), own
+            training_request(ExchangeInputs(round, method.broadcast(method.initial_state(0), round))), own
         ).reply
 
     assert "metrics" in told(0)
@@ -259,7 +259,7 @@ def test_what_all_runs_take_of_a_sample_is_limited(site: Callable[..., Site]) ->
         joined = there._joined_run(agreed.digest, 0)
         assert joined is not None
         method = joined.federation.method
-        training = Training(0, method.broadcast(method.initial_state(0), 0))
+        training = ExchangeInputs(0, method.broadcast(method.initial_state(0), 0))
         assert "token" in there.answer(training_request(training), {"client": 0, "charter": agreed.digest}).reply
         assert (
             "joined" in there.answer(bundle({"kind": "charter", "charter": agreed.record()}, {}), {"client": 0}).reply
@@ -351,7 +351,7 @@ def test_a_promised_epsilon_keeps_losses_here(site: Callable[..., Site]) -> None
     method = joined.federation.method
     state = method.initial_state(0)
     own = {"client": 0, "charter": agreed}
-    told = there.answer(training_request(Training(0, method.broadcast(state, 0))), own).reply
+    told = there.answer(training_request(ExchangeInputs(0, method.broadcast(state, 0))), own).reply
     assert told["metrics"] == {}
     assert (
         "would break the privacy guarantee"

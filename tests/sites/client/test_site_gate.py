@@ -25,7 +25,7 @@ from sites import Asking, offer_to
 from fedgen import Experiment
 from fedgen import run as play
 from fedgen.basics.wire import bundle
-from fedgen.clients.cohort import Training
+from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.evaluate import Measuring
 from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
@@ -179,7 +179,7 @@ def test_a_broadcast_is_that_of_the_experiment(changes: Any, reason: str, site: 
     server = Asking(site(), offer_to(NAMES, training={"steps": 1}))
     method = server.federation.method
     cast = replace(method.broadcast(method.initial_state(0), 0), **changes)
-    assert reason in refused(server.site.answer(training_request(Training(0, cast)), server.own))
+    assert reason in refused(server.site.answer(training_request(ExchangeInputs(0, cast)), server.own))
 
 
 def test_noise_hides_what_is_finite(site: Callable[..., Site]) -> None:
