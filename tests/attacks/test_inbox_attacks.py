@@ -133,7 +133,6 @@ def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_in: Ca
     assert (result.sha256 == honest.sha256) == (attack == "none")
 
 
-@pytest.mark.short(backend="ray", clock="rounds")
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("backend", "clock"),

@@ -203,12 +203,15 @@ def build_rule(federation: Federation) -> Callable[[str], Rule]:
     return cache(lambda name: build("rule", "rule_wrapper", name, federation))
 
 
-def is_quick(name: str) -> bool:
-    """`make test` checks each rule alone, and each wrapper around the median."""
-    return " " not in name or name.endswith(" median")
+def marks_of(name: str) -> list[pytest.MarkDecorator]:
+    """`make test` has every rule alone and every wrapper around the median; `make extratest` adds three inner rules."""
+    *wrapper, inner = name.split()
+    if not wrapper or inner == "median":
+        return []
+    return [pytest.mark.extra if inner in ("mean", "flag", "multi_krum") else pytest.mark.slow]
 
 
-@pytest.fixture(params=[name if is_quick(name) else pytest.param(name, marks=pytest.mark.extra) for name in RULES])
+@pytest.fixture(params=[pytest.param(name, marks=marks_of(name)) for name in RULES])
 def rule(request: pytest.FixtureRequest, build_rule: Callable[[str], Rule]) -> Rule:
     return build_rule(request.param)
 

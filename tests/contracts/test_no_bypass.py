@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 import torch
+from cases import quick
 from paths import ROOT
 from safetensors.torch import load_file
 
@@ -111,7 +112,7 @@ def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):
 
 
 @pytest.mark.extra_cases
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", quick(METHODS, "sgd", "fedsyn", "ggeur", "spsa"))
 def test_each_field_of_each_method_in_gossip(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     if "gossip" not in Federation(tiny(**tables_of(method))).method.modes:

@@ -371,6 +371,8 @@ def llama_7b(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
         yield {"name": "llama-7b", "length": 512}
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_lora_of_rank_16_on_7_billion_parameters_fits_24_gb(folder: Path, llama_7b: dict[str, Any]) -> None:
     training = {"device": "cuda", "checkpoint_activations": True}
     chosen = writer(folder, training=training, trained={**LORA, "rank": 16}, frozen_dtype="bfloat16", **llama_7b)

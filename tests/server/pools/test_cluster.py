@@ -48,16 +48,22 @@ report = false
 """
 
 MODULE = """
+import sys, time
 import torch
 from beside import WIDTH
 
 class Net(torch.nn.Sequential):
     def __init__(self):
         super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, 10))
+
+    def forward(self, x):
+        if sys.argv[0].endswith("default_worker.py"):
+            time.sleep(0.03)  # leaves the CPU to the nodes that the test waits for
+        return super().forward(x)
 """
 
 
-class Played:
+class ClusterRun:
     """A run on a cluster, of an experiment with modules of its own."""
 
     def __init__(
@@ -82,7 +88,7 @@ class Played:
 
     def wait_for_workers(self, number: int) -> None:
         """Until so many run, and no others are expected."""
-        wait_for(lambda: (told := self.events("workers")) and told[-1]["reason"].startswith(f"all {number} "), 600)
+        wait_for(lambda: (events := self.events("workers")) and events[-1]["reason"].startswith(f"all {number} "), 600)
 
     def is_stopped(self) -> tuple[dict[str, Any], str]:
         """`ended`, of a run that ends after the current round."""
@@ -103,15 +109,15 @@ class Played:
 
 
 @pytest.fixture
-def serial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Played, int], str]:
-    """serial(played, rounds) -> the hash of the same experiment in one process."""
+def serial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[ClusterRun, int], str]:
+    """serial(running, rounds) -> the hash of the same experiment in one process."""
 
-    def play(played: Played, rounds: int) -> str:
-        monkeypatch.syspath_prepend(str(played.file.parent))
-        experiment = load_experiment(played.file, {"runtime.backend": "serial", "federation.rounds": rounds})
-        return run(experiment, tmp_path / "serial", search_path=(str(played.file.parent),)).sha256
+    def serial_hash(running: ClusterRun, rounds: int) -> str:
+        monkeypatch.syspath_prepend(str(running.file.parent))
+        experiment = load_experiment(running.file, {"runtime.backend": "serial", "federation.rounds": rounds})
+        return run(experiment, tmp_path / "serial", search_path=(str(running.file.parent),)).sha256
 
-    return play
+    return serial_hash
 
 
 HASTY = {
@@ -121,21 +127,6 @@ HASTY = {
     "RAY_health_check_failure_threshold": "5",
 }
 """Ray notices within seconds that a node does not answer; by default it takes a minute."""
-
-
-def test_a_run_on_three_nodes_goes_on_without_one(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
-    """RAY_ADDRESS as in a Ray job, one worker a CPU of the cluster, own modules."""
-    with machines(1, 2, 3, **HASTY) as cluster:
-        played = Played(cluster, tmp_path, 100_000, RAY_ADDRESS=HEAD)
-        played.wait_for_rounds(3)
-        if played.events("workers"):  # some started late
-            played.wait_for_workers(3)
-        cluster.kill(3)
-        wait_for(lambda: played.events("retried"), 600)
-        result, output = played.is_stopped()
-    assert f"RAY_ADDRESS = {HEAD}" in output
-    assert "its blocks are computed again" in played.events("retried")[0]["reason"]
-    assert result["sha256"] == serial(played, result["rounds"])
 
 
 FIT = """
@@ -155,7 +146,9 @@ def fit(model, loader, context):
 """
 
 
-def test_nodes_that_lack_a_package_or_a_file_are_avoided(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
+def test_nodes_that_lack_a_package_or_a_file_are_avoided(
+    tmp_path: Path, serial: Callable[[ClusterRun, int], str]
+) -> None:
     """The third node sees none of the user's files, which include a package without `__init__.py`."""
     home, empty = tmp_path / "own", tmp_path / "empty"
     for folder in (home / "helpers_of_nodes", empty):
@@ -166,34 +159,38 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(tmp_path: Path, serial:
     with machines(1) as cluster:
         cluster.start(2, prefix=["env", "LACKS=package"])
         cluster.start(3, prefix=with_another(home, empty))
-        played = Played(cluster, home, 100_000, "--address", HEAD, "--set", "training.fit=fit_of_nodes:fit")
-        wait_for(lambda: len(played.events("node_avoided")) == 2 or played.process.poll() is not None, 600)
-        played.wait_for_workers(1)
-        played.wait_for_rounds(2)
-        result, _ = played.is_stopped()
-    package, file = sorted((event["reason"] for event in played.events("node_avoided")), key=lambda why: ".txt" in why)
+        running = ClusterRun(cluster, home, 100_000, "--address", HEAD, "--set", "training.fit=fit_of_nodes:fit")
+        wait_for(lambda: len(running.events("node_avoided")) == 2 or running.process.poll() is not None, 600)
+        running.wait_for_workers(1)
+        running.wait_for_rounds(2)
+        result, _ = running.is_stopped()
+    package, file = sorted((event["reason"] for event in running.events("node_avoided")), key=lambda why: ".txt" in why)
     assert all(fact in package for fact in (f"node {address(2)} ", "'installed_elsewhere'"))
     assert all(fact in file for fact in (f"node {address(3)} ", "fit_of_nodes.py.txt"))
-    played.file.write_text(played.file.read_text().replace("block = 1", 'block = 1\nfit = "fit_of_nodes:fit"'))
-    assert result["sha256"] == serial(played, result["rounds"])
+    running.file.write_text(running.file.read_text().replace("block = 1", 'block = 1\nfit = "fit_of_nodes:fit"'))
+    assert result["sha256"] == serial(running, result["rounds"])
 
 
 @pytest.mark.slow
-def test_workers_come_and_go_with_nodes(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
-    """One node, joined late by two others, of which one is cut off the network and one is killed."""
+def test_workers_come_and_go_with_nodes(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
+    """One node, joined late by two others, of which one is cut off the network and one is killed.
+
+    The address is in RAY_ADDRESS, as in a Ray job.
+    """
     with machines(1, **HASTY) as cluster:
-        played = Played(cluster, tmp_path, 100_000, "--address", HEAD)
-        played.wait_for_rounds(3)
+        running = ClusterRun(cluster, tmp_path, 100_000, RAY_ADDRESS=HEAD)
+        running.wait_for_rounds(3)
         cluster.start(2)
         cluster.start(3)
-        played.wait_for_workers(3)
+        running.wait_for_workers(3)
         connect(2, False)
-        played.wait_for_workers(2)
+        running.wait_for_workers(2)
         cluster.kill(3)
-        played.wait_for_workers(1)
-        result, _ = played.is_stopped()
-    assert played.events("retried")
-    assert result["sha256"] == serial(played, result["rounds"])
+        running.wait_for_workers(1)
+        result, output = running.is_stopped()
+    assert f"RAY_ADDRESS = {HEAD}" in output
+    assert "its blocks are computed again" in running.events("retried")[0]["reason"]
+    assert result["sha256"] == serial(running, result["rounds"])
 
 
 def with_another(file: Path, other: Path) -> list[str]:
@@ -204,7 +201,7 @@ def with_another(file: Path, other: Path) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
-    tmp_path: Path, serial: Callable[[Played, int], str]
+    tmp_path: Path, serial: Callable[[ClusterRun, int], str]
 ) -> None:
     """The second node also has another version of numpy, which is reported."""
     table, other = tmp_path / "data", tmp_path / "other"
@@ -222,38 +219,38 @@ def test_a_node_with_other_data_is_avoided_unless_data_are_shipped(
     ]  # fmt: skip
     with machines(1) as cluster:
         cluster.start(2, prefix=prefix)
-        avoiding = Played(cluster, tmp_path, 20, *settings)
+        avoiding = ClusterRun(cluster, tmp_path, 20, *settings)
         without, _ = avoiding.ended()
         assert f"node {address(2)} has different data" in avoiding.events("node_avoided")[0]["reason"]
-        played = Played(cluster, tmp_path, 20, *settings, "--set", "runtime.data=ship", name="shipped")
-        result, output = played.ended()
+        running = ClusterRun(cluster, tmp_path, 20, *settings, "--set", "runtime.data=ship", name="shipped")
+        result, output = running.ended()
     assert result["state"] == "completed", output
-    assert "numpy '9.9.9'" in played.events("mixed_machines")[0]["reason"]
-    alone = run(load_experiment(played.folder / "resolved.toml", {"runtime.backend": "serial"}), tmp_path / "serial")
+    assert "numpy '9.9.9'" in running.events("mixed_machines")[0]["reason"]
+    alone = run(load_experiment(running.folder / "resolved.toml", {"runtime.backend": "serial"}), tmp_path / "serial")
     assert result["sha256"] == without["sha256"] == alone.sha256
 
 
 @pytest.mark.slow
-def test_encrypted_connections(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
+def test_encrypted_connections(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
     with machines(1, 2, **certificates(tmp_path)) as cluster:
-        played = Played(cluster, tmp_path, 20, "--address", HEAD)
-        result, output = played.ended()
+        running = ClusterRun(cluster, tmp_path, 20, "--address", HEAD)
+        result, output = running.ended()
     assert result["state"] == "completed", output
-    assert result["sha256"] == serial(played, 20)
+    assert result["sha256"] == serial(running, 20)
 
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Callable[[Played, int], str]) -> None:
+def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
     """The second run connects from a machine that is no node of the cluster."""
     with machines(**certificates(tmp_path)) as cluster:
         cluster.start(1, "--ray-client-server-port=10001")
         cluster.start(2)
-        played = Played(cluster, tmp_path, 20, "--address", HEAD)
-        result, output = played.ended()
+        running = ClusterRun(cluster, tmp_path, 20, "--address", HEAD)
+        result, output = running.ended()
         assert result["state"] == "completed", output
-        second = played_from_outside(cluster, tmp_path)
-    assert result["sha256"] == second["sha256"] == serial(played, 20)
+        second = run_from_outside(cluster, tmp_path)
+    assert result["sha256"] == second["sha256"] == serial(running, 20)
 
 
 @pytest.mark.slow
@@ -263,13 +260,13 @@ def test_the_client_of_ray_brings_the_token(tmp_path: Path) -> None:
     with machines() as cluster:
         cluster.start(1, "--ray-client-server-port=10001")
         del cluster.environment["RAY_AUTH_MODE"]
-        assert played_from_outside(cluster, tmp_path)["rounds"] == 20
+        assert run_from_outside(cluster, tmp_path)["rounds"] == 20
 
 
-def played_from_outside(cluster: Machines, folder: Path) -> dict[str, Any]:
+def run_from_outside(cluster: Machines, folder: Path) -> dict[str, Any]:
     """The result of a run that a machine outside the cluster has started."""
     for name in ("client", "second client", "third client"):  # Ray's server may fail to start one for a client
-        client = Played(cluster, folder, 20, "--address", f"ray://{address(1)}:10001", name=name, number=3)
+        client = ClusterRun(cluster, folder, 20, "--address", f"ray://{address(1)}:10001", name=name, number=3)
         result, output = client.ended()
         if result["state"] == "completed":
             return result
@@ -313,31 +310,31 @@ METRICS = 44217
 @pytest.mark.exhaustive
 def test_every_port_of_a_cluster_asks_for_the_token(tmp_path: Path) -> None:
     with machines(1, 2) as cluster:
-        played = Played(cluster, tmp_path, 100_000, "--address", HEAD)
-        played.wait_for_rounds(3)
+        running = ClusterRun(cluster, tmp_path, 100_000, "--address", HEAD)
+        running.wait_for_rounds(3)
         for number in (1, 2):
             ports = {str(port) for host, port in listening(processes(number)) if host not in ("127.0.0.1", "::1")}
             assert len(ports) >= 4, "head, node, object store and worker"
             command = [sys.executable, str(HELPERS / "sockets.py"), address(number), *ports]
             done = subprocess.run(inside(3, *command), capture_output=True, text=True, check=True)
             assert set(map(int, done.stdout.split())) <= {METRICS}
-        played.is_stopped()
+        running.is_stopped()
 
 
 @pytest.mark.slow
 def test_a_run_without_a_head_fails_and_can_be_resumed(
-    tmp_path: Path, serial: Callable[[Played, int], str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, serial: Callable[[ClusterRun, int], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with machines(1, 2, RAY_gcs_rpc_server_reconnect_timeout_s="8") as cluster:
-        played = Played(cluster, tmp_path, 100_000, "--address", HEAD)
-        played.wait_for_rounds(12)
+        running = ClusterRun(cluster, tmp_path, 100_000, "--address", HEAD)
+        running.wait_for_rounds(12)
         cluster.kill(1, "gcs/gcs_server")
-        result, output = played.ended(120)
-    assert (played.process.returncode, result["state"]) == (1, "failed")
-    assert result == json.loads((played.folder / "result.json").read_text())
+        result, output = running.ended(120)
+    assert (running.process.returncode, result["state"]) == (1, "failed")
+    assert result == json.loads((running.folder / "result.json").read_text())
     assert "the head of the cluster" in output.splitlines()[-2]
-    resolved = played.folder / "resolved.toml"  # nobody waits for 100,000 rounds
+    resolved = running.folder / "resolved.toml"  # nobody waits for 100,000 rounds
     resolved.write_text(resolved.read_text().replace("rounds = 100000", f"rounds = {result['rounds'] + 5}"))
-    expected = serial(played, result["rounds"] + 5)
-    again = resume(played.folder, overrides={"runtime.backend": "serial", "runtime.address": None})
+    expected = serial(running, result["rounds"] + 5)
+    again = resume(running.folder, overrides={"runtime.backend": "serial", "runtime.address": None})
     assert again.sha256 == expected

@@ -2,8 +2,10 @@
 
 import subprocess
 import sys
+from functools import cache
 
 import pytest
+from cases import quick
 from machines import HEAD
 from networks import NODES, inside, processes
 from paths import HELPERS
@@ -23,6 +25,8 @@ BUDGETS = {"mean": 3.5, "flag": 2.5, "median": 2.5, "auto": 2.5, "gossip": 0.2, 
 Ray's heartbeats alone exceed SPSA's 0.01 when a busy machine makes rounds slow: `test_data_path.py` holds that budget.
 """
 
+IN_CI = ("mean", "auto", "gossip")
+
 QUICK_TO_NOTICE = {
     "RAY_health_check_initial_delay_ms": "0",
     "RAY_health_check_period_ms": "500",
@@ -40,21 +44,25 @@ def nodes():
 
 
 @pytest.fixture(scope="module")
-def costs(nodes):
-    return measured(nodes, list(BUDGETS), WEIGHTS, ROUNDS)
+def costs(nodes, request):
+    return measured(nodes, IN_CI if request.config.option.short else list(BUDGETS), WEIGHTS, ROUNDS)
 
 
 @pytest.fixture(scope="module")
 def serial(tmp_path_factory):
-    return {
-        case: run(experiment_of(case, WEIGHTS, ROUNDS, backend="serial"), tmp_path_factory.mktemp(case) / "run").sha256
-        for case in BUDGETS
-    }
+    """serial(case) -> the hash in one process."""
+
+    @cache
+    def hash_of(case):
+        experiment = experiment_of(case, WEIGHTS, ROUNDS, backend="serial")
+        return run(experiment, tmp_path_factory.mktemp(case) / "run").sha256
+
+    return hash_of
 
 
-@pytest.mark.parametrize("case", BUDGETS)
+@pytest.mark.parametrize("case", quick(BUDGETS, *IN_CI))
 def test_a_round_stays_within_its_budgets(case, costs, serial):
-    assert costs[case]["sha256"] == serial[case]
+    assert costs[case]["sha256"] == serial(case)
     assert costs[case]["coordinator"] <= BUDGETS[case]
     assert costs[case]["objects"] <= (20 if case == "spsa" else 200)
     assert costs[case]["memory"] < 8
@@ -93,7 +101,7 @@ def test_a_killed_worker_and_a_lost_node_leave_the_hash(case, nodes, serial, tmp
     done = subprocess.run(
         inside(1, sys.executable, str(script), *arguments), env=nodes.environment, capture_output=True, text=True
     )
-    assert done.stdout.split()[-1:] == [serial[case]], done.stderr
+    assert done.stdout.split()[-1:] == [serial(case)], done.stderr
     events = read_lines(tmp_path / "run/events.jsonl")
     reasons = [event["reason"] for event in events if event["event"] == "retried"]
     assert "died" in reasons[0]

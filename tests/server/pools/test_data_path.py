@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from cases import quick
 from data_path_cases import (
     ALIE,
     CASES,
@@ -51,8 +52,20 @@ def serial(tmp_path_factory):
     return of
 
 
+IN_CI = (
+    *TABLE,
+    "buffer with state and a rule",
+    "compressed ALIE",
+    "flooding",
+    "fedsyn",
+    "gossip under ALIE with churn",
+    "gossip after GGEUR's exchange",
+    "virtual time with churn",
+)
+
+
 @pytest.mark.extra
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", quick(CASES, *IN_CI))
 def test_a_cluster_that_loses_nodes_has_the_result_of_one_process(case, serial, tmp_path, monkeypatch):
     clusters = simulate(monkeypatch)
     assert outcome(run(experiment(CASES[case]), tmp_path / "whole")) == serial(case)
@@ -70,7 +83,9 @@ def test_a_cluster_that_loses_nodes_has_the_result_of_one_process(case, serial, 
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("case", [*TABLE, "gossip under ALIE with churn", "virtual time with delta-sum"])
+@pytest.mark.parametrize(
+    "case", quick([*TABLE, "gossip under ALIE with churn", "virtual time with delta-sum"], "auto", "gossip", "spsa")
+)
 def test_a_run_resumes_on_another_cluster(case, serial, tmp_path, monkeypatch):
     simulate(monkeypatch)
     whole = experiment(CASES[case])
