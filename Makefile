@@ -4,6 +4,8 @@
 
 export FLWR_TELEMETRY_ENABLED := 0
 export RAY_USAGE_STATS_ENABLED := 0
+# Without cached bytecode, every pytest process would rewrite the assertions of all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
 BIN := .venv/bin
 STAMP := .venv/.fedgen-installed

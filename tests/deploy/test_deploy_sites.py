@@ -131,6 +131,7 @@ def test_a_stranger_reaches_the_fleet_api_alone_which_asks_for_a_key(proxied: tu
     assert listening([study.processes["proxy"].pid]) == {("127.0.0.1", port)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.participants
 def test_participants_play_through_the_proxy(proxied: tuple[Study, int]) -> None:

@@ -204,6 +204,8 @@ class OnGpus(Digits): pass
 """
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.cluster
 def test_a_head_without_a_gpu_drives_two_nodes_whose_gpus_are_full_at_first(tiny: Tiny, tmp_path: Path) -> None:
     """Logical GPUs of a real Ray, in a network namespace. The mock exists in workers only.

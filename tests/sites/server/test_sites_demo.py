@@ -34,6 +34,7 @@ def test_it_overwrites_nothing(tmp_path: Path) -> None:
         demo.run_demo(tmp_path, TEMPLATES / PATIENTS)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.participants
 def test_a_study_is_played(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
