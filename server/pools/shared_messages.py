@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copyreg
+import ctypes
 import errno
 import os
 import pickle
@@ -10,7 +11,7 @@ import resource
 import socket
 import struct
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from io import BytesIO
 from typing import Any, ClassVar
 
@@ -32,6 +33,21 @@ HEAD = struct.Struct("=QQ")
 """A message's header: its number of files, and the size of its record in the last file, or 0 if it is inline."""
 
 COUNT = struct.Struct("=Q")
+
+MFD_CLOEXEC = 1
+
+
+def _memory_file() -> int:
+    """Open an anonymous file in memory through the C library, as conda's builds of Python lack `os.memfd_create`."""
+    file: int = _c_library().memfd_create(b"fedgen", MFD_CLOEXEC)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return file
+
+
+@cache
+def _c_library() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
 
 
 class SharedMessage:
@@ -58,7 +74,7 @@ class SharedMessage:
     @classmethod
     def blank(cls, size: int) -> SharedMessage:
         """Create `size` zero bytes, which take no memory until they are touched."""
-        message = cls(os.memfd_create("fedgen", os.MFD_CLOEXEC), size)
+        message = cls(_memory_file(), size)
         os.ftruncate(message.file, size)
         return message
 

@@ -55,6 +55,13 @@ def test_a_record_arrives_as_it_was(size: int, dtype: torch.dtype) -> None:
     assert torch.equal(parcels[0].opened()["own"], tensor[::2]), "who writes has a copy of its own"
 
 
+def test_shared_memory_works_in_a_python_without_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    message = SharedMessage.of(torch.arange(3))
+    assert message.opened().tolist() == [0, 1, 2]
+    assert not os.get_inheritable(message.file)
+
+
 # The same bits.
 
 
