@@ -121,7 +121,7 @@ class Evaluator:
     lower_is_better: Mapping[str, bool]
     client_state: frozenset[str] = frozenset()
     generators: Callable[[Tensors, Tensors], GeneratorState | None] = lambda state, client_state: None
-    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, eval_data: ()
+    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, exam: ()
     first_only: frozenset[str] = frozenset()
 
 

@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pkgutil import get_data
-from typing import Annotated, Any, get_args
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 from pydantic.fields import FieldInfo
@@ -47,8 +48,16 @@ def types_of(part: registry.Maker) -> dict[str, str]:
     types = {}
     for name, field in registry.parameters(part).model_fields.items():
         mark, many = _mark(field)
-        types[name] = str(field.annotation) if mark is None else f"{PARTS_OF if many else PART_OF}{mark.kind}"
+        types[name] = _type_name(field.annotation) if mark is None else f"{PARTS_OF if many else PART_OF}{mark.kind}"
     return types
+
+
+def _type_name(annotation: object) -> str:
+    """Spell a type alike in all versions of Python, which print unions differently."""
+    if (origin := get_origin(annotation)) is None:
+        return annotation.__name__ if isinstance(annotation, type) else repr(annotation)
+    name = "Union" if origin in (Union, UnionType) else origin.__name__
+    return f"{name}[{', '.join(map(_type_name, get_args(annotation)))}]"
 
 
 PART_OF = "part: "

@@ -68,8 +68,8 @@ def test_clients_with_classes_of_their_own_have_equal_sizes(alpha: float, client
     shards = ClientDirichlet(alpha=alpha).split(labels, clients, draws(seed))
     assert {len(shard) for shard in shards} <= {300 // clients, -(-300 // clients)}
     if alpha == 1e6 and clients < 10:
-        for shard in shards:
-            assert np.abs(np.bincount(labels[shard], minlength=5) / len(shard) - np.bincount(labels) / 300).max() < 0.3
+        shares = np.array([np.bincount(labels[shard], minlength=5) / len(shard) for shard in shards])
+        assert np.abs(shares - np.bincount(labels) / 300).mean() < 0.1
 
 
 def test_clients_are_more_alike_with_more_concentration() -> None:

@@ -106,7 +106,7 @@ def passed(
 
 
 @pytest.mark.extra_cases
-@pytest.mark.parametrize(("make", "shape"), EACH_CASE, ids=[f"{make()}-{shape}" for make, shape in EACH_CASE])
+@pytest.mark.parametrize(("make", "shape"), EACH_CASE, ids=range(len(EACH_CASE)))
 @given(b=st.integers(1, 4), seed=st.integers(0, 99))
 def test_layer_is_torchs(make: Callable[[], nn.Module], shape: tuple[int, ...], b: int, seed: int) -> None:
     torch.manual_seed(seed)

@@ -34,7 +34,7 @@ Array = np.ndarray[Any, Any]
 def calibration_error(y: Array, p: Array) -> float:
     """From scikit-learn's curve, which leaves empty bins out."""
     confidence, right = p.max(1), p.argmax(1) == y
-    accuracy, said = calibration_curve(right, confidence, n_bins=15)
+    accuracy, said = calibration_curve(right, confidence, n_bins=15, strategy="uniform")
     samples, _ = np.histogram(confidence, np.linspace(0, 1, 16))
     return float(samples[samples > 0] @ np.abs(accuracy - said) / len(y))
 
@@ -74,7 +74,7 @@ def test_sets_in_which_a_metric_is_not_defined() -> None:
     assert np.isnan(finish_metric(auc, auc(one, torch.tensor([1, 1]))))
     same = torch.full((3, 1), 2.0)
     for outputs in (same, same + 1):
-        expected = metrics.r2_score(same, outputs)
+        expected = metrics.r2_score(same.numpy(), outputs.numpy())
         assert finish_metric(r_squared, r_squared(outputs, same).double()) == expected
     assert np.isnan(finish_metric(r_squared, r_squared(same[:1], same[:1]).double())), "of one sample"
 

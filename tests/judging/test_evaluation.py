@@ -120,6 +120,7 @@ def test_neighbours_vote_as_in_scikit_learn(seed: int, n: int, t: int, classes: 
     assert ours.tolist() == theirs.predict(test.float().numpy()).tolist()
 
 
+@pytest.mark.filterwarnings("ignore:'C' was deprecated:FutureWarning")  # scikit-learn 1.10
 @settings(max_examples=15)
 @given(seeds, st.integers(3, 40), st.integers(1, 5), st.integers(3, 5), st.sampled_from([1e-2, 1e-1]))
 def test_the_regression_solves_the_problem_of_scikit_learn(

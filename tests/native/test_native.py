@@ -177,7 +177,7 @@ def test_a_client_that_diverges_is_no_number_and_harms_no_other() -> None:
     ("change", "why"),
     [
         ({"index": np.full((2, 6, 4), 9)}, "a sample that its client does not hold"),
-        ({"held": np.full((2, 9), 18)}, "a sample that its client does not hold"),
+        ({"client_samples": np.full((2, 9), 18)}, "a sample that its client does not hold"),
         ({"sizes": np.full((2, 6), 5)}, "a sample that its client does not hold"),
         ({"y": np.full(18, CLASSES)}, "none of the classes"),
         ({"y": np.full(17, 0)}, r"takes whole arrays <f4\[17, 300\], not <f4\[18, 300\]"),
