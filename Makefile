@@ -108,11 +108,12 @@ NEWEST := 3.14
 define TEST_WITH
 	$(BIN)/uv venv -q --clear --seed --python '$(1)' .venv/$@
 	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev]'
-	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST)
+	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3)
 endef
 
+# Ray 2.52 does not wait for the processes that it ends.
 oldesttest: setup ## run the quick tests with Python 3.11 and the lowest versions that pyproject.toml allows
-	$(call TEST_WITH,3.11,lowest-direct)
+	$(call TEST_WITH,3.11,lowest-direct,-W ignore:subprocess:ResourceWarning)
 
 newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)

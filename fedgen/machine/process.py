@@ -11,6 +11,7 @@ from functools import lru_cache
 from threading import Lock
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from threadpoolctl import ThreadpoolController
 
@@ -27,6 +28,8 @@ def prepare_process(threads: int, device: str = "cpu", precision: str = "float32
     """Apply the [training] settings that affect the bits of results, identically in every process of a run."""
     torch.set_num_threads(threads)
     _thread_pools(len(sys.modules)).limit(limits=threads)  # numpy's BLAS
+    for dtype in (np.float32, np.float64):
+        np.finfo(dtype)  # NumPy 2.2 measures these once, and warns if it does so while denormals are flushed
     torch.set_flush_denormal(True)
     Kernels.of(device, precision).set()
     keep_heap()

@@ -44,7 +44,7 @@ def test_the_kernel_compiles_for_a100_and_h100(
     constants = {"DIRECTIONS": count, "BITS": bits, "TILE": TILE}
     signature = {"weights": "*fp32", "size": size, "plan": "*i32", "limit": "fp32"}
     source = triton.compiler.ASTSource(add_directions, signature | dict.fromkeys(constants, "constexpr"), constants)
-    kernel = triton.compile(source, target=GPUTarget("cuda", architecture, 32))
+    kernel = triton.compile(source, target=GPUTarget("cuda", architecture, 32), options={"enable_fp_fusion": True})
     assert kernel.asm["cubin"].startswith(b"\x7fELF")
     assert f".target sm_{architecture}" in kernel.asm["ptx"]
     assert ".ftz" not in kernel.asm["ptx"]  # sums round as IEEE 754 says

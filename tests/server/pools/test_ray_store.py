@@ -18,8 +18,9 @@ def test_the_store_fits_into_shared_memory(
     """Asked of Ray: by default it takes 30 % of the free memory, and a folder on a disk where that does not fit."""
     import ray
     from ray._private.services import determine_plasma_store_config
-    from ray._private.utils import resolve_object_store_memory
 
+    if (resolve_object_store_memory := getattr(ray._private.utils, "resolve_object_store_memory", None)) is None:
+        pytest.skip("this version of Ray has no function that returns its default size")
     monkeypatch.setattr("ray._private.utils.get_shared_memory_bytes", lambda: shared * GIB)
     monkeypatch.setattr("ray._common.utils.get_system_memory", lambda: memory * GIB)
     settings = store_settings(ray)
