@@ -15,8 +15,6 @@ from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.store.checkpoint import load_newest
 
-pytestmark = pytest.mark.usefixtures("brief_features")
-
 QUICK = {("ditto", "serial"), ("gossip, corrected", "serial")}
 """The cases that `make test` runs."""
 
