@@ -112,7 +112,7 @@ def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):
 
 
 @pytest.mark.extra_cases
-@pytest.mark.parametrize("method", quick(METHODS, "sgd", "fedsyn", "ggeur", "spsa"))
+@pytest.mark.parametrize("method", quick(METHODS, "sgd", "fedsyn", "ggeur"))
 def test_each_field_of_each_method_in_gossip(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     if "gossip" not in Federation(tiny(**tables_of(method))).method.modes:
