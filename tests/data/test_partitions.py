@@ -69,7 +69,9 @@ def test_clients_with_classes_of_their_own_have_equal_sizes(alpha: float, client
     assert {len(shard) for shard in shards} <= {300 // clients, -(-300 // clients)}
     if alpha == 1e6 and clients < 10:
         shares = np.array([np.bincount(labels[shard], minlength=5) / len(shard) for shard in shards])
-        assert np.abs(shares - np.bincount(labels) / 300).mean() < 0.1
+        errors = np.abs(shares - np.bincount(labels) / 300)
+        assert errors.mean() < 0.1
+        assert (errors.max(1) >= 0.3).sum() <= 1, "sampling may leave one client far off"
 
 
 def test_clients_are_more_alike_with_more_concentration() -> None:

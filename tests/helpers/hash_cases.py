@@ -276,6 +276,7 @@ GENERATORS = {
     "fedsyn, local BatchNorm": case(gan("dcgan:Dcgan", "fedsyn", sync="generator"), in_ci=""),
     "fedsyn in gossip, BatchNorm": case(gan("dcgan:Dcgan", "fedsyn"), RING, in_ci=""),
     "servergen, BatchNorm": case(gan("dcgan:Dcgan", "servergen", keep=0.5)),
+    "fedsyn, local Gaussian start": case(gan(GAUSSIAN, "fedsyn", sync="discriminator"), federation={"rounds": 2}),
     "fedsyn, LoRA": case(gan(GAUSSIAN, "fedsyn"), model={"trained": "lora"}, federation={"rounds": 2}),
     "fedsyn, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), federation={"rounds": 2}, in_ci=""),
     "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}),

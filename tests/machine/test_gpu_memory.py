@@ -239,4 +239,4 @@ def test_workers_begin_anew_with_more_memory_each(
     )
     result = run(experiment, tmp_path / "run", search_path=(str(tmp_path), str(Path(pretended.__file__).parent)))
     assert result.state == "completed"
-    assert re.findall(r"2 workers|2 clients", " ".join(notes(result, "memory")))[:2] == ["2 workers", "2 clients"]
+    assert [re.search(r"\d+ \w+", reason)[0] for reason in notes(result, "memory")] == ["2 workers", "2 clients"]
