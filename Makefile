@@ -97,7 +97,7 @@ extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
 
 flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites with the newest supported flwr
 	$(FLOWER)/bin/python -m pytest -k 'not example' tests/flower tests/methods/test_flower_clients.py tests/sites/superlink/test_envelope.py
-	$(FLOWER)/bin/python -m pytest -m extra tests/sites/superlink/test_superlink.py
+	$(FLOWER)/bin/python -m pytest -m 'not participants' tests/sites/superlink/test_superlink.py
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \

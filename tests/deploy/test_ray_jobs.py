@@ -32,6 +32,8 @@ tracking = { report = false }
 """
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_job_runs_an_experiment_and_a_sweep_on_the_workers(tmp_path: Path) -> None:
     """The head has one CPU, which the two concurrent runs of the sweep use in turns."""
     (tmp_path / "project").mkdir()

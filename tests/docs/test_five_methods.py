@@ -37,13 +37,36 @@ def run_script(folder, *words):
     return [line.split()[0] for line in done.stdout.splitlines()[-4:-1]]
 
 
+def write_images(folder, classes, mode="RGB", size=(8, 8), count=120):
+    """Write noisy images whose brightness gives their class."""
+    random = np.random.default_rng(len(mode))
+    for label, name in enumerate(classes):
+        (folder / name).mkdir(parents=True)
+        for number in range(count):
+            pixels = random.integers(0, 100, (*size, 3), np.uint8) + np.uint8(60 * label)
+            Image.fromarray(pixels).convert(mode).save(folder / name / f"{number}.png")
+    return folder
+
+
+CLASSES = "<b>cat", "dog $x$", "Käfer"
+
+
+@pytest.fixture(scope="module")
+def own_images(tmp_path_factory):
+    """A serial run of the script on a colour and a grey folder: its directory, its arguments and its hashes."""
+    home = tmp_path_factory.mktemp("own")
+    day, night = write_images(home / "day", CLASSES), write_images(home / "night", CLASSES, "L", (9, 12))
+    words = "--images", str(day), "--shifted", str(night)
+    return home, words, run_script(home, *words, "--set", "runtime.backend=serial")
+
+
 @pytest.mark.slow
-def test_a_ray_cluster_gives_the_same_hashes_and_a_page(tmp_path):
-    alone = run_script(tmp_path / "alone", "--set", "runtime.backend=serial")
+def test_a_ray_cluster_gives_the_same_hashes_and_a_page(own_images, tmp_path):
+    _, words, alone = own_images
     # At Ray's default priority, its workers get almost no CPU time beside other tests.
     with ray_head(RAY_AUTH_MODE="disabled", RAY_worker_niceness="0") as address:
-        assert run_script(tmp_path / "cluster", "--address", address) == alone
-    out = tmp_path / "cluster/runs/five-methods"
+        assert run_script(tmp_path, *words, "--address", address) == alone
+    out = tmp_path / "runs/five-methods"
     folders = [file.parent for file in out.glob("*/result.json")]
     assert {fedgen.Result.open(folder).sha256 for folder in folders if "baseline" not in folder.name} == set(alone)
     assert all(address in (folder / "resolved.toml").read_text() for folder in folders)
@@ -119,23 +142,10 @@ def test_another_file_adapts_on_the_data_of_stage_3_and_its_bytes_are_counted(ex
     assert dataset.params == {"domain": "slanted", "images": 1600}
 
 
-def write_images(folder, classes, mode="RGB", size=(8, 8), count=120):
-    """Write noisy images whose brightness gives their class."""
-    random = np.random.default_rng(len(mode))
-    for label, name in enumerate(classes):
-        (folder / name).mkdir(parents=True)
-        for number in range(count):
-            pixels = random.integers(0, 100, (*size, 3), np.uint8) + np.uint8(60 * label)
-            Image.fromarray(pixels).convert(mode).save(folder / name / f"{number}.png")
-    return folder
-
-
 @pytest.mark.slow
-def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights_and_warnings(example, tmp_path):
-    classes = "<b>cat", "dog $x$", "Käfer"
-    folders = write_images(tmp_path / "day", classes), write_images(tmp_path / "night", classes, "L", (9, 12))
-    run_script(tmp_path, "--images", "day", "--shifted", "night", "--set", "runtime.backend=serial")
-    out = tmp_path / "runs/five-methods"
+def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights_and_warnings(example, own_images):
+    home, *_ = own_images
+    out = home / "runs/five-methods"
     results = {
         file.parent.name.rsplit("-", 2)[0]: fedgen.Result.open(file.parent) for file in out.glob("*/result.json")
     }
@@ -147,16 +157,18 @@ def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights
         "after adaptation": results["adaptation"].metrics["accuracy"],
     }
     assert all(f"<td>{name}</td><td>{100 * value:.1f} %" in page for name, value in rows.items())
-    assert all(f"<td>{escape(name)}</td>" in page for name in classes)
-    assert page.count("data:image/png") == 2 * len(classes)
+    assert all(f"<td>{escape(name)}</td>" in page for name in CLASSES)
+    assert page.count("data:image/png") == 2 * len(CLASSES)
     honest = np.mean([record.aggregation["honest"] for record in results["classifier"].records])
     assert f"mean weight of {honest:.2f}" in page
     assert all(each.message[1:] in unescape(page) for each in results.values())
 
-    stages = example("stages").Stages(out, example("domains").own_domains(*folders), SHORT)
+    stages = example("stages").Stages(out, example("domains").own_domains(home / "day", home / "night"), SHORT)
     assert stages.adaptation(results["classifier"], {}).folder == results["adaptation"].folder
-    Image.new("L", (12, 9)).save(folders[1] / "Käfer" / "0.png")
+    original = (image := home / "night/Käfer/0.png").read_bytes()
+    Image.new("L", (12, 9)).save(image)
     assert stages.adaptation(results["classifier"], {}).folder != results["adaptation"].folder
+    image.write_bytes(original)
 
 
 @pytest.mark.extra

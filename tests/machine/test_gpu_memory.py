@@ -221,6 +221,7 @@ Vmap.train = limited
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_workers_begin_anew_with_more_memory_each(
     user_module: Callable[[str, str], Path],
     tiny: Tiny,

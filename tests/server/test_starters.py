@@ -41,7 +41,7 @@ def test_a_file_is_written_with_its_keys_explained(purpose: str, tmp_path: Path)
     assert load_experiment(path).experiment.name == purpose
 
 
-SLOW = ("gossip", "spsa", "fedsyn", "text", "chat")
+SLOW = ("gossip", "spsa", "fedsyn", "text", "chat", "pictures")
 PRETRAINED = ("text", "chat", "pictures")
 
 

@@ -77,7 +77,9 @@ def plain_step(tracer: Tracer, federation: Federation) -> Counts:
 MODELS = {"resnet-18": {"name": "resnet", "depth": 18}, "transformer": {"name": Transformer}}
 
 
-@pytest.mark.extra
+@pytest.mark.slow
+@pytest.mark.short(model="transformer")
+@pytest.mark.short(model="resnet-18", optimizer={"momentum": 0.9})
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("optimizer", [{}, {"momentum": 0.9}, {"name": "adam"}], ids=["sgd", "momentum", "adam"])
 def test_a_step_has_the_syncs_and_launches_of_a_plain_loop(model: str, optimizer: dict[str, Any], tiny: Tiny) -> None:

@@ -146,6 +146,8 @@ def fit(model, loader, context):
 """
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nodes_that_lack_a_package_or_a_file_are_avoided(
     tmp_path: Path, serial: Callable[[ClusterRun, int], str]
 ) -> None:

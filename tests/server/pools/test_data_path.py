@@ -55,12 +55,9 @@ def serial(tmp_path_factory):
 IN_CI = (
     *TABLE,
     "buffer with state and a rule",
-    "compressed ALIE",
-    "flooding",
     "fedsyn",
     "gossip under ALIE with churn",
     "gossip after GGEUR's exchange",
-    "virtual time with churn",
 )
 
 

@@ -6,7 +6,6 @@ import hashlib
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -480,21 +479,6 @@ def test_machines_of_a_cluster_are_compared(foreign: None, monkeypatch: pytest.M
     monkeypatch.setattr(ray_supervisor, "introduction", lambda _: {**real, "data": "other"})
     with pytest.raises(FedgenError, match=r"no usable node.*different data.*runtime.data_dir"):
         RayPool(federation, 1, Interrupt())
-
-
-@pytest.mark.slow
-def test_command_joins_a_cluster_that_is_there(tmp_path: Path) -> None:
-    """`ray start --head` in a process of its own, then `fedgen run --address`: the same hash as alone."""
-    from heads import ray_head  # workers import this file, and do not find others of the tests
-
-    file = tmp_path / "experiment.toml"
-    file.write_text('[data]\nclients = 20\n[model]\nname = "logistic"\n[federation]\nrounds = 2\ncohort = 4\n')
-    with ray_head(RAY_AUTH_MODE="disabled") as address:
-        words = [sys.executable, "-m", "fedgen.server", "run", str(file), "--address", address]
-        environment = {**os.environ, "RAY_AUTH_MODE": "disabled"}
-        subprocess.run([*words, "--out", str(tmp_path / "joined")], env=environment, check=True, capture_output=True)
-    alone = run(experiment(2, model={"name": "logistic"}, federation={"cohort": 4}), tmp_path / "alone")
-    assert (tmp_path / "joined" / "result.json").read_text().count(alone.sha256) == 1
 
 
 @pytest.mark.extra

@@ -235,10 +235,11 @@ def test_lies_are_about_the_model_that_is_sent(run_in: Callable[..., Result]) ->
 
 
 @pytest.fixture(scope="module")
-def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str], str]:
+def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str, str], str]:
     @cache
-    def measure(attack: str, rule: str) -> str:
+    def measure(attack: str, rule: str, norm: str) -> str:
         tables = {"byzantine": {"attack": attack, "clients": 2}, "aggregation": {"rule": rule, "f": 1, "slice": 64}}
+        tables["model"] = {"norm": norm}
         result = run(gossip(**tables, federation={"rounds": 2}), tmp_path_factory.mktemp("attacked") / "run")
         assert result.state == "completed"
         assert np.isfinite(result.metrics["consensus_distance"])
@@ -252,9 +253,10 @@ def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str],
 @pytest.mark.parametrize("attack", [name for name in registry.members("attack") if name != "none"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_every_attack_changes_the_models_on_a_graph(
-    attack: str, rule: str, hash_under: Callable[[str, str], str]
+    attack: str, rule: str, hash_under: Callable[[str, str, str], str]
 ) -> None:
-    assert hash_under(attack, rule) != hash_under("none", rule)
+    norm = "batch" if attack == "statistics" else "none"
+    assert hash_under(attack, rule, norm) != hash_under("none", rule, norm)
 
 
 def test_garbage_rejects_its_sender_and_nobody_else(run_in: Callable[..., Result]) -> None:

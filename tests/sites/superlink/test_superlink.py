@@ -23,7 +23,8 @@ DEGRADED = 3
 """Exit code of a run that has played all rounds, some without everybody."""
 
 
-@pytest.mark.extra
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_three_participants_come_to_the_model_of_the_simulation(studies: list[Study], tmp_path: Path) -> None:
     asked = experiment()
     study = Study(tmp_path, asked, NAMES)
