@@ -90,6 +90,22 @@ class Transformer(nn.Module):
         return self.inner(x)[:, -1]  # type: ignore[no-any-return]
 
 
+class VisionTransformer(nn.Module):
+    """Two layers of attention, 48 numbers wide, over the 16 patches of a colour image of 32 x 32 pixels."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.patches = nn.Conv2d(3, 48, 8, stride=8)
+        self.positions = nn.Parameter(0.02 * torch.randn(16, 48))
+        layers = (nn.TransformerEncoderLayer(48, 4, 96, 0.0, batch_first=True, norm_first=True) for _ in range(2))
+        self.layers = nn.Sequential(*layers, nn.LayerNorm(48))
+        self.head = nn.Linear(48, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        tokens = self.patches(x).flatten(2).transpose(1, 2) + self.positions
+        return self.head(self.layers(tokens).mean(1))  # type: ignore[no-any-return]
+
+
 class MiniLm(TextClassifier):
     """The model "minilm" with random weights, so that nothing is downloaded. It needs the extra text."""
 

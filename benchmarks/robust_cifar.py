@@ -2,7 +2,7 @@
 
 python -m benchmarks.robust_cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: suite_iid, suite_dirichlet, backdoors, unlearning, flag, flag_causes.
+Parts: suite_iid, suite_dirichlet, inner_rules, backdoors, unlearning, flag, flag_causes.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar and are reused.
 """
 
@@ -18,7 +18,7 @@ from fedgen import Experiment, StressResult, stress
 from fedgen.server.study.stress_suite import SUITE
 
 PARTITIONS: dict[str, Any] = {"iid": "iid", "dirichlet": {"name": "dirichlet", "alpha": 0.3}}
-DEFENCES = ("mean", "voices", "flame", "robust_lr", "alignins", "signguard", "fldetector")
+DEFENCES = ("mean", "auto", "voices", "flame", "robust_lr", "alignins", "signguard", "fldetector")
 
 
 def experiment(tiny: bool, partition: str, **tables: dict[str, Any]) -> Experiment:
@@ -57,6 +57,46 @@ def stressed(tiny: bool, partition: str, **options: Any) -> StressResult:
 def suite(partition: str, seeds: list[int], tiny: bool) -> str:
     """`auto` under the whole suite, with the tuning seed, on validation data."""
     return str(stressed(tiny, partition, rules=["auto"], attacks=["drift"] if tiny else [], split="validation"))
+
+
+MODELS: dict[str, tuple[dict[str, Any], tuple[float, ...]]] = {
+    "ResNet-8": ({"name": "resnet", "depth": 8, "stem": "large"}, (0.6,)),
+    "MLP": ({"name": "mlp", "hidden": [32]}, (0.03, 0.1, 0.3)),
+    "transformer": ({"name": "benchmarks.networks:VisionTransformer"}, (0.1, 0.3, 1.0)),
+}
+"""Each model with its candidate learning rates."""
+
+WITH_FLAG = {"rule": {"name": "flag", "form": "weighted"}, "wrappers": ["history"]}
+INNER_RULES: dict[str, tuple[dict[str, Any], int]] = {
+    "`auto`": ({"rule": "auto"}, 1),
+    "`auto`, version 1": ({"rule": {"name": "auto", "version": 1}}, 1),
+    "weighted Flag in `history`": (WITH_FLAG, 1),
+    "the same, 3 times the rate": (WITH_FLAG, 3),
+}
+"""Each defence with its factor of the learning rate."""
+
+
+def validation_accuracy(tiny: bool, model: Any, lr: float, attack: Any, aggregation: dict[str, Any]) -> float:
+    training = {"optimizer": {"lr": lr}}
+    chosen = experiment(
+        tiny, "dirichlet", model=model, training=training, aggregation=aggregation, byzantine={"attack": attack}
+    )
+    return 100 * (kept_run(chosen, home(tiny) / "inner").metrics["validation_accuracy"] or 0)
+
+
+def inner_rules(seeds: list[int], tiny: bool) -> str:
+    """Validation accuracy in % with Dirichlet 0.3 and the tuning seed, at the honest clients' best learning rate."""
+    rows = []
+    for name, (model, rates) in ({"MLP": MODELS["MLP"]} if tiny else MODELS).items():
+        rejected = {"name": "garbage", "kind": "nan"}
+        honest, lr = max((validation_accuracy(tiny, model, lr, rejected, {"f": 0}), lr) for lr in rates)
+        for attack in ("label_flip", "sign_flip"):
+            defended = (
+                validation_accuracy(tiny, model, factor * lr, attack, aggregation)
+                for aggregation, factor in INNER_RULES.values()
+            )
+            rows.append((name, lr, f"`{attack}`", *(f"{value:.1f}" for value in (honest, *defended))))
+    return table(("model", "learning rate", "attack", "honest only", *INNER_RULES), rows)
 
 
 def backdoors(seeds: list[int], tiny: bool) -> str:
@@ -175,6 +215,7 @@ def of_partition(part: Any, partition: str) -> Part:
 
 PARTS: dict[str, Part] = {
     **{f"suite_{name}": of_partition(suite, name) for name in PARTITIONS},
+    "inner_rules": inner_rules,
     "backdoors": backdoors,
     "unlearning": unlearning,
     "flag": flag,

@@ -44,12 +44,15 @@ class History(RuleWrapper):
     remains is the client's own sampling noise, and a response to the model's last step that all honest clients share.
     With the deviation u_i of an update from the coordinate-wise median, each round gives five scores:
 
-    log |u_i|;  max_j cos(u_i, u_j);  log |e_i|;  max_j cos(e_i, e_j);  mean_j cos(e_i, e_j)
+    log |u_i|;  the (`group` - 1)-th largest cos(u_i, u_j);  log |e_i|;  max_j cos(e_i, e_j);  mean_j cos(e_i, e_j)
 
     They expose, in this order, persistent outliers, a shared goal, added or missing noise, copies, and reversed
     updates. A client is excluded while the moving average of a score is `threshold` median absolute deviations from
     the clients' median. The last three scores need clients that take part in consecutive rounds. An attacker that
     trains honestly on false data looks like a client with unusual data, and only the inner rule limits it.
+
+    The first two scores also measure the data. With label skew, two honest clients often hold mostly the same class.
+    Excluding them loses that class, and takes places among the f from attackers, so a shared goal needs three clients.
 
     The scores use count sketches of the updates, so the memory does not grow with the model. This is fedgen's own
     rule; FLDetector (arXiv 2207.09209) also tests the consistency of successive updates.
@@ -60,6 +63,7 @@ class History(RuleWrapper):
         float, Field(gt=0, description="anomaly at which a client is excluded, in median absolute deviations")
     ] = 5.0
     window: Annotated[int, Field(ge=1, description="number of rounds that the moving averages span")] = 30
+    group: Annotated[int, Field(ge=2, description="smallest number of clients whose shared goal is anomalous")] = 3
 
     @property
     def has_memory(self) -> bool:
@@ -124,7 +128,7 @@ class History(RuleWrapper):
             places = torch.searchsorted(clients, memory[CLIENTS]).numpy()
             scores[places], counts[places] = memory[SCORES].numpy(), memory[COUNTS].numpy()
             previous = _lookup(memory[SKETCHES].numpy(), memory[SENDERS], senders)
-        new = scores_of(sketches.double().numpy(), previous)
+        new = scores_of(sketches.double().numpy(), previous, self.group)
         places = torch.searchsorted(clients, senders.contiguous()).numpy()
         counts[places] += np.isfinite(new)
         scores[places] += np.nan_to_num(new - scores[places]) / counts[places].clip(1, self.window)
@@ -132,11 +136,11 @@ class History(RuleWrapper):
         return {CLIENTS: clients, **tables, SENDERS: senders, SKETCHES: sketches}
 
 
-def scores_of(updates: Array, previous: Array) -> Array:
+def scores_of(updates: Array, previous: Array, group: int) -> Array:
     """Return the scores float64[n, 5] of updates[n, d], given previous[n, d]. NaN marks what is unknown."""
     scores = np.full((len(updates), len(MARGINS)), np.nan)
     if len(updates) >= 3:
-        scores[:, :2] = _compare(updates - np.median(updates, axis=0))[:, :2]
+        scores[:, :2] = _compare(updates - np.median(updates, axis=0), group)[:, :2]
     known = ~np.isnan(previous[:, 0])
     if known.sum() >= 3:
         now, before = updates[known], _unit(previous[known])
@@ -144,14 +148,15 @@ def scores_of(updates: Array, previous: Array) -> Array:
     return scores
 
 
-def _compare(vectors: Array) -> Array:
-    """Return float64[n, 3]: each vector's log norm relative to the median, and its largest and mean cosine."""
+def _compare(vectors: Array, group: int = 2) -> Array:
+    """Return float64[n, 3]: each vector's relative log norm, its (group - 1)-th largest cosine, and its mean cosine."""
     norms = np.linalg.norm(vectors, axis=1)
     typical = np.median(norms)
     sizes = np.log(np.clip(norms / typical, 0.01, 100)) if typical > 0 else np.zeros_like(norms)
     cosines = _unit(vectors) @ _unit(vectors).T
     np.fill_diagonal(cosines, 0)
-    return np.stack([sizes, cosines.max(1), cosines.sum(1) / (len(vectors) - 1)], axis=1)
+    similar = np.sort(cosines.clip(0), axis=1)[:, -min(group - 1, len(vectors))]
+    return np.stack([sizes, similar, cosines.sum(1) / (len(vectors) - 1)], axis=1)
 
 
 def anomalies(scores: Array) -> Array:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Literal
 
 import numpy as np
 from pydantic import Field
@@ -17,6 +17,8 @@ from fedgen.registry import register
 NEAR = 1e-3
 """The distance from the centre, in median distances, below which a row has no direction."""
 
+Far = Annotated[float, Field(gt=1, description="distance beyond which an update is ignored, in median distances")]
+
 
 @register("rule", "voices")
 @dataclass(frozen=True, kw_only=True)
@@ -24,14 +26,15 @@ class Voices(GramRule):
     """Weighted geometric median that down-weights updates which deviate in the same direction (collusion).
 
     Honest deviations from the centre are nearly orthogonal; attackers must agree on a direction to move it.
-    z = the geometric median, r = median_i |g_i - z|, s = r max(0, 1 - 5/2 f / n), y = z;  twice: e_i = g_i - y,
-    v_i = 1 / sum_j max(0, cos(e_i, e_j))^2, but 0 where |e_i| > `far` * median_j |e_j|,
+    z = the geometric median, r = median_i |g_i - z|, s = `radius` r max(0, 1 - 5/2 f / n), y = z;  twice:
+    e_i = g_i - y, v_i = 1 / sum_j max(0, cos(e_i, e_j))^2, but 0 where |e_i| > `far` * median_j |e_j|,
     y = argmin_y sum_i v_i sqrt(|g_i - y|^2 + s^2)
     aggregate = z + (y - z) min(1, r / |y - z|).  Weights are ignored;  n >= 2 f + 1
 
     The second time, y is nearer to the honest rows, and attackers deviate more alike.  Within s, rows pull as on a
-    mean, so that little is lost without an attack.  No attack can move the aggregate farther from z than half of the
-    rows are; so it has a bound, as z has one.  With m the mean of the honest rows H, and q = f / n:
+    mean, so that little is lost without an attack.  Beyond s, their pull no longer grows: that limits attackers, but
+    also honest clients with unusual data.  No attack can move the aggregate farther from z than half of the rows are;
+    so it has a bound, as z has one.  With m the mean of the honest rows H, and q = f / n:
     |aggregate - m| <= 4 (1 - q) / (1 - 2 q) * mean_H |g_i - m| + max_H |g_i - m|
 
     >>> honest = [[1.0, 0.0, 0.0], [0.0, 1.0, 0.0], [0.0, 0.0, 1.0], [-1.0, -1.0, -1.0], [0.2, -0.3, 0.1]]
@@ -40,15 +43,16 @@ class Voices(GramRule):
     [5, 6]
     """
 
-    far: Annotated[
-        float, Field(gt=1, description="distance beyond which an update is ignored, in median distances")
-    ] = 8.0
+    far: Far = 8.0
+    radius: Annotated[
+        float, Field(ge=0, allow_inf_nan=False, description="factor of the distance within which updates are averaged")
+    ] = 1.0
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         distances = squared_distances(gram)
         median = centre = weiszfeld(distances)
         reach = np.median(np.sqrt(np.diagonal(centred_by(distances, median)).clip(0)))
-        radius = max(1 - 2.5 * context.f / len(gram), 0) * reach
+        radius = self.radius * max(1 - 2.5 * context.f / len(gram), 0) * reach
         for _ in range(2):
             voices = self._voices(centred_by(distances, centre))
             centre = weiszfeld(distances, weights=voices, start=centre, radius=radius)
@@ -72,8 +76,16 @@ class Voices(GramRule):
 
 @register("rule", "auto")
 @dataclass(frozen=True, kw_only=True)
-class Recipe(Voices):
+class Recipe(GramRule):
     """The default defence against an unknown attack: `voices`; a run adds `history`, worker momentum and f.
 
     fedgen/federation/resolve.py puts `voices` in its place, with the settings that it needs.
     """
+
+    far: Far = 8.0
+    version: Annotated[
+        Literal[1, 2], Field(description="1: the earlier form, which may exclude honest clients with similar data")
+    ] = 2
+
+    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
+        return Voices(far=self.far).weigh(gram, weights, context)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import torch
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
 from fedgen.contracts import Method, PrivacyCost, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
@@ -60,11 +61,17 @@ def apply_defence(experiment: Experiment) -> Experiment:
     if section.rule.name != "auto":
         return experiment
     added = ["worker_momentum"] if gains_by_momentum(experiment) else []
+    rule = {"name": "voices", "far": section.rule.params["far"]}
+    history: list[Table] = [{"name": "history"}] if gains_by_history(experiment) else []
+    if history and section.rule.params["version"] == 1:
+        history[0]["group"] = 2
+    elif history:
+        rule["radius"] = 2.0  # which spares clients with unusual data; without `history`, `voices` must be stricter
     return experiment.replace(
         training={"wrappers": [*experiment.training.wrappers, *added]},
         aggregation={
-            "rule": {"name": "voices", **section.rule.params},
-            "wrappers": [*section.wrappers, *(["history"] if gains_by_history(experiment) else [])],
+            "rule": rule,
+            "wrappers": [*section.wrappers, *history],
             "f": section.f or (0 if experiment.merges_models else (experiment.cohort_size - 1) // 4),
         },
     )

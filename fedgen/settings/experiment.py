@@ -137,6 +137,9 @@ LATER: Mapping[str, tuple[object, ...]] = {
 }
 """Keys that older runs were stored without, and the values with which they leave the identity unchanged."""
 
+LATER_OF_RULES = {("auto", "version", 1), ("history", "group", 2), ("voices", "radius", 1.0)}
+"""The same as (name, parameter, value) for rules and their wrappers, among which a key may have several meanings."""
+
 
 def cohort_size(data: DataSection, federation: FederationSection, buffered: bool = True) -> int:
     """Return the number of updates per round. A fraction is rounded half up, to at least one; gossip uses all."""
@@ -351,6 +354,10 @@ class Experiment(SettingsInUse, Section):
         decisive["privacy"].pop("epsilon_budget")
         if self.split_seed == self.experiment.seed:
             decisive["data"]["split_seed"] = None
+        for part in (decisive["aggregation"]["rule"], *decisive["aggregation"]["wrappers"]):
+            for name, key, value in LATER_OF_RULES:
+                if part["name"] == name and part[key] == value:
+                    del part[key]
         for path, values in LATER.items():
             if get(decisive, path, ABSENT) in values:
                 decisive = drop(decisive, path)

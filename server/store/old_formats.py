@@ -133,6 +133,7 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
             or any(each.get("name") not in MERGES for each in get(resolved, "aggregation.wrappers", ()))
         ),
     ),
+    "aggregation.rule.radius": (1.0, lambda resolved: get(resolved, "aggregation.rule.name") == "voices"),
     "data.standardise_images": (
         "pixel",
         lambda resolved: (
@@ -153,7 +154,12 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
 
 def earlier_behaviour(resolved: Contents) -> dict[str, object]:
     """Return the settings that keep a stored run's behaviour. A key that resolved.toml lacks is newer than the run."""
-    return {key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)}
+    earlier = {
+        key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)
+    }
+    wrappers = get(resolved, "aggregation.wrappers", [])
+    as_begun = [{"group": 2, **each} if each.get("name") == "history" else each for each in wrappers]
+    return earlier if as_begun == wrappers else earlier | {"aggregation.wrappers": as_begun}
 
 
 def metrics_line(contents: Contents) -> Contents:

@@ -1,12 +1,13 @@
 """`aggregation.rule = "auto"`: what it stands for, and that a run says so."""
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 from messages import missing
 
-from fedgen import Experiment, SettingError, run
+from fedgen import Experiment, SettingError, load_experiment, resume, run
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.federation.resolve import apply_defence
@@ -43,16 +44,43 @@ def test_auto_becomes_voices_with_what_fits_the_experiment(tables: Any, wrappers
 
 def test_auto_keeps_parameters_and_the_momentum_that_is_given() -> None:
     resolved = apply_defence(experiment({"name": "auto", "far": 5.0}, training={"wrappers": [MOMENTUM]}))
-    assert resolved.aggregation.rule.params == {"far": 5.0}
+    assert resolved.aggregation.rule.params == {"far": 5.0, "radius": 2.0}
     assert resolved.training.wrappers[0].params == {"beta": 0.5}
 
 
-def test_a_run_with_auto_is_the_run_with_what_it_stands_for(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("version", "radius", "group"), [(2, 2.0, 3), (1, 1.0, 2)])
+def test_a_run_with_auto_is_the_run_with_what_it_stands_for(
+    version: int, radius: float, group: int, tmp_path: Path
+) -> None:
     written = experiment(
-        "voices", aggregation={"f": 3, "wrappers": ["history"]}, training={"wrappers": ["worker_momentum"]}
+        {"name": "voices", "radius": radius},
+        aggregation={"f": 3, "wrappers": [{"name": "history", "group": group}]},
+        training={"wrappers": ["worker_momentum"]},
     )
-    hashes = {run(each, tmp_path / str(n)).sha256 for n, each in enumerate([experiment(), written])}
-    assert len(hashes) == 1
+    auto = experiment({"name": "auto", "version": version})
+    assert apply_defence(auto).identity == written.identity
+    assert run(auto, tmp_path / "auto").sha256 == run(written, tmp_path / "written").sha256
+
+
+def test_without_history_voices_keeps_its_radius() -> None:
+    assert apply_defence(experiment(federation={"cohort": 5})).aggregation.rule.params["radius"] == 1
+
+
+def test_version_1_has_the_identities_that_stored_studies_and_runs_have() -> None:
+    earlier = experiment({"name": "auto", "version": 1})
+    assert (earlier.identity[:12], apply_defence(earlier).identity[:12]) == ("c8d98f015f2a", "571f4a3605a4")
+    assert experiment().identity != earlier.identity
+
+
+def test_a_stored_run_continues_with_its_rule(tmp_path: Path) -> None:
+    earlier = experiment({"name": "auto", "version": 1})
+    resolved = run(earlier, tmp_path / "stored").folder / "resolved.toml"
+    text, removed = re.subn(r", (radius = 1\.0|group = 2)", "", resolved.read_text())
+    assert removed == 2
+    resolved.write_text(text)
+    continued = resume(resolved.parent, rounds=5)
+    assert continued.sha256 == run(earlier.replace(federation={"rounds": 5}), tmp_path / "whole").sha256
+    assert load_experiment(resolved).aggregation.wrappers[0].params["group"] == 2
 
 
 def test_one_line_before_the_run_says_what_auto_is() -> None:

@@ -28,10 +28,10 @@ def rounds(attack, size=600, count=12):
         yield rows
 
 
-def last_result(rule, updates):
+def last_result(rule, updates, f=F):
     memory = {}
     for rows in updates:
-        result = rule(rows, f=F, memory=memory)
+        result = rule(rows, f=f, memory=memory)
         memory = result.memory
     return result
 
@@ -58,6 +58,23 @@ def test_without_anomalies_it_is_the_inner_rule():
     torch.testing.assert_close(
         last_result(History(inner=Voices()), updates).aggregate, Voices()(updates[-1], f=F).aggregate
     )
+
+
+def sharing_a_goal(clients):
+    """Yield updates of which the first few have almost the same constant part, as clients with the same class do."""
+    generator = torch.Generator().manual_seed(2)
+    own = 5 * torch.randn(N, 600, generator=generator)
+    own[:clients] = own[0] + 2 * torch.randn(clients, 600, generator=generator)
+    for _ in range(12):
+        yield own + 0.3 * torch.randn(600, generator=generator) + torch.randn(N, 600, generator=generator)
+
+
+@pytest.mark.parametrize(
+    ("clients", "settings", "excluded"), [(2, {}, []), (3, {}, [0, 1, 2]), (2, {"group": 2}, [0, 1])]
+)
+def test_a_shared_goal_is_anomalous_from_three_clients(clients, settings, excluded):
+    result = last_result(History(inner=Mean(), **settings), sharing_a_goal(clients), f=3)
+    assert (result.coefficients == 0).nonzero().flatten().tolist() == excluded
 
 
 def test_a_wrapper_around_it_keeps_its_memory():
@@ -88,7 +105,8 @@ def test_the_sketches_of_a_large_model_are_a_small_part_of_its_updates():
     assert sliced.map(CountSketch.of(sliced, Context.of_rows(rows, 0))).collect().numel() <= rows.numel() // 128
 
 
-def test_scores_equal_their_formulas():
+@pytest.mark.parametrize("group", [2, 3])
+def test_scores_equal_their_formulas(group):
     updates, previous = np.random.default_rng(0).normal(size=(2, 5, 9))
     deviations = updates - np.median(updates, axis=0)
     innovations = np.array([now - now @ old / (old @ old) * old for now, old in zip(updates, previous, strict=True)])
@@ -102,14 +120,14 @@ def test_scores_equal_their_formulas():
     expected = [
         [
             size(deviations, i),
-            max(cosines(deviations, i)),
+            max(0, sorted(cosines(deviations, i))[1 - group]),
             size(innovations, i),
             max(cosines(innovations, i)),
             np.mean(cosines(innovations, i)),
         ]
         for i in range(5)
     ]
-    np.testing.assert_allclose(scores_of(updates, previous), expected, atol=1e-12)
+    np.testing.assert_allclose(scores_of(updates, previous, group), expected, atol=1e-12)
 
 
 def test_auto_excludes_sign_flips_in_a_run(tiny, run_in):

@@ -226,7 +226,7 @@ def centred_clipping(rows: Array, f: int) -> Array:
     return np.asarray(centre + ((rows - centre) * np.minimum(1, np.median(lengths) / lengths)[:, None]).mean(0))
 
 
-def voices(rows: Array, f: int) -> Array:
+def voices(rows: Array, f: int, radius: float = 1.0) -> Array:
     median = middle = geometric_median(rows, f)
     reach = np.median(np.linalg.norm(rows - median, axis=1))
     for _ in range(2):
@@ -236,7 +236,7 @@ def voices(rows: Array, f: int) -> Array:
         alike = np.square((apart @ apart.T).clip(0, 1))
         np.fill_diagonal(alike, 1)
         heard = np.where(lengths > 8 * np.median(lengths), 0, 1 / alike.sum(1))
-        middle = geometric_median(rows, f, heard, max(0, 1 - 2.5 * f / len(rows)) * reach)
+        middle = geometric_median(rows, f, heard, radius * max(0, 1 - 2.5 * f / len(rows)) * reach)
     step = middle - median
     return np.asarray(median + step * min(1, reach / max(float(np.linalg.norm(step)), 1e-300)))
 
@@ -597,10 +597,19 @@ def test_no_attack_moves_voices_beyond_their_bound(f: int, spare: int, d: int, s
     honest = generator.normal(size=(f + spare, d)) * generator.exponential(size=(f + spare, 1))
     shared, noise = generator.normal(size=d), generator.normal(size=(f, d)) * generator.integers(0, 3)
     rows = np.concatenate([honest, 10.0**power * (shared + noise)])
-    moved = np.linalg.norm(registry.build("rule", "voices", {})(rows, f=f).aggregate.numpy() - honest.mean(0))
+    rule = registry.build("rule", "voices", {"radius": 1.0 + seed % 3})
+    moved = np.linalg.norm(rule(rows, f=f).aggregate.numpy() - honest.mean(0))
     distances = np.linalg.norm(honest - honest.mean(0), axis=1)
     share = f / len(rows)
     assert moved <= (4 * (1 - share) / (1 - 2 * share) * distances.mean() + distances.max()) * (1 + 1e-6) + 1e-9
+
+
+def test_a_larger_radius_gives_voices_more_of_an_unusual_client() -> None:
+    rows = np.random.default_rng(0).normal(size=(15, 200))
+    rows[0] *= 2
+    usual, wide = (registry.build("rule", "voices", {"radius": radius})(rows, f=3) for radius in (1.0, 2.0))
+    assert usual.coefficients[0] < wide.coefficients[0] < 1 / 15
+    np.testing.assert_allclose(wide.aggregate, voices(rows, 3, radius=2.0), atol=1e-5)
 
 
 @pytest.mark.parametrize(("hidden", "f", "of_median"), [(0.0, 3, 0.75), (0.4, 3, 0.75), (0.0, 6, 0.3), (0.2, 6, 0.5)])
