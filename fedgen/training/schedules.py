@@ -83,12 +83,14 @@ class Cosine:
 
 
 def standstill(schedule: Schedule, rounds: int) -> int | None:
-    """Return the round from which the learning rate stays 0, or None if the last round trains.
+    """Return the round from which the learning rate stays 0, or None if the run trains to its end.
 
     >>> standstill(Cosine(rounds=4), 10), standstill(Cosine(planned_rounds=10), 10)
     (4, None)
+    >>> standstill(Cosine(planned_rounds=100_000), 100_000) is None
+    True
     """
     first = rounds
     while first and schedule.factor(first - 1) < 1e-7:  # of steps that are lost in the rounding of float32 weights
         first -= 1
-    return first if first < rounds else None
+    return first if rounds - first > rounds // 1000 else None  # every cosine ends with such steps
