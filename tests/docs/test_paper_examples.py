@@ -49,6 +49,7 @@ MODELS = {
     "fedavg-mnist": ((28, 28), 199_210),
     "niid-bench": ((32, 32, 3), 62_006),
     "cifar-resnet": ((32, 32, 3), 78_042),
+    "cifar-resnet-attacked": ((32, 32, 3), 78_042),
     "flag": ((8, 8, 3), 11_173_962),
     "variance-correction": ((28, 28), 431_080),
 }
@@ -64,6 +65,12 @@ def test_every_paper_has_a_test():
 def test_the_model_has_the_size_of_the_papers(name, tmp_path):
     shape, size = MODELS[name]
     assert checked(name, tmp_path, {"data.dataset": images(tmp_path, shape)}).learner.model.parameters.size == size
+
+
+def test_the_attacked_resnet_has_the_data_of_its_weights_with_every_seed():
+    trained = fedgen.load_experiment(PAPERS / "cifar-resnet.toml")
+    attacked = fedgen.load_experiment(PAPERS / "cifar-resnet-attacked.toml", {"experiment.seed": 2})
+    assert attacked.data == trained.replace(data={"split_seed": trained.experiment.seed}).data
 
 
 @pytest.mark.transformers
