@@ -157,9 +157,21 @@ def earlier_behaviour(resolved: Contents) -> dict[str, object]:
     earlier = {
         key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)
     }
-    wrappers = get(resolved, "aggregation.wrappers", [])
-    as_begun = [{"group": 2, **each} if each.get("name") == "history" else each for each in wrappers]
-    return earlier if as_begun == wrappers else earlier | {"aggregation.wrappers": as_begun}
+    return earlier | _earlier_history(get(resolved, "aggregation.wrappers", []))
+
+
+def study_base(settings: Contents) -> Table:
+    """Migrate the common settings of a study, by dotted key: `auto` and `history` keep their earlier form."""
+    version = {"aggregation.rule.version": 1} if settings.get("aggregation.rule.name") == "auto" else {}
+    return {**version, **settings, **_earlier_history(settings.get("aggregation.wrappers", []))}
+
+
+def _earlier_history(wrappers: Sequence[Any]) -> dict[str, object]:
+    """Return the setting of the rule's wrappers, if it has a `history` from before the parameter `group`."""
+    as_begun = [
+        {**each, "group": each.get("group", 2)} if get(each, "name") == "history" else each for each in wrappers
+    ]
+    return {} if as_begun == list(wrappers) else {"aggregation.wrappers": as_begun}
 
 
 def metrics_line(contents: Contents) -> Contents:

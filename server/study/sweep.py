@@ -29,6 +29,7 @@ from fedgen.server.run import guard as signals
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
+from fedgen.server.store.old_formats import study_base
 from fedgen.server.store.own_sources import by_value, named_in_main
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
@@ -302,7 +303,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
         return new
     old = Index.read(folder)
     stored = decisive(runs[0].experiment.decisive)
-    before = {**{key: value for key, value in base.items() if key not in stored}, **old.base}
+    before = {**{key: value for key, value in base.items() if key not in stored}, **study_base(old.base)}
     varying = {key for index in (old, new) for point in index.runs.values() for key in point}
     varying.add("data.dataset.reading")  # whose default rises; `check_unchanged` compares the samples
     changed = [

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from messages import missing
 
-from fedgen import Experiment, SettingError, load_experiment, resume, run
+from fedgen import Experiment, SettingError, load_experiment, resume, run, sweep
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.federation.resolve import apply_defence
@@ -81,6 +81,29 @@ def test_a_stored_run_continues_with_its_rule(tmp_path: Path) -> None:
     continued = resume(resolved.parent, rounds=5)
     assert continued.sha256 == run(earlier.replace(federation={"rounds": 5}), tmp_path / "whole").sha256
     assert load_experiment(resolved).aggregation.wrappers[0].params["group"] == 2
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("key", "earlier", "current"),
+    [
+        ("version", {"rule": {"name": "auto", "version": 1}}, {"rule": "auto"}),
+        ("group", {"wrappers": [{"name": "history", "group": 2}]}, {"wrappers": ["history"]}),
+    ],
+)
+def test_a_stored_study_continues_only_with_its_rule(key: str, earlier: Any, current: Any, tmp_path: Path) -> None:
+    def runs_of(aggregation: Any) -> list[str]:
+        study = sweep(experiment("median", aggregation=aggregation), seeds=1, out=tmp_path, runs_at_once=1)
+        return [each.folder.name for each in study.runs]
+
+    stored = runs_of(earlier)
+    index = tmp_path / "study.json"
+    text, removed = re.subn(rf',\s*"[a-z.]*{key}": [12]\b', "", index.read_text())
+    assert removed == 1
+    index.write_text(text)
+    with pytest.raises(SettingError, match=r"version was 1, is 2|group 2\), is .*group 3"):
+        runs_of(current)
+    assert runs_of(earlier) == stored
 
 
 def test_one_line_before_the_run_says_what_auto_is() -> None:
