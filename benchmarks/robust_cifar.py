@@ -2,18 +2,19 @@
 
 python -m benchmarks.robust_cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: inner_rules, backdoors, unlearning, flag, flag_causes.
+Parts: suite_iid, suite_dirichlet, inner_rules, backdoors, unlearning, flag, flag_causes.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs stay in runs/cifar and are reused.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from benchmarks.cifar.setting import TUNING_SEED, home, subset
 from benchmarks.harness import Part, run_benchmark, spread, table
 from benchmarks.kept_runs import kept_run
-from fedgen import Experiment, stress
+from fedgen import Experiment, StressResult, stress
 from fedgen.server.study.stress_suite import SUITE
 
 PARTITIONS: dict[str, Any] = {"iid": "iid", "dirichlet": {"name": "dirichlet", "alpha": 0.3}}
@@ -47,6 +48,15 @@ def experiment(tiny: bool, partition: str, **tables: dict[str, Any]) -> Experime
         "tracking": {"report": False},
     }
     return Experiment(**{name: keys | tables.get(name, {}) for name, keys in base.items()})
+
+
+def stressed(tiny: bool, partition: str, **options: Any) -> StressResult:
+    return stress(experiment(tiny, partition), out=home(tiny) / partition, runs_at_once=1, **options)
+
+
+def suite(partition: str, seeds: list[int], tiny: bool) -> str:
+    """`auto` under the whole suite, with the tuning seed, on validation data."""
+    return str(stressed(tiny, partition, rules=["auto"], attacks=["drift"] if tiny else [], split="validation"))
 
 
 MODELS: dict[str, tuple[dict[str, Any], tuple[float, ...]]] = {
@@ -92,8 +102,7 @@ def inner_rules(seeds: list[int], tiny: bool) -> str:
 def backdoors(seeds: list[int], tiny: bool) -> str:
     """Defences against the plain backdoor with Dirichlet 0.3, with the tuning seed, on validation data."""
     rules = DEFENCES[:1] if tiny else DEFENCES
-    chosen, out = experiment(tiny, "dirichlet"), home(tiny) / "dirichlet"
-    return str(stress(chosen, rules=rules, attacks=["backdoor"], split="validation", out=out, runs_at_once=1))
+    return str(stressed(tiny, "dirichlet", rules=rules, attacks=["backdoor"], split="validation"))
 
 
 def of_suite(name: str) -> dict[str, Any]:
@@ -198,7 +207,14 @@ def flag_causes(seeds: list[int], tiny: bool) -> str:
     return table(("setting", "Flag", "Multi-Krum"), rows)
 
 
+def of_partition(part: Any, partition: str) -> Part:
+    chosen = partial(part, partition)
+    chosen.__doc__ = f"{part.__doc__} Partition: {partition}."
+    return chosen
+
+
 PARTS: dict[str, Part] = {
+    **{f"suite_{name}": of_partition(suite, name) for name in PARTITIONS},
     "inner_rules": inner_rules,
     "backdoors": backdoors,
     "unlearning": unlearning,

@@ -87,7 +87,7 @@ def test_tiny_preset_of_cifar_prints_its_tables() -> None:
 @pytest.mark.exhaustive
 def test_tiny_preset_of_the_defences_on_cifar_prints_its_tables() -> None:
     output = prints("robust_cifar", ("blended noise", "Flag, weighted", "MLP 512", "MLP | 0."))
-    assert "\nbackdoor " in output  # a stress test prints a plain table
+    assert "\ndrift " in output  # a stress test prints a plain table
 
 
 @pytest.mark.slow
