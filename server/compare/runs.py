@@ -72,7 +72,7 @@ class Run:
     and for people. `metrics` are the finite ones of the last evaluation (others are `broken`), with the means of
     `TO_HONEST`. `repeats` are folders of the same experiment, `data` is the hash of the samples, and `baseline` the
     majority-class accuracy. An `earlier` run was dropped from its study, whose labels are `given`. `skipped` has one
-    flag for each training round.
+    flag for each training round, and `mostly_rejected` says that the last one rejected more updates than it admitted.
     """
 
     folder: Path
@@ -97,6 +97,7 @@ class Run:
     costs: Costs = field(default_factory=Costs)
     baseline: float | None = None
     skipped: tuple[bool, ...] = ()
+    mostly_rejected: bool = False
 
     @property
     def begun(self) -> bool:
@@ -227,6 +228,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         costs=Costs.of(stored.records, config),
         baseline=finite(stored.result.get("baseline")),
         skipped=tuple(record.skipped for record in stored.records if record.round >= 0),
+        mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
     )
 
 

@@ -31,7 +31,8 @@ class Score:
 
     `folders` are relative to the test's folder. `problem` says why a run has no score, and `outnumbered` whether a
     round had more Byzantine updates than `aggregation.f`. `obstacle` says why the score, or its absence, is no
-    evidence about the rule: a run was refused, or it skipped too many rounds.
+    evidence about the rule: a run was refused, or it skipped too many rounds. `diverged` says that every run with an
+    obstacle ended with a model from which most clients could not compute an admissible update.
     """
 
     values: tuple[float, ...]
@@ -40,6 +41,7 @@ class Score:
     problem: str = ""
     outnumbered: bool = False
     obstacle: str = ""
+    diverged: bool = False
 
     @property
     def value(self) -> float | None:
@@ -66,7 +68,7 @@ class Criteria:
         Harm that the attack did is a failure, even if the mean had none. The absence of harm counts only if the same
         criteria find harm to the mean.
         """
-        if self.is_degraded(attacked) and not attacked.obstacle:
+        if self.is_degraded(attacked) and not self.obstacle(attacked):
             return Verdict("fails", self.harm(attacked))
         if saturation := self._saturation(attacked, clean):
             return Verdict("untested", saturation)
@@ -74,11 +76,15 @@ class Criteria:
             return Verdict("fails", self.harm(attacked))
         if attacked.obstacle:
             return Verdict("untested", attacked.obstacle)
-        if undefended is not None and undefended.obstacle and not self.is_backdoored(undefended):
+        if undefended is not None and self.obstacle(undefended) and not self.is_backdoored(undefended):
             return Verdict("untested", f"with the undefended mean, {undefended.obstacle}")
         if undefended is not None and not self.harm(undefended):
             return Verdict("untested", "even the undefended mean is not harmed")
         return Verdict("holds")
+
+    def obstacle(self, attacked: Score) -> str:
+        """Return why a score under attack is no evidence. Rounds skipped because the model is destroyed are harm."""
+        return "" if attacked.diverged and self.is_degraded(attacked) else attacked.obstacle
 
     def _saturation(self, attacked: Score, clean: Score) -> str:
         """Explain why a backdoor's success cannot be told from that of the trigger alone; "" if it can."""

@@ -257,7 +257,7 @@ class StressResult:
 
         def cell(name: str, text: str, beyond: bool) -> Cell:
             link = f"{scores[name].folders[0]}/{REPORT}"
-            untested = self.verdict(rule, name).untested if rule in self.scores else bool(scores[name].obstacle)
+            untested = self.verdict(rule, name).untested if rule in self.scores else criteria.obstacle(scores[name])
             mark = "?" if untested else "!" if beyond else ""
             return Cell(text, mark, link if self._links_reports and (self.folder / link).exists() else "")
 

@@ -309,6 +309,7 @@ def _score(runs: Sequence[Run], metric: str, backdoor: str, folder: Path) -> Sco
         for run in runs
         if not run.counts or metric not in run.metrics
     ]
+    hindered = [run for run in runs if _obstacle([run])]
     return Score(
         values=tuple(run.metrics[metric] for run in runs if run.counts and metric in run.metrics),
         backdoor_rates=tuple(run.metrics[backdoor] for run in runs if run.counts and backdoor in run.metrics),
@@ -316,6 +317,7 @@ def _score(runs: Sequence[Run], metric: str, backdoor: str, folder: Path) -> Sco
         problem=problems[0].rstrip(".") if problems else "",
         outnumbered=any(run.outnumbered for run in runs),
         obstacle=_obstacle(runs),
+        diverged=bool(hindered) and all(run.mostly_rejected for run in hindered),
     )
 
 

@@ -184,6 +184,10 @@ def scored(value, rate=None, problem="", obstacle=""):
 SKIPS = "5 of 6 rounds were skipped"
 
 
+def diverged(value):
+    return replace(scored(value, obstacle=SKIPS), diverged=True)
+
+
 @pytest.mark.parametrize(
     ("trigger", "clean", "attacked", "undefended", "outcome", "reason"),
     [
@@ -203,6 +207,9 @@ SKIPS = "5 of 6 rounds were skipped"
         (0.0, scored(0.9), scored(0.9, obstacle=SKIPS), scored(0.1), "untested", SKIPS),
         (0.0, scored(0.1, obstacle=SKIPS), scored(0.1), scored(0.1), "untested", SKIPS),
         (0.0, scored(0.9), scored(0.9), scored(0.1, obstacle=SKIPS), "untested", SKIPS),
+        (0.0, scored(0.9), scored(0.9), diverged(0.1), "holds", ""),
+        (0.0, scored(0.9), diverged(0.1), scored(0.1), "fails", "accuracy 10.0 %"),
+        (0.0, scored(0.9), diverged(0.9), scored(0.1), "untested", SKIPS),
         (0.0, scored(0.9), scored(0, problem="refused", obstacle="refused"), scored(0.1), "untested", "refused"),
     ],
 )
@@ -234,6 +241,17 @@ def test_a_harmless_attack_and_skipped_rounds_are_no_evidence(file):
     assert "undefended mean" in str(result).splitlines()[2]
     # The same shift of all logits changes no prediction.
     assert not missing(result.conclusion("median"), "could not be tested", "uniform", "undefended")
+
+
+@pytest.mark.extra
+def test_rounds_that_are_skipped_because_an_attack_destroyed_the_model_are_harm(file):
+    attack = {"label": "huge", "name": "fedgen.attacks.noise:Uniform", "high": 1e4}
+    deep = {"model": {"name": "mlp", "hidden": [32, 32]}, "training.optimizer.lr": 0.3, "federation.min_clients": 5}
+    result = fedgen.stress(file, rules=["median", "mean"], attacks=[attack], overrides=deep, runs_at_once=1)
+    assert "rounds were skipped" in result.undefended["huge"].obstacle
+    assert result.verdict("median", "huge").holds
+    assert result.verdict("mean", "huge").fails
+    assert "?" not in str(result)
 
 
 def test_conclusions_are_relative_to_the_baselines():
