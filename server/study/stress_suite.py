@@ -138,6 +138,7 @@ def cases_of(
 ) -> Cases:
     """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
     names, custom = split_attacks(attacks)
+    _check_triggers(experiment, custom)
     threat = Threat.of(experiment, schedule)
     defences = _defences(experiment, rules, threat, schedule)
     tables = {name: _attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
@@ -178,6 +179,18 @@ def _trigger(experiment: Experiment) -> Table:
     return (
         {key: own.params[key] for key in TRIGGER if own.params.get(key) is not None} if _is_backdoor(own.name) else {}
     )
+
+
+def _check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
+    """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
+    measured = _trigger(experiment)
+    for label, entry in custom.items():
+        differing = [key for key, value in entry.parameters.items() if key in TRIGGER and value != measured.get(key)]
+        if differing and _is_backdoor(entry.attack):
+            raise SettingError(
+                f"attacks: {label} sets {', '.join(differing)}, but all backdoors of a stress test share the trigger "
+                "of its baselines; make byzantine.attack a backdoor with that trigger, and leave it out here"
+            )
 
 
 def _is_backdoor(attack: str) -> bool:

@@ -156,6 +156,16 @@ def test_the_suite_takes_the_experiments_trigger_and_any_settings_of_a_rule(tiny
     assert settings["training.wrappers"] == ["worker_momentum"]
 
 
+@pytest.mark.parametrize("own", ["none", {"name": "backdoor", "target": 4}])
+def test_a_custom_backdoor_with_another_trigger_than_the_baselines_is_refused(own, tiny):
+    custom = {"label": "mine", "name": "fedgen.attacks.backdoor:Backdoor", "target": 2, "share": 0.25}
+    with pytest.raises(SettingError, match=r"mine sets target.*byzantine\.attack"):
+        cases_of(tiny(byzantine={"attack": own, "clients": 2}), [], [custom], False)
+    same = tiny(byzantine={"attack": {"name": "backdoor", "target": 2}, "clients": 2})
+    attack = cases_of(same, [], [custom], False).settings["", "mine"]["byzantine.attack"]
+    assert (attack["target"], attack["share"]) == (2, 0.25)
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
