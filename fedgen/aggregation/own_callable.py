@@ -74,7 +74,7 @@ class OwnCallable:
     """
 
     def __init__(self, setting: str, given: Any, optional: Collection[str], usage: str) -> None:
-        """Check the signature. If `f` is optional, a second argument of any other name receives it."""
+        """Check the signature. If `f` is optional, a second argument of another name may receive it."""
         is_class = isinstance(given, Constructor)
         self.name = f"{setting} {getattr(given.kind if is_class else given, '__name__', type(given).__name__)!r}"
         self._given = given
@@ -84,7 +84,9 @@ class OwnCallable:
             named = [name for name in list(signature.parameters)[1:] if name in optional]
             positional = [each for each in signature.parameters.values() if each.kind in POSITIONAL]
             is_open = any(each.kind is each.VAR_POSITIONAL for each in positional)
-            has_second = positional[1].name not in {*optional} - {"f"} if len(positional) > 1 else is_open
+            if positional and positional[0].name in optional:
+                raise TypeError(f"its first argument is named {positional[0].name!r}")
+            has_second = _stands_for_f(positional[1], optional) if len(positional) > 1 else is_open
             self._passes_f = "f" in optional and has_second
             self._named = [name for name in named if not (name == "f" and self._passes_f)]
             signature.bind(*[None] * (1 + self._passes_f), **dict.fromkeys(self._named))
@@ -108,9 +110,9 @@ class OwnCallable:
                 watched = vars(function) if self._has_state and hasattr(function, "__dict__") else {}
                 before = _snapshot(watched)
                 result = function(*positional, **{name: values[name] for name in self._named})
-            result = torch.as_tensor(result).detach().to(matrix.device)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
+        result = self._as_tensor(result).detach().to(matrix.device)
         after = _snapshot(watched)
         changed = [name for name in after if name in kept.get("attributes", {}) or after[name] != before.get(name)]
         kept = {"memory": values["memory"], "attributes": {name: watched[name] for name in changed}}
@@ -118,6 +120,15 @@ class OwnCallable:
             return result, write_trees([{key: each for key, each in kept.items() if each}], {}, matrix.device)
         except FedgenError as error:
             raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
+
+    def _as_tensor(self, result: Any) -> Tensor:
+        try:
+            is_list = isinstance(result, list) and any(isinstance(row, Tensor) for row in result)
+            return torch.stack(result) if is_list else torch.as_tensor(result)
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise FedgenError(
+                f"{self.name} must return a tensor or an array; it returned a {type(result).__name__} ({error})"
+            ) from error
 
     def _restore(self, attributes: Mapping[str, object], f: int) -> Any:
         """Return the function, or a new object with the attributes that its earlier calls have changed."""
@@ -127,6 +138,13 @@ class OwnCallable:
             for name, value in attributes.items():
                 object.__setattr__(function, name, value)
         return function
+
+
+def _stands_for_f(second: inspect.Parameter, optional: Collection[str]) -> bool:
+    """Whether a rule's second argument receives f: it is named so, or it has no other meaning and can be a count."""
+    if second.name in optional:
+        return second.name == "f"
+    return second.default is second.empty or second.default is None or type(second.default) is int
 
 
 def _snapshot(attributes: Mapping[str, object]) -> dict[str, object]:

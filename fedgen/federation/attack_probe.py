@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts import Attack, AttackContext, Context, Rule
+from fedgen.federation.components import Components
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
@@ -15,7 +16,19 @@ from fedgen.rows import LocalRows
 HONEST, MOST_COLUMNS = 6, 1 << 22
 
 
-def reads_honest_updates(attack: Attack, rule: Rule, layout: Layout) -> bool:
+def undeclared_omniscience(components: Components, attack: Attack) -> str:
+    """Say what to change in an attack that reads honest updates without `omniscient`; "" for any other attack."""
+    rounds = {0, max(components.experiment.federation.rounds - 1, 0)}
+    layout = components.method.layout
+    if attack.omniscient or not any(_reads_honest_updates(attack, components.rule, layout, at) for at in rounds):
+        return ""
+    return (
+        "uses honest updates, but sees only those of its own block, which weakens it; set omniscient = True in the "
+        "class"
+    )
+
+
+def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int) -> bool:
     """Return whether what an attacker sends changes with the honest rows beside it. False if the trial fails."""
     layout = layout if layout.size <= MOST_COLUMNS else Layout({"weight": (8, 8)})
     byzantine = torch.arange(HONEST + 1) == HONEST
@@ -25,7 +38,8 @@ def reads_honest_updates(attack: Attack, rule: Rule, layout: Layout) -> bool:
         rows = seed * torch.randn(HONEST + 1, layout.size) + seed
         seed_global_generators(0)
         rows[HONEST] = torch.randn(layout.size)
-        view = AttackContext(byzantine, torch.ones(HONEST + 1).double(), Context.of_rows(rows, 1, layout), rule)
+        context = Context.of_rows(rows, 1, layout, round=round)
+        view = AttackContext(byzantine, torch.ones(HONEST + 1).double(), context, rule)
         return deepcopy(attack).corrupt(LocalRows(rows), view)[0].collect()[HONEST].nan_to_num()
 
     try:

@@ -18,7 +18,7 @@ from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.engines.trial import parameters_without_gradient
 from fedgen.federation import Federation
-from fedgen.federation.attack_probe import reads_honest_updates
+from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.models.kept import IN_MEMORY
@@ -106,20 +106,11 @@ def _unused_aggregate(federation: Federation) -> str:
 
 def _undeclared_omniscience(federation: Federation) -> str:
     """Name a custom attack that reads honest updates, although it receives only those of its own block."""
-    section, attack = federation.experiment.byzantine, federation.attack
-    if (
-        not section.clients
-        or ":" not in section.attack.name
-        or attack.omniscient
-        or federation.attacks_inboxes("train")
-    ):
+    section = federation.experiment.byzantine
+    if not section.clients or ":" not in section.attack.name or federation.attacks_inboxes("train"):
         return ""
-    if not reads_honest_updates(attack, federation.rule, federation.method.layout):
-        return ""
-    return (
-        f"byzantine.attack {section.attack.name!r} uses honest updates, but sees only those of its own block, which "
-        "weakens it; set omniscient = True in the class"
-    )
+    problem = undeclared_omniscience(federation, federation.attack)
+    return problem and f"byzantine.attack {section.attack.name!r} {problem}"
 
 
 def _auto_rule_note(federation: Federation) -> str:

@@ -16,6 +16,7 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.own_code import notebook
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
@@ -30,7 +31,7 @@ from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
 from fedgen.server.study.plan import id_of
-from fedgen.server.study.stress_app import Schedule, note_about, refusal_of
+from fedgen.server.study.stress_app import Schedule, failure_of, note_about
 from fedgen.server.study.stress_suite import MEAN, QUICK_ROUNDS, VERSION, WHOLE_SUITE, Cases, cases_of, split_attacks
 from fedgen.server.study.study import NotebookStudyView, Study
 from fedgen.server.study.sweep import AtOnce, study_of, tables_from
@@ -45,6 +46,9 @@ Case = tuple[str, str]
 
 SCORES = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
 """Names of metrics that are better when higher, if they declare no direction. Others are taken to be errors."""
+
+OWN_ERROR = r"byzantine\.attack |[^:(]+:\d+: "
+"""The start of an error of an attack function, or of any exception with a location in the user's code."""
 
 
 def stress(
@@ -326,8 +330,14 @@ def _obstacle(runs: Sequence[Run]) -> str:
     for run in runs:
         if not run.counts and run.state != "failed":
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
-        if refusal := refusal_of(run):
-            return refusal
+        if reason := failure_of(run, "refused") or _error_of_attack(run):
+            return reason
         if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
             return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
     return ""
+
+
+def _error_of_attack(run: Run) -> str:
+    """Return the error that ended a run with a custom attack, if it may be a fault of that attack; otherwise ""."""
+    reason = failure_of(run, "failed") if ":" in str(get(run.config, "byzantine.attack.name")) else ""
+    return reason if re.match(OWN_ERROR, reason) else ""

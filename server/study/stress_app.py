@@ -31,10 +31,10 @@ def note_about(subject: str, runs: Sequence[Run]) -> str:
     return next((str(note["reason"]) for note in notes), "")
 
 
-def refusal_of(run: Run) -> str:
-    """Return why fedgen has refused a run after it had begun, or ""."""
+def failure_of(run: Run, kind: str) -> str:
+    """Return the reason of a failed run's last event of this kind ("refused" or "failed"), or ""."""
     events = _events(run.folder) if run.state == "failed" else []
-    return next((str(event["reason"]) for event in events if event["event"] == "refused"), "")
+    return next((str(event["reason"]) for event in reversed(events) if event["event"] == kind), "")
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from fedgen.basics.own_code import by_path
 from fedgen.data.hub import planning
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
+from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.checks import check_targets
 from fedgen.machine.process import process_kept
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
@@ -214,11 +215,13 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table], schedule: Schedu
         try:
             check_targets(attacked, federation.facts.targets)
             check_combinations(attacked)
-            registry.build("attack", attack.name, attack.params, facts=federation.facts)
+            built = registry.build("attack", attack.name, attack.params, facts=federation.facts)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {attack.name!r}").lstrip(": ")
             continue
-        if attack.name == "statistics" and schedule is not None:
+        if name not in SUITE and not experiment.merges_models and (fault := undeclared_omniscience(federation, built)):
+            reasons[name] = f"it {fault}"
+        elif attack.name == "statistics" and schedule is not None:
             reasons |= {} if schedule.has_statistics else {name: "the replies have no weights named running_..."}
         elif attack.name == "statistics" and not federation.method.layout.statistics:
             reasons[name] = "the model has no running statistics"

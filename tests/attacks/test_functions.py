@@ -20,6 +20,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
+from fedgen.server.study.stress_suite import cases_of
 
 MINE = """
 import numpy as np
@@ -63,6 +64,25 @@ class Forgetful(BaseAttack):
 
 class Declared(Forgetful):
     omniscient = True
+
+
+class Late(Forgetful):
+    def corrupt(self, updates, view):
+        return super().corrupt(updates, view) if view.context.round >= 2 else (updates, view.weights, {})
+
+
+def broken(honest):
+    return 1 / 0
+
+
+class Broken(BaseAttack):
+    def corrupt(self, updates, view):
+        return updates.map(Distort.of(view, lambda chunk, _: 1 / 0)), view.weights, {}
+
+
+def brittle(updates):
+    assert updates.norm(dim=1).max() < 1000
+    return updates.mean(0)
 
 
 class Blind(BaseAttack):
@@ -143,11 +163,17 @@ def test_an_object_gets_f_and_keeps_its_attributes_in_the_memory(user_module):
         lambda updates, f, /: updates[f],
         lambda updates, shapes, f: updates[f].view(shapes["row"]),
         lambda updates: updates[2],
+        lambda updates, radius=0.5: updates[int(4 * radius)],
+        lambda updates, radius=0.5, f=0: updates[int(2 * radius * f)],
     ],
-    ids=["any", "another name", "positional", "keyword", "without"],
+    ids=["any", "another name", "positional", "keyword", "without", "not a count", "after a default"],
 )
 def test_a_rule_receives_f_by_position_or_by_name(rule):
     assert torch.equal(fedgen.aggregate(ROWS, rule, f=2).aggregate, ROWS[2])
+
+
+def test_an_attack_may_return_a_list_with_a_vector_per_attacker():
+    assert torch.equal(FunctionAttack(lambda honest: [honest[0], honest[1]])(ROWS, byzantine=[0, 1])[:2], ROWS[2:4])
 
 
 class Noisy:
@@ -162,20 +188,44 @@ class Noisy:
     ("attack", "message"),
     [
         (lambda honest: honest, r"must return \[12\] numbers, or \[2, 12\].*returned \[7, 12\]"),
-        (lambda honest: None, "'<lambda>' failed"),
+        (lambda honest: None, "'<lambda>' must return a tensor.*returned a NoneType"),
+        (lambda honest: honest.median(0), "must return a tensor.*returned a median"),
+        (lambda own: -own, r"attack\(honest\).*first argument is named 'own'"),
         (lambda honest, victim: honest, "may take own, round, shapes, memory.*'victim'"),
         (Noisy(), "cannot keep its state.*'generator'"),
     ],
-    ids=["shape", "no result", "argument", "state"],
+    ids=["shape", "no result", "values and indices", "first argument", "argument", "state"],
 )
 def test_a_wrong_function_is_named_with_its_fault(attack, message):
     with pytest.raises(FedgenError, match=message):
         FunctionAttack(attack)(ROWS, byzantine=[0, 1])
 
 
-@pytest.mark.parametrize(("name", "is_noted"), [("Forgetful", True), ("Declared", False), ("Blind", False)])
+@pytest.mark.parametrize(
+    ("name", "is_noted"), [("Forgetful", True), ("Late", True), ("Declared", False), ("Blind", False)]
+)
 def test_a_class_that_reads_honest_updates_without_saying_so_gets_a_note(attacked, name, is_noted):
     assert any("omniscient = True" in note for note in notes(Federation(attacked(f"mine:{name}")))) == is_noted
+
+
+def test_stress_refuses_such_a_class_unless_it_sees_whole_inboxes(attacked):
+    with pytest.raises(SettingError, match=r"mine:Forgetful.*omniscient = True"):
+        cases_of(attacked("none"), [], ["mine:Forgetful"], False)
+    assert ("", "mine:Declared") in cases_of(attacked("none"), [], ["mine:Declared"], False).settings
+    assert ("", "mine:Forgetful") in cases_of(attacked("none", mode="gossip"), [], ["mine:Forgetful"], False).settings
+
+
+@pytest.mark.extra
+def test_an_error_in_the_attack_is_no_verdict_but_one_in_the_rule_is(attacked, tmp_path):
+    attacks = ["mine:broken", "mine:Broken", {"label": "large", "name": "mine:Scaled", "factor": 1e4}]
+    experiment = attacked("none", aggregation={"norm_limit": 1e9})
+    result = fedgen.stress(experiment, rules="mine:brittle", attacks=attacks, out=tmp_path / "stress", runs_at_once=1)
+    for name in attacks[:2]:
+        verdict = result.verdict("mine:brittle", name)
+        assert verdict.untested
+        assert "ZeroDivisionError" in verdict.reason
+    assert result.not_stopped("mine:brittle") == ["large"]
+    assert "AssertionError" in result.verdict("mine:brittle", "large").reason
 
 
 @pytest.mark.extra
@@ -190,8 +240,6 @@ def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path
 
 
 def test_the_whole_suite_can_be_named_beside_a_custom_attack(attacked):
-    from fedgen.server.study.stress_suite import cases_of
-
     def attacks(*given):
         return {attack for _, attack in cases_of(attacked("none", byzantine={}), [], given, True).settings}
 
