@@ -83,6 +83,7 @@ def test_wheel_holds_every_file_once(wheel: Path) -> None:
     assert sorted(packed) == sorted(expected)
 
 
+@pytest.mark.extra
 @pytest.mark.skipif(not shutil.which("gcc"), reason="needs a C compiler")
 def test_wheel_fits_any_python_and_has_kernels(wheel: Path, elsewhere: Path) -> None:
     assert "-abi3-" in wheel.name
