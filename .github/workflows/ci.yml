@@ -50,6 +50,8 @@ jobs:
           - not (ray or cluster or participants)
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # tests/project/test_release_results.py runs the code of the last release
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"

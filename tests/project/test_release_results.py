@@ -1,0 +1,117 @@
+"""The current code gives the results of the last release, bit for bit, except for the declared differences.
+
+Both versions run the experiments of tests/helpers/release_cases.py on this machine, because hashes depend on the
+processor and on the version of torch.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from paths import HELPERS, ROOT
+from release_cases import CASES
+
+from fedgen.native.library import library
+
+RELEASE = "d395e009a64616d23c0f3c17054648dc2f977d54"
+
+DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
+"""(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
+
+
+def call(*command, **options):
+    done = subprocess.run(command, capture_output=True, check=False, **options)
+    assert done.returncode == 0, done.stderr.decode()
+    return done.stdout
+
+
+def kernel_sources(code):
+    return {path.name: path.read_bytes() for path in [code / "setup.py", *code.glob("fedgen/native/*.[ch]")]}
+
+
+@pytest.fixture(scope="module")
+def released_code(tmp_path_factory):
+    """The folder of the release's packages, with native kernels if the current code has them."""
+    git = "git", "-C", ROOT
+    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", RELEASE], capture_output=True).returncode:
+        pytest.skip(f"needs git and the commit {RELEASE[:8]}; in a shallow clone, run `git fetch --unshallow`")
+    code = tmp_path_factory.mktemp("code")
+    call("tar", "-x", "-C", code, input=call(*git, "archive", RELEASE, "fedgen", "clients", "server", "setup.py"))
+    if library() is not None:
+        if kernel_sources(code) == kernel_sources(ROOT):
+            for path in ROOT.glob("fedgen/native/*.so"):
+                shutil.copy(path, code / "fedgen" / "native")
+        else:
+            call(sys.executable, "setup.py", "build_ext", "--build-lib", code, cwd=code)
+    return code
+
+
+@pytest.fixture(scope="module")
+def results(request, released_code, tmp_path_factory):
+    """The results of the release and of the current code, for the experiments that are selected, such as with -k."""
+    tests = [item for item in request.session.items if item.name.startswith("test_results_equal_those_of_the_release")]
+    names = [item.callspec.params["name"] for item in tests]
+
+    def run_cases(code):
+        out = tmp_path_factory.mktemp("runs")
+        environment = os.environ | {"PYTHONPATH": str(code)}
+        call(sys.executable, HELPERS / "release_cases.py", code, out, *names, cwd=out, env=environment)
+        return json.loads((out / "results.json").read_text())
+
+    return run_cases(released_code), run_cases(ROOT)
+
+
+def differences(released, current):
+    """Describe how the results of an experiment differ, by aspect. A new metric is not a difference."""
+    found = {}
+    if released["hashes"] != current["hashes"]:
+        found["hashes"] = f"{released['hashes']} -> {current['hashes']}"
+    now = current["metrics"]
+    values = {name: (repr(old), repr(now.get(name, "missing"))) for name, old in released["metrics"].items()}
+    if changed := [f"{name}: {old} -> {new}" for name, (old, new) in values.items() if old != new]:
+        found["metrics"] = ", ".join(changed)
+    return found
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", CASES)
+def test_results_equal_those_of_the_release(name, results):
+    released, current = (each[name] for each in results)
+    assert "error" not in released, released["error"]
+    assert "error" not in current, current["error"]
+    assert released["metrics"]
+    found = differences(released, current)
+    declared = {aspect for experiment, aspect in DECLARED_DIFFERENCES if experiment == name}
+    undeclared = {aspect: text for aspect, text in found.items() if aspect not in declared}
+    assert not undeclared, f"if this is intended, give the reason in DECLARED_DIFFERENCES: {undeclared}"
+    assert declared == found.keys(), "a declared difference no longer exists; remove it from DECLARED_DIFFERENCES"
+
+
+@pytest.mark.extra
+def test_each_experiment_has_its_own_hashes(results):
+    """Equal hashes would mean that the settings of an experiment have no effect."""
+    assert len({tuple(result["hashes"]) for result in results[0].values()}) == len(results[0])
+
+
+def test_each_declared_difference_has_an_experiment_and_a_reason():
+    for (name, aspect), reason in DECLARED_DIFFERENCES.items():
+        assert name in CASES
+        assert aspect in ("hashes", "metrics")
+        assert reason.strip()
+
+
+@pytest.mark.parametrize(
+    ("change", "aspects"),
+    [
+        ({"hashes": ["a", "c"]}, {"hashes"}),
+        ({"metrics": {"loss": 0.5 + 1e-16, "auc": None}}, {"metrics"}),
+        ({"metrics": {"loss": 0.5}}, {"metrics"}),
+        ({"metrics": {"loss": 0.5, "auc": None, "recall": 1.0}}, set()),
+    ],
+)
+def test_changed_and_missing_values_are_differences(change, aspects):
+    released = {"hashes": ["a", "b"], "metrics": {"loss": 0.5, "auc": None}}
+    assert differences(released, released | change).keys() == aspects
