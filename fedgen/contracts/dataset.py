@@ -58,6 +58,7 @@ class Dataset:
         places: The positions of the training samples in a file from which other samples were split off.
         intake: Reads further samples in the same way; None for arrays and images.
         is_standardised: Whether `standardised` made this data set.
+        given_y: [0, ...], the dtype and shape of the targets of an imported data set, whose kind was inferred.
     """
 
     name: str
@@ -82,6 +83,7 @@ class Dataset:
     places: Places | None = None
     intake: InputReader | None = None
     is_standardised: bool = False
+    given_y: Tensor | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):
@@ -133,6 +135,12 @@ class Dataset:
     @property
     def input_shape(self) -> tuple[int, ...]:
         return tuple(self.x.shape[1:])
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether the targets have another dtype or shape than `given_y`."""
+        given, y = self.given_y, self.y
+        return given is not None and (given.dtype, given.shape[1:]) != (y.dtype, y.shape[1:])
 
     @property
     def has_images(self) -> bool:

@@ -1,4 +1,4 @@
-"""The kinds of targets: classes, numbers, multiple labels and tokens."""
+"""The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-TargetKind = Literal["classes", "numbers", "labels", "tokens"]
+TargetKind = Literal["classes", "numbers", "labels", "tokens", "masks"]
 
 
 KINDS: tuple[TargetKind, ...] = get_args(TargetKind)
 
 
-ORDINARY: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens")
+ORDINARY: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens", "masks")
 """The kinds that a component supports by default. They are spelled out, so that a new kind is opt-in."""
 
 
@@ -27,8 +27,9 @@ _FORMS: dict[str, tuple[torch.dtype, int, str]] = {
     "numbers": (torch.float32, 1, "float32[s] or float32[s, ...], numbers"),
     "labels": (torch.float32, 2, "float32[s, labels], each 0 or 1"),
     "tokens": (torch.int64, 2, f"int64[s, t], token numbers, {IGNORED} for those that do not count"),
+    "masks": (torch.int64, 2, "int64[s, ...], one class number a pixel"),
 }
-"""kind -> (dtype, number of dimensions, description). "numbers" may have more dimensions."""
+"""kind -> (dtype, number of dimensions, description). "numbers" and "masks" may have more dimensions."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,8 @@ class Targets:
 
     Attributes:
         kind: "classes" has y[s] int64 and "tokens" y[s, t] int64 (or IGNORED), as indices into `names`. "numbers" has
-            y[s, ...] float32, and "labels" y[s, c] float32 of 0 and 1.
+            y[s, ...] float32, and "labels" y[s, c] float32 of 0 and 1. "masks" has y[s, ...] int64, in which values
+            that are no index into `names` mark pixels that are not scored.
         outputs: The number of model outputs per sample, or per position for tokens.
         names: The names of the classes, labels or tokens.
     """
@@ -66,13 +68,16 @@ def cast_targets(kind: TargetKind, y: Tensor) -> Tensor:
 def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor) -> str:
     """Describe why the targets are invalid for their kind, or return ""."""
     dtype, dimensions, words = _FORMS[kind]
-    if y.dtype != dtype or y.dim() < dimensions or (y.dim() > dimensions and kind != "numbers") or 0 in y.shape:
+    has_too_many = y.dim() > dimensions and kind not in ("numbers", "masks")
+    if y.dtype != dtype or y.dim() < dimensions or has_too_many or 0 in y.shape:
         return f"targets of kind {kind!r} are {words}; got {str(y.dtype).removeprefix('torch.')}{list(y.shape)}"
     if not names and kind != "numbers":
         return f"targets of kind {kind!r} need names, classes = (...), one for each number"
     if kind == "numbers":
         broken = (~torch.isfinite(y.reshape(len(y), -1)).all(1)).nonzero().flatten()
         return f"targets are NaN or infinite in {len(broken)} samples, first in {broken[0]}" if len(broken) else ""
+    if kind == "masks":
+        return ""
     if kind == "labels":
         if y.shape[1] != len(names):
             return f"targets have {y.shape[1]} labels a sample, and {len(names)} are named"

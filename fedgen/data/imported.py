@@ -23,7 +23,7 @@ from fedgen.data.images import as_displayed, pixels_of, stored_images, unify_ima
 from fedgen.data.on_demand import DatasetReader
 from fedgen.data.records import TARGETS, array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
-from fedgen.data.targets import checked_class_indices, labels_as_read, owners, owners_as_read, token_names
+from fedgen.data.targets import imported_targets, owners, owners_as_read
 from fedgen.data.test_part import draw_test_mask
 from fedgen.data.user_generators import RandomStates
 from fedgen.errors import SettingError
@@ -38,7 +38,7 @@ OURS = (*FOLDER, "train", "name")
 
 TEST_SHARE = 0.2
 
-READING = 3
+READING = 4
 """The current version of the rules for reading. Versions 1 and 2 read every sample once, before the run."""
 
 
@@ -58,8 +58,8 @@ def source_of(maker: Any) -> Any:
     class Imported(Source):
         def __init__(self, **arguments: object) -> None:
             reading = arguments.pop("reading", READING) if ours else READING
-            if reading not in (1, 2, 3):
-                raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2 or 3")
+            if reading not in (1, 2, 3, 4):
+                raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2, 3 or 4")
             self.reading = int(reading)
             self.arguments = arguments
 
@@ -157,15 +157,14 @@ def _dataset(call: MakerCall, data: Any) -> Dataset:
     x, test_x = _samples(name, training, test, reading=reading)
     clients, client = owners_as_read(reading, owners(training.client, len(x), name), training.client)
     remarks = tuple(dict.fromkeys((*training.remarks, *test.remarks)))
-    dataset = partial(Dataset, name, client=client, clients=clients, places=places, remarks=remarks)
-    if np.issubdtype(training.y.dtype, np.floating):
-        y, test_y = (torch.from_numpy(part.y.astype(np.float32)) for part in (training, test))
-        return dataset(x, y, test_x, test_y, kind="numbers")
-    if training.y.ndim > 1:
-        y, test_y = (torch.from_numpy(part.y.astype(np.int64)) for part in (training, test))
-        tokens = token_names(None, [training.y.clip(0), test.y.clip(0), *map(np.asarray, (training.x, test.x))], name)
-        return dataset(x, y, test_x, test_y, tokens, kind="tokens")
-    classes, (y, test_y) = labels_as_read(reading, checked_class_indices(training.y, test.y, name), training.y, test.y)
+    kind, classes, (y, test_y), of_targets = imported_targets(
+        name, (training.y, test.y), (training.x, test.x), not x.is_floating_point(), reading
+    )
+    remarks += of_targets
+    given_y = y[:0].clone() if reading >= 4 else None
+    dataset = partial(Dataset, name, client=client, clients=clients, places=places, remarks=remarks, given_y=given_y)
+    if kind != "classes":
+        return dataset(x, y, test_x, test_y, classes, kind=kind)
     known = _class_names(data[0] if pair else data, reading)
     if known and all(name.isdecimal() and int(name) < len(known) for name in classes):
         classes = tuple(known[int(name)] for name in classes)

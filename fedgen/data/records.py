@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
+from fedgen.contracts.outputs import OWN_LOSS
 from fedgen.errors import SettingError
 
 TARGETS = ("label", "labels", "target", "targets", "y")
@@ -27,15 +29,26 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
         if target is None or not columns:
             raise SettingError(
                 f"data.dataset {name!r} gives records with the columns {', '.join(map(str, record))}; expected one "
-                f"called {' or '.join(TARGETS)}, and others with the sample"
+                f"called {' or '.join(TARGETS)}, and others with the sample; for other records, {OWN_LOSS}"
             )
         x = columns[0] if len(columns) == 1 else columns
-        return x, np.asarray(record[target]), record.get("client")
+        return x, _target_of(name, record[target]), record.get("client")
     if isinstance(record, tuple | list) and len(record) == 2:
-        return record[0], np.asarray(record[1]), None
+        return record[0], _target_of(name, record[1]), None
     count = f" of {len(record)} values" if isinstance(record, tuple | list) else ""
     raise SettingError(
-        f"data.dataset {name!r} gives {type(record).__name__}{count}; expected samples (x, y), or records"
+        f"data.dataset {name!r} gives {type(record).__name__}{count}; expected samples (x, y), or records; for other "
+        f"samples, {OWN_LOSS}"
+    )
+
+
+def _target_of(name: str, y: object) -> Array:
+    if not isinstance(y, Mapping):
+        with suppress(ValueError):
+            return np.asarray(y)
+    raise SettingError(
+        f"data.dataset {name!r} gives targets of several parts ({type(y).__name__}), and model.loss takes one tensor; "
+        f"{OWN_LOSS}"
     )
 
 
@@ -60,8 +73,17 @@ def array_of(name: str, x: object) -> Array:
     except ValueError:
         array = np.array("")
     if array.dtype.kind not in "biuf":
+        parts = x.values() if isinstance(x, Mapping) else x if isinstance(x, tuple | list) else ()
+        if any(
+            isinstance(part, list) or hasattr(part, "__array_interface__") or hasattr(part, "shape") for part in parts
+        ):
+            raise SettingError(
+                f"data.dataset {name!r} gives samples of {len(parts)} inputs, and the model is called with one tensor; "
+                f"join them, or {OWN_LOSS}"
+            )
         raise SettingError(
             f"data.dataset {name!r} gives samples that are not numbers or images ({str(x)[:40]!r}); choose the columns "
-            "in a custom function; for texts see the data sets text, tokenised and corpus"
+            "in a custom function; for texts see the data sets text, tokenised and corpus; for other "
+            f"samples, {OWN_LOSS}"
         )
     return array

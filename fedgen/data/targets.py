@@ -1,8 +1,9 @@
-"""The kinds of targets: classes, numbers, multiple labels and tokens."""
+"""The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Annotated, Literal, TypeAlias, get_args
 
 import numpy as np
@@ -11,6 +12,8 @@ from pydantic import BaseModel, Field
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.files import categories as classes
 from fedgen.files.categories import check_classes as check_classes
@@ -69,6 +72,99 @@ def token_names(named: Array | None, tokens: Sequence[Array], where: str) -> tup
 
 
 Names: TypeAlias = tuple[str, ...]
+
+VOID = 255
+"""The value that marks unlabelled pixels in masks such as those of Pascal VOC and Cityscapes."""
+
+
+def mask_classes(masks: Sequence[Tensor], where: str) -> tuple[Names, tuple[str, ...]]:
+    """Return the class names of masks, and a remark on pixels that are not scored: negative ones, and `VOID`."""
+    values = torch.cat([part.unique() for part in masks]).unique().long().tolist()
+    ignored = [value for value in values if value < 0 or (value == VOID == values[-1] and VOID - 1 not in values)]
+    largest = max({*values} - {*ignored}, default=0)
+    if not largest and VOID in ignored:
+        raise SettingError(f"data.dataset {where!r}: masks hold only 0 and {VOID}; divide them by {VOID}")
+    if largest >= MOST_TOKENS:
+        raise SettingError(f"data.dataset {where!r}: masks hold {largest}; number their classes consecutively from 0")
+    remark = (
+        f"data.dataset {where!r}: built-in losses and metrics ignore pixels of value {' or '.join(map(str, ignored))}"
+    )
+    return tuple(map(str, range(max(2, largest + 1)))), (remark,) if ignored else ()
+
+
+def imported_targets(
+    name: str, y: Sequence[Array], x: Sequence[Array | Tensor], has_tokens: bool, reading: int
+) -> tuple[TargetKind, Names, list[Tensor], tuple[str, ...]]:
+    """Return the kind, names, tensors and remarks of an imported data set's targets, given for each split.
+
+    `has_tokens` says whether the samples x are integers. From reading 4 on, `as_task` may choose another kind.
+    """
+    if np.issubdtype(y[0].dtype, np.floating):
+        return "numbers", (), [torch.from_numpy(part.astype(np.float32)) for part in y], ()
+    if y[0].ndim == 1:
+        names, indices = labels_as_read(reading, checked_class_indices(y[0], y[1], name), *y)
+        return "classes", names, indices, ()
+    tensors = [torch.from_numpy(part.astype(np.int64)) for part in y]
+    if reading >= 4 and y[0].ndim > 2:
+        names, remarks = mask_classes(tensors, name)
+        return "masks", names, tensors, remarks
+    inputs = map(np.asarray, x if has_tokens or reading < 4 else ())
+    return "tokens", token_names(None, [*(part.clip(0) for part in y), *inputs], name), tensors, ()
+
+
+def as_task(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
+    """Read ambiguous targets of an imported data set, such as rows of 0 and 1, as a kind that the experiment accepts.
+
+    `accepted` are the kinds that the loss and each metric support. If none suits all, the loss decides.
+    """
+    if dataset.given_y is None or dataset.kind not in ("numbers", "tokens"):
+        return dataset
+    common = set(accepted[0]).intersection(*accepted)
+    if dataset.kind in common and (dataset.kind == "numbers" or not dataset.x.is_floating_point()):
+        return dataset
+    parts = dataset.y, dataset.test_y
+    possible = [*_possible_kinds(torch.cat(parts), common), dataset.kind]
+    if dataset.kind == "tokens" and not dataset.x.is_floating_point():  # tokens in, tokens out
+        possible = [kind for kind in possible if kind != "masks"]
+    kind = next((kind for kinds in (common, accepted[0]) for kind in possible if kind in kinds), possible[0])
+    remarks: tuple[str, ...] = ()
+    if kind == dataset.kind:
+        return dataset
+    if kind == "masks":
+        names, remarks = mask_classes(parts, dataset.name)
+        y, test_y = (part.long() for part in parts)
+    elif kind == "labels":
+        y, test_y = (part.reshape(len(part), -1).float() for part in parts)
+        names = tuple(map(str, range(y.shape[1])))
+    else:
+        rows = (part.reshape(len(part), -1).long() for part in parts)
+        y, test_y = (part[:, 0] if part.shape[1] == 1 else part.argmax(1) for part in rows)
+        names = tuple(map(str, range(max(2, dataset.y[0].numel(), 1 + int(y.max()), 1 + int(test_y.max())))))
+    return replace(dataset, y=y, test_y=test_y, kind=kind, classes=names, remarks=(*dataset.remarks, *remarks))
+
+
+def _possible_kinds(y: Tensor, accepted: Collection[TargetKind]) -> list[TargetKind]:
+    """Return the kinds other than numbers and tokens as which y[s, ...] can be read, the most plausible first."""
+    if y.is_floating_point() and not bool(((y == y.round()) & (y <= VOID)).all()):
+        return []
+    is_binary = bool(((y == 0) | (y == 1)).all())
+    if y[0].numel() == 1:
+        is_index = not y.is_floating_point() and int(y.min()) >= 0
+        return ["classes", "labels"] if is_binary else ["classes"] if is_index else []
+    if y.dim() > 2:
+        return ["masks"]
+    if not is_binary:
+        return [] if y.is_floating_point() and "classes" in accepted else ["masks"]
+    one_hot: list[TargetKind] = ["classes"] if bool((y.sum(1) == 1).all()) else []
+    only_masks: list[TargetKind] = [] if "classes" in accepted else ["masks"]  # a default loss implies no segmentation
+    return [*one_hot, "labels", *only_masks]
+
+
+def as_given(given: Tensor, y: Tensor) -> Tensor:
+    """Undo `as_task` for targets y[b, ...]: restore the dtype and the shape of given[0, ...]."""
+    if y.dim() == 1 and given.shape[1:].numel() > 1:
+        y = y[:, None] == torch.arange(given.shape[1], device=y.device)
+    return y.reshape(len(y), *given.shape[1:]).to(given.dtype)
 
 
 def labels_as_read(reading: int, known: tuple[Names, list[Tensor]], *columns: Array) -> tuple[Names, list[Tensor]]:

@@ -29,6 +29,7 @@ class CalibrationError(Measure):
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     lower_is_better: ClassVar[bool] = True
+    takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [b, 2]: the confidence, and 1 if the prediction is right."""

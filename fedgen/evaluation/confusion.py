@@ -10,7 +10,8 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.contracts.targets import TargetKind, Targets
+from fedgen.contracts.targets import IGNORED, TargetKind, Targets
+from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure
 from fedgen.exhibits import Heatmap, ReportItem, Table
 from fedgen.registry import register
@@ -25,19 +26,23 @@ class OfConfusion(Measure):
     targets: Targets
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     lower_is_better: ClassVar[bool] = False
+    takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [b, 2]: the target and the predicted class."""
         return torch.stack([targets, outputs.argmax(-1)], dim=-1)
 
     def finish(self, said: Tensor) -> Tensor:
-        return self.of_matrix(self.tally(said))
+        return self.of_matrix(self._matrix(said))
 
     @abstractmethod
     def of_matrix(self, confusion: Tensor) -> Tensor:
         """Compute the metric from the confusion matrix float64[c, c]."""
 
-    def tally(self, said: Tensor) -> Tensor:
+    def tally(self, said: Tensor) -> Tensor | None:
+        return self._matrix(said) if self.targets.kind == "classes" else None
+
+    def _matrix(self, said: Tensor) -> Tensor:
         classes = self.targets.classes
         target, predicted = said.long().unbind(-1)
         return torch.bincount(target * classes + predicted, minlength=classes**2).view(classes, classes).double()
@@ -82,22 +87,6 @@ def _several(confusion: Tensor) -> bool:
     return int((confusion.sum(1) > 0).sum()) > 1
 
 
-@register("metric", "f1")
-@dataclass(frozen=True, kw_only=True)
-class F1(OfConfusion):
-    """Macro F1: mean over the classes of 2 TP / (samples of the class + predictions of the class).
-
-    Classes that occur in neither the targets nor the predictions are left out.  NaN for samples of a
-    single class.  The report shows the confusion matrix.
-    """
-
-    def of_matrix(self, confusion: Tensor) -> Tensor:
-        if not _several(confusion):
-            return confusion.new_tensor(torch.nan)
-        either = confusion.sum(0) + confusion.sum(1)
-        return (2 * confusion.diagonal() / either)[either > 0].mean()
-
-
 @register("metric", "balanced_accuracy")
 @dataclass(frozen=True, kw_only=True)
 class BalancedAccuracy(OfConfusion):
@@ -112,3 +101,122 @@ class BalancedAccuracy(OfConfusion):
             return confusion.new_tensor(torch.nan)
         samples = confusion.sum(1)
         return (confusion.diagonal() / samples)[samples > 0].mean()
+
+
+@dataclass(frozen=True, kw_only=True)
+class OfCounts(OfConfusion):
+    """Base class of metrics of the true positives, predictions and occurrences of each class or label in a set."""
+
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels", "masks")
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the counts [b, 3, c] of each sample's labels or pixels; for classes, see `OfConfusion`."""
+        if self.targets.kind == "classes":
+            return super().__call__(outputs, targets)
+        if self.targets.kind == "labels":
+            predicted, true = outputs > 0, targets > 0.5
+            return torch.stack([predicted & true, predicted, true], dim=1)
+        predicted = outputs.argmax(-1).where(targets != IGNORED, IGNORED)
+        each = (predicted.where(predicted == targets, IGNORED), predicted, targets)
+        pixels = torch.stack(each, dim=1)
+        return torch.stack([(pixels == label).sum(-1) for label in range(self.targets.classes)], dim=-1)
+
+    def finish(self, said: Tensor) -> Tensor:
+        return super().finish(said) if self.targets.kind == "classes" else self.of_counts(*said.sum(0))
+
+    def of_matrix(self, confusion: Tensor) -> Tensor:
+        return self.of_counts(confusion.diagonal(), confusion.sum(0), confusion.sum(1))
+
+    def of_counts(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        """Average `per_class` over all labels, or over the classes that occur; NaN for targets of a single class."""
+        scores = self.per_class(hits, predicted, true).nan_to_num(0)
+        if self.targets.kind == "labels":
+            return scores.mean()
+        return scores[predicted + true > 0].mean() if int((true > 0).sum()) > 1 else scores.new_tensor(torch.nan)
+
+    def per_class(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        """Compute the scores [c] from counts float64[c], by default F1."""
+        return 2 * hits / (predicted + true)
+
+
+@register("metric", "f1")
+@dataclass(frozen=True, kw_only=True)
+class F1(OfCounts):
+    """Macro F1: mean over the classes or labels of 2 TP / (samples of the class + predictions of the class).
+
+    Classes that occur in neither the targets nor the predictions are left out.  NaN for samples of a
+    single class.  The report shows the confusion matrix.
+    """
+
+
+@register("metric", "precision")
+@dataclass(frozen=True, kw_only=True)
+class Precision(OfCounts):
+    """Macro precision: mean over the classes or labels of TP / predictions of the class, or 0 without any.
+
+    The classes are those of `f1`.
+    """
+
+    def per_class(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        return hits / predicted
+
+
+@register("metric", "recall")
+@dataclass(frozen=True, kw_only=True)
+class Recall(OfCounts):
+    """Macro recall: mean over the classes or labels of TP / samples of the class, or 0 without any.
+
+    The classes are those of `f1`.
+    """
+
+    def per_class(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        return hits / true
+
+
+@dataclass(frozen=True, kw_only=True)
+class OfPositives(OfCounts):
+    """Base class of metrics that score only the second of two classes, and average over more."""
+
+    def of_counts(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        scores = self.per_class(hits, predicted, true)
+        return scores[1] if len(scores) == 2 else scores.nanmean()
+
+
+@register("metric", "binary_f1")
+@dataclass(frozen=True, kw_only=True)
+class BinaryF1(OfPositives):
+    """F1 of the second of two classes, the positive one: 2 TP / (2 TP + FP + FN).
+
+    NaN if that class occurs in neither the targets nor the predictions.
+    """
+
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks")
+
+    def __post_init__(self) -> None:
+        if self.targets.kind in self.target_types and self.targets.classes != 2:
+            raise SettingError(
+                f"model.metrics 'binary_f1' is made for two classes, and the data have {self.targets.classes}; "
+                "choose 'f1'"
+            )
+
+
+@register("metric", "dice")
+@dataclass(frozen=True, kw_only=True)
+class Dice(OfPositives):
+    """Dice score of a set's pixels, 2 TP / (2 TP + FP + FN): of the foreground, or the mean over 3 or more classes.
+
+    Classes that occur in neither the masks nor the predictions are left out; NaN if none is left.
+    """
+
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("masks",)
+
+
+@register("metric", "iou")
+@dataclass(frozen=True, kw_only=True)
+class Iou(OfPositives):
+    """Intersection over union (Jaccard index) over all pixels of a set, TP / (TP + FP + FN), averaged as `dice` is."""
+
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("masks",)
+
+    def per_class(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
+        return hits / (predicted + true - hits)

@@ -17,9 +17,9 @@ from fedgen.registry import register
 
 
 @register("loss", "cross_entropy")
-@measure("classes", lower_is_better=True)
+@measure("classes", "masks", lower_is_better=True, takes_logits=True)
 def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """-log softmax(outputs[b, c])[targets[b]]: classification."""
+    """-log softmax(outputs[b, c])[targets[b]]: classification; of masks, the mean over the pixels."""
     return _negated_at(functional.log_softmax(outputs, dim=-1), targets)
 
 
@@ -64,9 +64,12 @@ def huber(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 @register("loss", "binary_cross_entropy")
-@measure("labels", lower_is_better=True)
+@measure("labels", "classes", "masks", lower_is_better=True, takes_logits=True)
 def binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Mean over the labels of -log p where the sample has the label, else -log(1 - p), p = sigmoid(outputs[b, c])."""
+    """Mean over the labels of -log p where the sample has the label, else -log(1 - p), p = sigmoid(outputs[b, c]).
+
+    For two classes, also of pixels, it is cross_entropy.
+    """
     return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none").mean(-1)
 
 
@@ -76,7 +79,7 @@ def tokens_of(targets: Tensor) -> Tensor:
 
 
 @register("loss", "token_cross_entropy")
-@measure("tokens", lower_is_better=True, weigh=tokens_of)
+@measure("tokens", lower_is_better=True, weigh=tokens_of, takes_logits=True)
 def token_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Mean of -log softmax(outputs[b, t, c])[targets[b, t]]: of a sample in training, of all tokens in reports.
 
@@ -97,8 +100,9 @@ class WeighedCrossEntropy(Measure):
 
     weights: tuple[float, ...]
     smoothing: float = 0.0
-    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks")
     lower_is_better: ClassVar[bool | None] = True
+    takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         logs = constant(self.weights, outputs.device, outputs.dtype) * functional.log_softmax(outputs, dim=-1)
@@ -106,11 +110,12 @@ class WeighedCrossEntropy(Measure):
 
 
 def balanced_weights(targets: Tensor, classes: int) -> tuple[float, ...]:
-    """Return inverse-frequency class weights with mean 1 over targets[s]; 0 for an absent class.
+    """Return inverse-frequency class weights with mean 1 over targets[s, ...]; 0 for an absent class.
 
     >>> balanced_weights(torch.tensor([0, 0, 0, 1]), 2)
     (0.6666666666666666, 2.0)
     """
+    targets = targets[(targets >= 0) & (targets < classes)]  # masks have pixels without a class
     counts: Sequence[int] = torch.bincount(targets, minlength=classes).tolist()
     present = sum(count > 0 for count in counts)
     return tuple(len(targets) / (present * count) if count else 0.0 for count in counts)

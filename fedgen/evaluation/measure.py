@@ -29,10 +29,12 @@ class Measure:
     A call with outputs[b, ...] and targets[b, ...] returns one value per sample, or [b, ...] if `finish` is overridden.
     Samples are evaluated in blocks, possibly on several workers; `finish` gets the values of all of them in order.
     `target_types` lists the supported kinds of targets. If `lower_is_better` is None, the metric has no best value.
+    With `takes_logits`, a call gets logits whatever the model returns (see `OutputForm`), and else the raw outputs.
     """
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
     lower_is_better: ClassVar[bool | None] = None
+    takes_logits: ClassVar[bool] = False
 
     def finish(self, said: Tensor) -> Tensor | float:
         """Reduce the values float64[s, ...] of a set to the metric, by default their mean; NaN if it is undefined."""
@@ -47,6 +49,26 @@ class Measure:
         return ()
 
 
+class Adapted(Measure):
+    """A `Measure` whose values per sample come from another function."""
+
+    def __init__(self, inner: Measure, call: Callable[[Tensor, Tensor], Tensor]) -> None:
+        self.inner, self._call = inner, call
+        vars(self).update(vars(declared_traits(inner)))
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return self._call(outputs, targets)
+
+    def finish(self, said: Tensor) -> Tensor | float:
+        return self.inner.finish(said)
+
+    def tally(self, said: Tensor) -> Tensor | None:
+        return self.inner.tally(said)
+
+    def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
+        return self.inner.exhibits(tally)
+
+
 def mean(said: Tensor) -> Tensor:
     """Average the values [s], summing block by block."""
     return sum((part.mean() * len(part) for part in said.split(BLOCK)), said.new_zeros(())) / len(said)
@@ -54,6 +76,8 @@ def mean(said: Tensor) -> Tensor:
 
 def is_mean(measure: object) -> bool:
     """Return whether a loss or metric is reported as the mean of its values per sample."""
+    if isinstance(measure, Adapted):
+        return is_mean(measure.inner)
     return not isinstance(measure, Measure) or type(measure).finish is Measure.finish
 
 
@@ -90,11 +114,13 @@ def exhibits_of(measure: object, tally: Tensor) -> Sequence[ReportItem]:
     return measure.exhibits(tally) if isinstance(measure, Measure) else ()
 
 
-def measure(*target_types: TargetKind, lower_is_better: bool, weigh: Weigh | None = None) -> Callable[[T], T]:
+def measure(
+    *target_types: TargetKind, lower_is_better: bool, weigh: Weigh | None = None, takes_logits: bool = False
+) -> Callable[[T], T]:
     """Declare a function's `Measure` traits, and optionally its sample weights. Plain attributes work too."""
 
     def declare(function: T) -> T:
-        vars(function).update(target_types=target_types, lower_is_better=lower_is_better, weigh=weigh)
+        vars(function).update(vars(Declared(target_types, lower_is_better, weigh, takes_logits)))
         return function
 
     return declare
@@ -108,18 +134,19 @@ class Declared:
     target_types: tuple[TargetKind, ...] = KINDS
     lower_is_better: bool | None = None
     weigh: Weigh | None = None
+    takes_logits: bool = False
 
 
 def declared_traits(part: object) -> Declared:
     """Read the traits of a loss or metric, given as a function, a class or an instance."""
     target_types = declared_member(part, "target_types", KINDS)
     if isinstance(part, Measure) or (isinstance(part, type) and issubclass(part, Measure)):
-        return Declared(target_types, part.lower_is_better)
+        return Declared(target_types, part.lower_is_better, takes_logits=part.takes_logits)
     traits: dict[str, Any] = {}
     for each in reversed(type(part).__mro__):
         traits |= vars(each)
     traits |= vars(part) if type(part).__dictoffset__ else {}
-    return Declared(target_types, traits.get("lower_is_better"), traits.get("weigh"))
+    return Declared(target_types, traits.get("lower_is_better"), traits.get("weigh"), traits.get("takes_logits", False))
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 SHORT = {
-    "auc": "AUC", "cnn": "CNN", "f1": "F1", "kid": "KID", "knn": "k-NN", "p10": "10th percentile",
-    "p90": "90th percentile", "tstr": "TSTR",
+    "auc": "AUC", "cnn": "CNN", "dice": "Dice", "f1": "F1", "iou": "IoU", "kid": "KID", "knn": "k-NN",
+    "p10": "10th percentile", "p90": "90th percentile", "tstr": "TSTR",
 }  # fmt: skip
 """The display form of abbreviations in metric names."""
 

@@ -16,14 +16,14 @@ from fedgen.registry import register
 
 
 @register("metric", "accuracy")
-@measure("classes", lower_is_better=False)
+@measure("classes", "masks", lower_is_better=False, takes_logits=True)
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """1 where the largest of outputs[b, c] is the target, else 0."""
+    """1 where the largest of outputs[b, c] is the target, else 0; of masks, the fraction of the pixels."""
     return (outputs.argmax(-1) == targets).double()
 
 
 @register("metric", "token_accuracy")
-@measure("tokens", lower_is_better=False, weigh=tokens_of)
+@measure("tokens", lower_is_better=False, weigh=tokens_of, takes_logits=True)
 def token_accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Fraction of the scored tokens of a set for which the largest of outputs[b, t, c] is the target."""
     right = (outputs.argmax(-1) == targets) & (targets != IGNORED)
@@ -31,7 +31,7 @@ def token_accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 @register("metric", "exact_match")
-@measure("tokens", lower_is_better=False)
+@measure("tokens", lower_is_better=False, takes_logits=True)
 def exact_match(outputs: Tensor, targets: Tensor) -> Tensor:
     """1 where greedy decoding gives the reference answer, else 0.
 
@@ -48,6 +48,7 @@ class Perplexity(Measure):
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("tokens",)
     lower_is_better: ClassVar[bool] = True
+    takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [b, 2]: the summed loss of the scored tokens, and their number."""
@@ -60,21 +61,21 @@ class Perplexity(Measure):
 
 
 @register("metric", "label_accuracy")
-@measure("labels", lower_is_better=False)
+@measure("labels", lower_is_better=False, takes_logits=True)
 def label_accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Fraction of a sample's labels that outputs[b, c] > 0 gets right: one minus the Hamming loss."""
     return ((outputs > 0) == (targets > 0.5)).double().mean(-1)
 
 
 @register("metric", "exact_match_accuracy")
-@measure("labels", lower_is_better=False)
+@measure("labels", lower_is_better=False, takes_logits=True)
 def exact_match_accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """1 where outputs[b, c] > 0 gets every label of the sample right, else 0: subset accuracy."""
     return ((outputs > 0) == (targets > 0.5)).all(-1).double()
 
 
 @register("metric", "label_f1")
-@measure("labels", lower_is_better=False)
+@measure("labels", lower_is_better=False, takes_logits=True)
 def label_f1(outputs: Tensor, targets: Tensor) -> Tensor:
     """2 |Y & Z| / (|Y| + |Z|), Y the sample's labels, Z those with outputs[b, c] > 0; 1 where both are empty.
 
@@ -88,7 +89,7 @@ def label_f1(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 @register("metric", "brier_score")
-@measure("classes", lower_is_better=True)
+@measure("classes", lower_is_better=True, takes_logits=True)
 def brier_score(outputs: Tensor, targets: Tensor) -> Tensor:
     """Sum over the classes of (p - 1 for the target, else p)^2, p = softmax(outputs[b, c]); half of it for two classes.
 

@@ -29,6 +29,7 @@ class Auc(Measure):
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels")
     lower_is_better: ClassVar[bool] = False
+    takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [b, 2, c]: the scores and the one-hot or multi-hot targets."""

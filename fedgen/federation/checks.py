@@ -41,6 +41,12 @@ def check_target_types(setting: str, kind: str, name: str, part: Callable[..., o
     )
 
 
+def supported_kinds(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
+    """Return the kinds of targets that the loss supports, and those of each metric."""
+    named = [("loss", experiment.model.loss), *(("metric", name) for name in experiment.model.metrics)]
+    return [declared_traits(registry.find(kind, name)).target_types for kind, name in named]
+
+
 def has_own_data(experiment: Experiment) -> bool:
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_data)
 

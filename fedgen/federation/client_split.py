@@ -289,7 +289,7 @@ class Holdings:
         samples = torch.tensor([len(shard) for shard in shards])
         shifts = ("", ()) if skew is None else (skew.measure, tuple(skew.amounts(len(shards)).tolist()))
         others = (*shifts, owners)
-        if kind == "tokens":
+        if kind in ("tokens", "masks"):
             return cls(kind, (), torch.zeros(len(shards), 0, dtype=torch.int64), samples, *others)
         counts = [
             y[shard].sum(0).long() if kind == "labels" else torch.bincount(y[shard], minlength=len(names))

@@ -10,8 +10,10 @@ from torch import Tensor
 
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.outputs import OWN_LOSS
+from fedgen.contracts.targets import KINDS
 from fedgen.errors import SettingError
-from fedgen.evaluation.measure import finish_metric, is_mean
+from fedgen.evaluation.measure import declared_traits, finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
@@ -31,7 +33,7 @@ def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
             except Exception as error:
                 why = format_exception(error).partition("\n")[0]
         else:
-            remedy = ""
+            remedy = f"; for a model with other inputs, {OWN_LOSS}" if ":" in section.name else ""
             if not x.is_floating_point() and ":" not in section.name:
                 remedy = "; samples of integers are tokens, and need a custom module, 'module:Class', that embeds them"
             raise SettingError(
@@ -62,7 +64,7 @@ def check_outputs(section: ModelSection, outputs: object, x: Tensor) -> Tensor:
         got = f"{list(outputs.shape)}" if isinstance(outputs, Tensor) else type(outputs).__name__
         raise SettingError(
             f"model.name {section.name!r} must give one tensor of outputs, [b, ...], for a batch x{list(x.shape)}; it "
-            f"gave {got}"
+            f"gave {got}; for other outputs, {OWN_LOSS}"
         )
     return outputs
 
@@ -94,6 +96,7 @@ def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tens
             raise SettingError(
                 f"{name} must give one number per sample, shape {(len(y),)}, for outputs {tuple(outputs.shape)} and "
                 f"targets {tuple(y.shape)}; it gave {got}"
+                + ("" if declared_traits(measure).target_types == KINDS else f"; for other outputs, {OWN_LOSS}")
             )
     for name, measure in model.metrics.items():
         if not is_mean(measure) and (complaint := _finish_problem(measure, outputs, y)):

@@ -22,8 +22,10 @@ from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.data.encoder_device import encoding_for
+from fedgen.data.targets import as_task
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
+from fedgen.federation.checks import supported_kinds
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
@@ -84,6 +86,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
     scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
     _source(experiment).check_partition(data.partition.name, data.partition.params)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device])
+    key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     if _KEPT is not None and key in _KEPT:
         return _KEPT[key]
     if _KEPT is not None:
@@ -118,7 +121,7 @@ def read_dataset(experiment: Experiment) -> Dataset:
             f"data.dataset {name!r}: load must return a fedgen.data.dataset.Dataset; it returned "
             f"{type(dataset).__name__}"
         )
-    return dataset
+    return as_task(dataset, *supported_kinds(experiment))
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.contracts.outputs import OutputForm
 from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
@@ -68,6 +69,7 @@ class Model:
         remembers: An attribute other than a buffer that training changes, so that each client needs its own module.
         settled: Whether training changes only parameters and statistics.
         checkpoints: Whether modules checkpoint their activations.
+        form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
     """
 
     make: Callable[[], nn.Module]
@@ -86,6 +88,7 @@ class Model:
     frozen_dtype: torch.dtype = torch.float32
     checkpoints: bool = False
     answers: AnswerScoring | None = None
+    form: OutputForm | None = None
 
     @lazy_property
     def skeleton(self) -> nn.Module:

@@ -86,7 +86,7 @@ PARTS: Mapping[str, Mapping[str, str]] = {
         "resnet": "ResNet",
     },
     "model.loss": {},
-    "model.metrics": {"auc": "AUC", "f1": "F1"},
+    "model.metrics": {"auc": "AUC", "binary_f1": "binary F1", "dice": "Dice", "f1": "F1", "iou": "IoU"},
     "model.trained": {"lora": "LoRA"},
     "privacy.release": {},
     METHOD: {

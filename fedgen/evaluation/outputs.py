@@ -1,0 +1,76 @@
+"""Infers what a model's outputs are from examples of them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from torch import Tensor
+
+from fedgen.contracts.outputs import OutputForm, Scale, form_of, squeezed
+from fedgen.contracts.targets import ORDINARY, TargetKind, Targets
+from fedgen.errors import SettingError
+
+
+def scale_by_values(form: OutputForm, outputs: Tensor) -> Scale | None:
+    """Return the scale that the values prove. None means that they lie in [0, 1], as small logits may too."""
+    values = outputs.detach().double()
+    if form.targets.kind == "numbers":
+        return "logits"
+    axis = -1 if form.targets.kind == "tokens" else 1
+    has_classes = not form.binary and form.targets.kind != "labels" and values.shape[axis] > 1
+    if has_classes and bool((values.logsumexp(axis).abs() < 1e-4).all()):
+        return "log_probabilities"
+    if not bool(((values >= 0) & (values <= 1)).all()):
+        return "logits"
+    return "probabilities" if has_classes and bool(((values.sum(axis) - 1).abs() < 1e-4).all()) else None
+
+
+_RESHAPES = ("Alias", "Clone", "Copy", "Permute", "Reshape", "Select", "Slice", "Squeeze", "ToCopy", "Transpose",
+             "Unsafe", "Unsqueeze", "View")  # fmt: skip
+"""Prefixes of the autograd nodes that change no value."""
+
+
+def _ends_in_sigmoid(outputs: Tensor) -> bool:
+    node = outputs.grad_fn
+    while node is not None and node.name().startswith(_RESHAPES):
+        node = node.next_functions[0][0]
+    return node is not None and node.name().startswith(("Sigmoid", "Hardsigmoid", "Softmax"))
+
+
+def find_outputs(
+    outputs: Tensor, y: Tensor, kinds: Collection[TargetKind] = ORDINARY, scale: Scale | None = None
+) -> OutputForm:
+    """Interpret example outputs[b, ...] and targets y[b, ...] as the first fitting task among `kinds`.
+
+    Without `scale`, values in [0, 1] are probabilities if they sum to 1, if their autograd graph ends in a sigmoid, or
+    if they have no graph. Raises SettingError if no task fits.
+
+    >>> import torch
+    >>> find_outputs(torch.tensor([[-1.0], [2.0]]), torch.tensor([0.0, 1.0])).describe()
+    "one logit per sample, that of class '1'"
+    """
+    shape, target = outputs.shape[1:], y.shape[1:]
+    is_integer = bool((y == y.long()).all())
+    is_binary = is_integer and bool(((y == 0) | (y == 1)).all())
+    one_each = shape.numel() == target.numel()
+    classes = 2 if one_each or not shape else shape[0]
+    is_scored = is_integer and (not one_each or bool(((y <= 1) | (y == 255)).all()))
+    candidates: dict[TargetKind, int] = {
+        "classes": classes if is_scored and target.numel() == 1 else 0,
+        "labels": target.numel() if is_binary and len(squeezed(target)) <= 1 else 0,
+        "tokens": shape[-1] if is_integer and len(shape) == 2 and shape[:1] == target else 0,
+        "masks": classes if is_scored and target.numel() > 1 else 0,
+        "numbers": target.numel() if one_each else 0,
+    }
+    for kind, count in candidates.items():
+        if not count or kind not in kinds or outputs.shape[:1] != y.shape[:1]:
+            continue
+        targets = Targets(kind, count, () if kind == "numbers" else tuple(map(str, range(count))))
+        if form := form_of(targets, shape, target):
+            is_bounded = outputs.grad_fn is None or _ends_in_sigmoid(outputs)
+            found = scale or scale_by_values(form, outputs) or ("probabilities" if is_bounded else "logits")
+            return form_of(targets, shape, target, found) or form
+    raise SettingError(
+        f"outputs {list(outputs.shape)} and targets {str(y.dtype).removeprefix('torch.')}{list(y.shape)} are not "
+        f"scores and targets of {' or '.join(kinds)}"
+    )
