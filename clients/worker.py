@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from fedgen import registry
+from fedgen.basics import objects
 from fedgen.basics.lazy_samples import Measurement
 from fedgen.basics.own_code import is_user_code, keep_place
 from fedgen.clients.placing import place_inputs
@@ -183,13 +184,15 @@ class ModuleSource:
 class OwnModules:
     """A user's modules by name: those that the coordinator has `imported`, and others `beside` them.
 
-    `main` holds the definitions of the coordinator's notebook or script, pickled by value.
+    `main` holds the definitions of the coordinator's notebook or script, pickled by value, and `objects` the Python
+    objects of the experiment.
     """
 
     search_path: tuple[str, ...] = ()
     imported: Mapping[str, ModuleSource] = field(default_factory=dict)
     beside: Mapping[str, ModuleSource] = field(default_factory=dict)
     main: bytes = b""
+    objects: Mapping[str, bytes] = field(default_factory=dict)
 
     def install(self) -> None:
         """Let this process import them; `imported` takes precedence over local modules of the same name."""
@@ -197,6 +200,7 @@ class OwnModules:
         sys.meta_path.insert(0, _Finder(self.imported))
         sys.meta_path.append(_Finder(self.beside, (*self.imported, *self.beside)))
         install_main(self.main)
+        objects.receive(self.objects)
 
 
 def install_main(pickled: bytes) -> None:

@@ -8,7 +8,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cache
+from functools import cache, lru_cache
 from importlib import import_module
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 from pydantic import BaseModel, ConfigDict, create_model
 
 from fedgen import conformity
+from fedgen.basics import objects
 from fedgen.basics.own_code import format_exception
 from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
@@ -80,6 +81,9 @@ FUNCTIONS = {
 ADAPTED = {
     "dataset": "fedgen.data.imported:source_of",
     "model": "fedgen.models.factory:factory_of",
+    "loss": "fedgen.evaluation.torch_losses:loss_of",
+    "metric": "fedgen.evaluation.torch_losses:loss_of",
+    "optimizer": "fedgen.training.torch_optimizers:optimizer_of",
     "rule": "fedgen.aggregation.function:rule_of",
     "attack": "fedgen.attacks.function:attack_of",
 }
@@ -91,6 +95,8 @@ PLUGINS = {
     "synthetic": "fedgen.server.samples.synthetic:draw_pool",
     "tables": "fedgen.tables.interface:INTERFACE",
     "table_intake": "fedgen.tables.table_intake:TableInputReader",
+    "fingerprint": "fedgen.data.fingerprint:fingerprint",
+    "module_snapshot": "fedgen.models.module_copy:snapshot",
 }
 """Name -> the object through which all other packages use a plug-in. It is imported on first use."""
 
@@ -260,7 +266,9 @@ def _describe_search() -> str:
 
 
 def import_object(kind: str, path: str) -> Any:
-    """Import the object behind "module:name", or raise a SettingError that calls it `kind`."""
+    """Return the object behind "module:name" or a reference, or raise a SettingError that calls it `kind`."""
+    if objects.is_reference(path):
+        return objects.get(path)
     module_name, _, attribute = path.partition(":")
     if not all(part.isidentifier() for part in (*module_name.split("."), attribute)):
         raise SettingError(f"{kind} {path!r}: a custom component is written 'module:Class', such as 'my_parts:MyClass'")
@@ -279,7 +287,12 @@ def import_object(kind: str, path: str) -> Any:
 
 
 def _import_custom(kind: str, path: str) -> Maker:
+    held = objects.lookup(path)
+    if held is None and objects.is_reference(path):
+        return objects.absent(path)
     member = import_object(kind, path)
+    if held and kind in ("dataset", "model") and not _is_source(member):
+        member = held.maker
     if kind in ADAPTED:
         member = resolve_name(ADAPTED[kind])(member)
     if not (inspect.isclass(member) or (kind in FUNCTIONS and callable(member))):
@@ -288,6 +301,11 @@ def _import_custom(kind: str, path: str) -> Maker:
         )
     made: Maker = member
     return made
+
+
+def _is_source(member: object) -> bool:
+    """Return whether an object is a class that loads a data set, or makes a module for one."""
+    return inspect.isclass(member) and (hasattr(member, "load") or hasattr(member, "module"))
 
 
 def _imported_from(module: ModuleType) -> str:
@@ -302,7 +320,7 @@ def _imported_from(module: ModuleType) -> str:
     return f"{origin}, which hides your own {hidden}: give yours another name" if hidden else origin
 
 
-@cache
+@lru_cache(maxsize=512)
 def parameters(member: Maker) -> type[BaseModel]:
     """Build the pydantic model of a component's parameters from its fields or its signature."""
     fields: dict[str, Any] = {}
@@ -338,7 +356,10 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
     """Instantiate and check a component, passing those of `injected` and `pretrained` (its name) that it asks for."""
     member = find(kind, name)
     if not inspect.isclass(member):
-        return of_function(kind, member)
+        for_targets = getattr(member, "for_targets", None) if "targets" in injected else None
+        return for_targets(injected["targets"]) if for_targets else of_function(kind, member)
+    if ":" in name:
+        params = {key: _argument(value) for key, value in params.items()}
     if missing := sorted(getattr(member, "__abstractmethods__", ())):
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)
@@ -354,6 +375,12 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
     if kind == "augmentation" and callable(part) and not callable(getattr(part, "width", None)):
         return of_function(kind, part)  # a transform in the style of torchvision
     return conformity.conforming(kind, name, part)
+
+
+def _argument(value: Any) -> object:
+    """Replace a reference by its object, and a module by a copy of its own."""
+    value = objects.get(value) if objects.is_reference(value) else value
+    return plugin("module_snapshot")(value) if objects.is_module(value) else value
 
 
 def _injectable_names(member: type) -> set[str]:

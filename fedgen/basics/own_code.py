@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import sysconfig
-from collections.abc import Mapping
 from functools import cache
 from importlib.metadata import PathDistribution
 from pathlib import Path
@@ -13,7 +12,7 @@ from traceback import walk_tb
 from types import FunctionType
 from typing import Any, TypeVar
 
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import FedgenError
 
 
 def notebook() -> Any | None:
@@ -104,23 +103,6 @@ def keep_place(error: Exception) -> None:
         setattr(error, PLACE, place)
 
 
-def by_path(value: object) -> object:
-    """Replace every class and function in nested tables and lists by "module:Name".
-
-    >>> by_path({"name": Path})
-    {'name': 'pathlib:Path'}
-    """
-    if isinstance(value, Mapping):
-        return {key: by_path(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return type(value)(by_path(item) for item in value)
-    return _path_of(value) if isinstance(value, type | FunctionType) else value
-
-
-def _path_of(part: type | FunctionType) -> str:
-    if getattr(sys.modules.get(part.__module__), part.__qualname__, None) is not part:
-        raise SettingError(
-            f"{part.__qualname__} cannot be imported from {part.__module__}: define it by its own name at the top of a "
-            "module, notebook or script"
-        )
-    return f"{part.__module__}:{part.__qualname__}"
+def is_importable(part: type | FunctionType) -> bool:
+    """Return whether a class or function is found under its own name at the top of its module."""
+    return getattr(sys.modules.get(part.__module__), part.__qualname__, None) is part

@@ -111,7 +111,7 @@ def vmap_fails(model: Model, x: Tensor, y: Tensor, precision: str = "float32") -
 def _lockstep_obstacle(model: Model) -> str:
     if model.layout.statistics:
         return "it has running statistics"
-    if getattr(model.skeleton, "mixes_samples", False):
+    if getattr(model.skeleton, "mixes_samples", False) or getattr(model.loss, "weigh_batch", None):
         return "the loss of a sample depends on the rest of its batch"
     if model.remembers:
         return (

@@ -31,6 +31,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced_weights, cross_entropy
 from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_target_types, has_own_data
+from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
 from fedgen.federation.model_checks import check_tokens
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
@@ -301,7 +302,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     if device != HOST and not has_gradients and model.settled and type(model) is Model:
         model = model.as_a(SingleModel)
     optimizer = experiment.federation.server_optimizer
-    steps = registry.build("optimizer", training.optimizer.name, training.optimizer.params)
+    steps = client_optimizer(experiment, model, engine)
     if engine == "native":
         descent_of(steps, Adjustment())
     trainer = Trainer(

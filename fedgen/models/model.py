@@ -258,7 +258,7 @@ class Model:
         if isinstance(self.skeleton, AlternatingModel):
             return objectives_of(self.skeleton, self.parameters)
         loss = self.loss  # self would keep a model that is replaced, and its module, until garbage collection
-        scored, weigh = self._scored, self.answers.weigh if self.answers else None
+        scored, weigh = self._scored, self.answers.weigh if self.answers else getattr(loss, "weigh_batch", None)
         columns = slice(0, self.parameters.size)
         return (TrainingObjective("", columns, lambda call, x, y, drawn: loss(*scored(call, x, y)), weigh=weigh),)
 

@@ -24,8 +24,10 @@ from pydantic_core import PydanticCustomError, core_schema
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
+from fedgen.basics.objects import is_reference
 from fedgen.errors import SettingError
 from fedgen.settings.explain import WrongParameters, also_wrong
+from fedgen.settings.objects import is_json
 
 Share = Annotated[float, Field(gt=0, le=1)]
 Count = Annotated[int, Field(ge=1)]
@@ -151,16 +153,10 @@ class PartKind:
             return choice  # whose parameters have no defaults here
         params = checked.model_dump()
         if ":" in choice.name:  # a default such as a layer class stays in the user's code
-            params = {key: value for key, value in params.items() if key in choice.params or _is_json(value)}
+            params = {key: value for key, value in params.items() if key in choice.params or is_json(value)}
+        if is_reference(choice.name):  # TOML has no None, and a process without the object could not add it again
+            params = {key: value for key, value in params.items() if key in choice.params or value is not None}
         return choice.model_copy(update={"params": params})
-
-
-def _is_json(value: object) -> bool:
-    try:
-        json.dumps(value)
-    except (TypeError, ValueError):
-        return False
-    return True
 
 
 def build_nested(kind: str, choice: Choice | Mapping[str, object] | str, **injected: object) -> Any:

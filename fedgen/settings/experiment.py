@@ -7,15 +7,15 @@ import json
 import re
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, ClassVar, Self
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any, ClassVar, Protocol, Self
 
 from pydantic import Field, ValidationError, model_validator
 
 from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
-from fedgen.basics.own_code import by_path
+from fedgen.basics.objects import Held, held_in, prefer
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
@@ -37,6 +37,7 @@ from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import find_conflicts
 from fedgen.settings.idle import DEVICES, SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explain_errors
+from fedgen.settings.objects import by_name
 from fedgen.settings.old_keys import HOMES, OldKeys, beside, check_agreement, migrate_keys, move_old_keys, place_in
 from fedgen.settings.presets import preset_of
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
@@ -204,12 +205,19 @@ Keys = Mapping[str, Any]
 """The keys and values of one table of the experiment file."""
 
 
+class Samples(Protocol):
+    """A data set, or a list of them."""
+
+    def __getitem__(self, index: Any, /) -> Any: ...
+
+
 @with_old_members
 class Experiment(SettingsInUse, Section):
     """A validated, immutable experiment: the data, the model, the method, the attack and the runtime.
 
     Each argument is one table of the experiment file, as a mapping or a section. docs/reference/configuration.md lists
-    all keys. A custom component is named as "module:Class", or given as the class or function itself.
+    all keys. A custom component is named as "module:Class", or given as a Python object: a class, a function, a module
+    with its current weights, data sets, or an optimiser class or a loss of torch. Objects are never changed.
 
     Attributes:
         experiment: The name and the seed.
@@ -255,8 +263,8 @@ class Experiment(SettingsInUse, Section):
         self,
         *,
         experiment: ExperimentSection | Keys | None = None,
-        data: DataSection | Keys | None = None,
-        model: ModelSection | Keys | None = None,
+        data: DataSection | Keys | Samples | None = None,
+        model: ModelSection | Keys | Callable[..., Any] | None = None,
         training: TrainingSection | Keys | None = None,
         federation: FederationSection | Keys | None = None,
         gossip: GossipSection | Keys | None = None,
@@ -272,9 +280,8 @@ class Experiment(SettingsInUse, Section):
         given = {
             name: table for name, table in locals().items() if name in type(self).model_fields and table is not None
         }
-        tables, old = migrate_keys(
-            {name: by_path(table) for name, table in {**given, **unknown}.items()}, _receives_all
-        )
+        held: list[Held] = []
+        tables, old = migrate_keys(by_name({**given, **unknown}, held), _receives_all)
         if preset := preset_of(tables):
             tables = preset.expand(tables)
         try:
@@ -286,6 +293,7 @@ class Experiment(SettingsInUse, Section):
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old
+        vars(self)["_objects"] = held_in(self.model_dump)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
 
     @property
@@ -293,6 +301,11 @@ class Experiment(SettingsInUse, Section):
         """The deprecated keys with which the experiment was written. They do not affect equality."""
         held: OldKeys = vars(self).get("_old", OldKeys())
         return held
+
+    @property
+    def objects(self) -> tuple[Held, ...]:
+        """The Python objects to which its settings refer. They can be found for as long as the experiment exists."""
+        return tuple(filter(None, vars(self).get("_objects", ())))
 
     @property
     def search_path(self) -> tuple[str, ...]:
@@ -438,7 +451,7 @@ class Experiment(SettingsInUse, Section):
         suggested = TrainingSection.model_validate(with_optimizer({"method": self.training.method}, self.model))
         return self.training.optimizer == suggested.optimizer
 
-    def replace(self, **tables: Mapping[str, object]) -> Experiment:
+    def replace(self, **tables: Any) -> Experiment:
         """Return a validated copy with some keys changed. A new model starts from its own defaults.
 
         Unchanged tables are not validated again, so workers need not import a module that only an observer uses.
@@ -455,7 +468,9 @@ class Experiment(SettingsInUse, Section):
         >>> Experiment().replace(federation={"rounds": 5}).federation.rounds
         5
         """
-        tables, old = move_old_keys(tables)
+        prefer(self.objects)
+        held: list[Held] = []
+        tables, old = move_old_keys(by_name(tables, held))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
         method = name_of(tables.get("training", {}).get("method", self.training.method))

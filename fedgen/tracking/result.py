@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 import numpy as np
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.objects import Held
 from fedgen.tracking.predictions import Predictions, frame_of
 from fedgen.tracking.record import Metrics, RoundRecord, strict
 
 if TYPE_CHECKING:
     import pandas
     from numpy.typing import NDArray
+    from torch import nn
 
 State = Literal["completed", "degraded", "failed", "stopped"]
 EXIT_CODES: Mapping[State, int] = {"completed": 0, "degraded": 3, "failed": 1, "stopped": 130}
@@ -36,6 +38,8 @@ class RunReader(Protocol):
         ...
 
     def predictions(self, folder: Path, data: Any, client: str | int | None, best: bool, skip: bool) -> Predictions: ...
+
+    def module(self, folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module: ...
 
 
 @dataclass(frozen=True)
@@ -72,6 +76,7 @@ class Result:
         saved_metrics: The held-out metrics of model.safetensors, loaded as `predict` loads it; None if it was not
             scored. In gossip it is the mean of the peers' models, whereas `metrics` are means over the peers.
         initial_metrics: The held-out metrics of given or pretrained weights before training; None for random ones.
+        objects: The Python objects of the experiment, which `model` and `predict` need; empty after `open`.
 
     >>> Result.open("runs/digits").history["accuracy"].max()  # doctest: +SKIP
     0.9722222222222222
@@ -94,6 +99,7 @@ class Result:
     baseline: float | None = None
     saved_metrics: Metrics | None = None
     initial_metrics: Metrics | None = None
+    objects: tuple[Held, ...] = field(default=(), repr=False, compare=False)
 
     @classmethod
     def open(cls, folder: str | Path) -> Result:
@@ -172,6 +178,25 @@ class Result:
             SettingError: The model is missing, or a sample has a missing or unknown value. The message says where.
         """
         return self.reader.predictions(self.folder, data, client, best, skip)
+
+    def model(self, *, client: str | int | None = None, best: bool = False, like: nn.Module | None = None) -> nn.Module:
+        """Load the trained model as a new torch module, on the CPU and in evaluation mode.
+
+        The module takes raw inputs: a forward pre-hook applies `data.standardise`.
+
+        Args:
+            client: The name or number of a client whose personalised model is returned instead of the global one.
+            best: Return the round with the best validation metric instead of the last one.
+            like: A module of the same architecture, in place of a Python object that the run was given as its model and
+                that this process does not have. It is not changed.
+
+        Returns:
+            The module, of the class that was trained.
+
+        Raises:
+            SettingError: The run has no such model, or `like` is needed or does not fit.
+        """
+        return self.reader.module(self.folder, client, best, like)
 
     def _repr_html_(self) -> str:
         return self.reader.card(self)

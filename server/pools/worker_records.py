@@ -16,6 +16,7 @@ from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN
 from fedgen.server.pools.pool import BlockFailure, Placed
 from fedgen.server.store.own_sources import by_value, named_in_main, named_modules
+from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.words import human_bytes
 from fedgen.settings.experiment import Experiment
 
@@ -36,7 +37,7 @@ def setup_of(
 ) -> WorkerSetup:
     """Build the setup of workers. Those that are not `local` get the user's modules, and the data if it is shipped."""
     modules = OwnModules(search_path) if local else pack_user_modules(search_path, named_modules(experiment))
-    modules = replace(modules, main=by_value(named_in_main(experiment)))
+    modules = replace(modules, main=by_value(named_in_main(experiment)), objects=pickle_objects([experiment]))
     data = None if local else _data_to_ship(experiment)
     return WorkerSetup(experiment, modules, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError
@@ -14,14 +14,22 @@ from fedgen.tracking.predictions import Predictions
 from fedgen.tracking.result import Result as Result
 from fedgen.tracking.result import State as State
 
+if TYPE_CHECKING:
+    from torch import nn
+
 
 class ResultReader(FolderReader):
-    """The reader behind `Result.predict`. It imports torch and loads the model lazily."""
+    """The reader behind `Result.predict` and `Result.model`. It imports torch and loads the model lazily."""
 
     def predictions(self, folder: Path, data: Any, client: str | int | None, best: bool, skip: bool) -> Predictions:
         from fedgen.server.run.trained_model import trained_model
 
         return trained_model(folder, client, best).predict(data, skip)
+
+    def module(self, folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
+        from fedgen.server.run.trained_module import trained_module
+
+        return trained_module(folder, client, best, like)
 
 
 Result.reader = ResultReader()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from time import monotonic
 
@@ -21,6 +22,7 @@ from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.given_objects import changes_in, use_objects
 from fedgen.server.run.loops import check_federation, deployment_of
 from fedgen.server.run.notebook import with_view
 from fedgen.server.run.observers import Observers, build_observers
@@ -73,6 +75,7 @@ def run(
         text = experiment_file.read_text(file)
         experiment = experiment_file.load_experiment(file)
     search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
+    use_objects(experiment)
     folder = run_folder.choose(out, experiment.experiment.name)
     registry.search_in(search_path)
     observers = with_view(observers)
@@ -88,7 +91,7 @@ def run(
         text = text if text is not None else experiment_file.dump(experiment)
         _begin(folder, federation, environment, text, deployment)
         runner = Runner(folder, federation, tuple(search_path), watchers, interrupt, began, deployment)
-        return runner.run(runner.recovery.initial_state())
+        return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
 
 
 @with_old_names
@@ -98,6 +101,7 @@ def run(
 def resume(
     folder: str | Path,
     *,
+    experiment: Experiment | None = None,
     rounds: int | None = None,
     overrides: Mapping[str, object] | None = None,
     observers: Sequence[Observer] = (),
@@ -107,6 +111,8 @@ def resume(
 
     Args:
         folder: The run folder.
+        experiment: The experiment with which the run began, if it has Python objects, which the folder does not store.
+            Its rounds, [runtime] and [tracking] may differ.
         rounds: A new, larger number of rounds.
         overrides: New values for dotted keys of [runtime] and [tracking]. Changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
@@ -125,8 +131,10 @@ def resume(
     folder = Path(folder)
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
-    changes = {**(overrides or {}), **({} if rounds is None else {"federation.rounds": rounds})}
+    changes = {} if experiment is None else changes_in(experiment, recorded)
+    changes |= {**(overrides or {}), **({} if rounds is None else {"federation.rounds": rounds})}
     experiment = recorded.experiment(changes)
+    use_objects(experiment, resumed=folder)
     check_situation(experiment, resumes=True)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
@@ -156,7 +164,7 @@ def resume(
             write_json(folder / file_names.PREPARATION, Preparation.of(federation.dataset).record())
         write_text(folder / file_names.RESOLVED, experiment_file.dump(experiment))
         with guard.stop_on_signal(interrupt, watchers.interrupted):
-            return runner.run(run_state)
+            return replace(runner.run(run_state), objects=experiment.objects)
 
 
 @process_kept()

@@ -15,6 +15,7 @@ from threading import Lock
 from typing import Any
 
 from fedgen import registry
+from fedgen.basics import objects
 from fedgen.basics.own_code import is_user_code, notebook
 from fedgen.data.archive import weights_file
 from fedgen.data.device_trace import KEY as TRACE
@@ -165,8 +166,9 @@ def named_modules(experiment: Experiment) -> frozenset[str]:
 
 
 def custom_modules(tables: Mapping[str, object]) -> frozenset[str]:
-    """The modules that these tables of settings name as "module:Class"."""
-    return frozenset(module for module, _ in _custom_parts(tables))
+    """The modules that these tables of settings name as "module:Class", or that their Python objects use."""
+    used = (held.modules for held in objects.held_in(lambda: tables))
+    return frozenset(module for module, _ in _custom_parts(tables)).union(*used)
 
 
 def named_in_main(experiment: Experiment) -> list[str]:

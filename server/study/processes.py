@@ -10,15 +10,16 @@ import sys
 import time
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Self
 
+from fedgen.basics import objects
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.worker import install_main
 from fedgen.errors import FedgenError
@@ -42,7 +43,7 @@ EVERY_S = 0.5
 
 @dataclass(frozen=True)
 class RunJob:
-    """One run for a process. `main` holds the pickled components of `__main__`; `drawn` asks for a report."""
+    """One run for a process. `main` and `objects` hold pickled components; `drawn` asks for a report."""
 
     name: str
     folder: Path
@@ -52,6 +53,7 @@ class RunJob:
     accept_code: bool = False
     drawn: bool = False
     hides_test: bool = False
+    objects: Mapping[str, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -126,6 +128,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     from fedgen.server.run.start import resume, run
 
     install_main(job.main)
+    objects.receive(job.objects)
     reporter = Reporter(job.name, connection, job.hides_test)
     try:
         if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:

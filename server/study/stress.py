@@ -6,13 +6,14 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
+from fedgen.basics.objects import Held
 from fedgen.basics.own_code import notebook
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
@@ -38,6 +39,7 @@ from fedgen.server.study.sweep import AtOnce, study_of, tables_from
 from fedgen.server.study.table import SEED, parse_sweep
 from fedgen.server.words import NOT_LEARNED, format_count, human_metric, join_words, leading_metric
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
+from fedgen.settings.objects import by_name
 
 Split = Literal["test", "validation"]
 
@@ -122,6 +124,9 @@ def run_stress(
     view: StudyView | None,
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises as `stress`."""
+    held: list[Held] = []
+    rules, attacks, overrides = by_name((request.rules, request.attacks, request.overrides), held)
+    request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
     is_run = not isinstance(given, Experiment) and Path(given, file_names.RESOLVED).is_file()
     tables, source, search_path = _continuation_of(Path(str(given))) if is_run else tables_from(given)
     registry.search_in(search_path)

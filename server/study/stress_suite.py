@@ -11,7 +11,6 @@ from typing import Any
 from fedgen import registry
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.basics.json_types import Table
-from fedgen.basics.own_code import by_path
 from fedgen.data.hub import planning
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
@@ -113,7 +112,7 @@ def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry
     names: list[str] = []
     custom: dict[str, Entry] = {}
     known = (*SUITE, WHOLE_SUITE, NO_ATTACK)
-    for attack in map(by_path, attacks):
+    for attack in attacks:
         table = dict(attack) if isinstance(attack, Mapping) else {"name": attack}
         label, name = table.pop("label", ""), table.get("name")
         if isinstance(name, str) and ":" in name:
@@ -236,7 +235,7 @@ def _defences(
     """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own."""
     section = experiment.aggregation
     wrappers = [each.model_dump() for each in section.wrappers]
-    given = [_settings(by_path(rule)) for rule in rules]
+    given = [_settings(rule) for rule in rules]
     own: Table = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": wrappers}
     own["label"] = "+".join(each.name for each in (*reversed(section.wrappers), section.rule))
     defences: dict[str, Table] = {}

@@ -15,7 +15,8 @@ from typing import Any, Literal
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
-from fedgen.basics.own_code import by_path, notebook
+from fedgen.basics.objects import Held, references_in
+from fedgen.basics.own_code import notebook
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
@@ -26,11 +27,13 @@ from fedgen.server.compare.runs import changed_settings
 from fedgen.server.experiment_file import home_of, read_text
 from fedgen.server.pools.pool import Interrupt, cores
 from fedgen.server.run import guard as signals
+from fedgen.server.run.given_objects import use_objects
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
 from fedgen.server.store.old_formats import study_base
 from fedgen.server.store.own_sources import by_value, named_in_main
+from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
     ROUNDS,
@@ -46,6 +49,7 @@ from fedgen.server.study.processes import Ended, Happened, Progress, RunJob, Run
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
 from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.objects import by_name
 from fedgen.settings.old_keys import OldKeys, old_keys
 from fedgen.tracking.record import strict
 
@@ -94,13 +98,35 @@ def sweep(
     """
     with nullcontext() if notebook() is None else NotebookStudyView() as view:
         tables, source, search_path = tables_from(experiment)
-        tables["sweep"] = {**tables.get("sweep", {}), **{key: by_path(value) for key, value in varying.items()}}
-        return study_of(tables, source, out, runs_at_once, search_path, view, accept_code)
+        held: list[Held] = []
+        for key, value in varying.items():
+            named = _values_by_name(value, held) if key in ("grid", "zip", "random") else by_name(value, held)
+            tables["sweep"] = {**tables.get("sweep", {}), key: named}
+        return study_of({"sweep": {}, **tables}, source, out, runs_at_once, search_path, view, accept_code)
+
+
+def _values_by_name(table: object, held: list[Held], key: str = "") -> object:
+    """Apply `by_name` to each of the values in {dotted key: values}, or in a list of such tables."""
+    if isinstance(table, Mapping):
+        return {name: _values_by_name(each, held, f"{key}.{name}" if key else name) for name, each in table.items()}
+    if not isinstance(table, list | tuple):
+        return table
+    if not key:
+        return [_values_by_name(each, held) for each in table]
+    names = [by_name(value, held, key) for value in table]
+    for place, name in enumerate(names):
+        if key.startswith("data") and any(references_in(name)) and table[names.index(name)] is not table[place]:
+            raise SettingError(
+                f"sweep: {key}: the data sets number {names.index(name)} and {place} agree in their lengths and in the "
+                "samples that were compared; pass a function that creates each, or vary one of its arguments"
+            )
+    return type(table)(names)
 
 
 def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
     if isinstance(experiment, Experiment):
+        use_objects(experiment)
         return _explicit_tables(experiment), "experiment", [*experiment.search_path]
     path = Path(experiment)
     return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
@@ -213,7 +239,8 @@ class StudyRunner:
         if not runs:
             return
         at_once = _at_once(self.runs_at_once, runs[0].experiment, len(left))
-        jobs = [self._job(run, at_once) for run in left]
+        pickled = pickle_objects(run.experiment for run in left)
+        jobs = [self._job(run, at_once, pickled) for run in left]
         with RunPool(
             jobs, at_once, self.folder / file_names.PRINTED, partial(_on_report, self.view, self.refused)
         ) as pool:
@@ -224,7 +251,7 @@ class StudyRunner:
             with loading():
                 pool.run(self.interrupt)
 
-    def _job(self, run: Planned, at_once: int) -> RunJob:
+    def _job(self, run: Planned, at_once: int, pickled: Mapping[str, bytes]) -> RunJob:
         """Concurrent runs share the cores; they use one process each on a GPU. On a cluster they share the workers."""
         experiment = pin_revisions(run.experiment, self.revisions)
         runtime = experiment.runtime
@@ -233,8 +260,9 @@ class StudyRunner:
             experiment = experiment.replace(runtime={"backend": "serial"})
         main = by_value(named_in_main(experiment))
         folder = self.folder / file_names.RUNS / run.name
+        objects = {held.reference: pickled[held.reference] for held in experiment.objects}
         return RunJob(
-            run.name, folder, experiment, self.search_path, main, self.accept_code, self.drawn, self.hides_test
+            run.name, folder, experiment, self.search_path, main, self.accept_code, self.drawn, self.hides_test, objects
         )
 
 

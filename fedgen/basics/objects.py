@@ -1,0 +1,160 @@
+"""Python objects in an experiment. Its settings name each by a reference, such as "object:Net-3fa9c1d2e4b5".
+
+A reference ends in a hash of the object, so it is the same in every process. This module finds the object behind one.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pickle
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import count
+from typing import Any, NoReturn
+from weakref import WeakSet
+
+from fedgen.errors import SettingError
+
+REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
+
+_USES = count()
+
+
+@dataclass(eq=False)
+class Held:
+    """An object that can be found by its `reference` for as long as an experiment or a result has this record.
+
+    `modules` are the modules whose code it uses. `shared` marks the user's own object, as opposed to a copy or data.
+    """
+
+    reference: str
+    value: Any = field(repr=False)
+    modules: frozenset[str] = frozenset()
+    shared: bool = False
+    last_use: int = 0
+
+    def __post_init__(self) -> None:
+        prefer([self])
+        _HELD.add(self)
+
+    @cached_property
+    def maker(self) -> Callable[..., Any]:
+        """A plain function that calls the object, or returns it if it is data or a module.
+
+        The function is pickled by its reference, and does not keep the object alive.
+        """
+        reference, value = self.reference, self.value
+        calls = callable(value) and not is_module(value) and not is_data(value)
+
+        def make(**keywords: object) -> Any:
+            return get(reference)(**keywords) if calls else get(reference)
+
+        make.__qualname__, make.__name__ = reference, reference.removeprefix("object:").rpartition("-")[0]
+        vars(make)["__signature__"] = inspect.signature(value) if calls else inspect.Signature()
+        return make
+
+    def __reduce__(self) -> tuple[Callable[[str], Held | None], tuple[str]]:
+        """Pickle only the reference, as `receive` gives a process the objects."""
+        return lookup, (self.reference,)
+
+
+_HELD: WeakSet[Held] = WeakSet()
+_RECEIVED: dict[int, Held] = {}
+
+
+def is_reference(value: object) -> bool:
+    return isinstance(value, str) and REFERENCE.fullmatch(value) is not None
+
+
+def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
+    """Yield (dotted key, reference) for nested tables and lists.
+
+    >>> [*references_in({"model": {"name": "object:Net-0123456789ab", "loss": "huber"}})]
+    [('model.name', 'object:Net-0123456789ab')]
+    """
+    if isinstance(value, Mapping):
+        for name, item in value.items():
+            yield from references_in(item, f"{key}.{name}" if key else name)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from references_in(item, key)
+    elif is_reference(value):
+        yield key, str(value)
+
+
+def prefer(objects: Iterable[Held | None]) -> None:
+    """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
+    for held in filter(None, objects):
+        held.last_use = next(_USES)
+
+
+def lookup(reference: str) -> Held | None:
+    return max((held for held in _HELD if held.reference == reference), key=lambda held: held.last_use, default=None)
+
+
+def held_in(tables: Callable[[], object]) -> tuple[Held, ...]:
+    """Return the objects of this process to which `tables()` refers."""
+    references = dict.fromkeys(reference for _, reference in references_in(tables())) if _HELD else {}
+    return tuple(filter(None, map(lookup, references)))
+
+
+def get(reference: str) -> Any:
+    """Return the object. Raises SettingError if this process does not have it."""
+    held = lookup(reference)
+    return _raise_absent(reference) if held is None else held.value
+
+
+def _raise_absent(reference: str) -> NoReturn:
+    raise SettingError(
+        f"{reference!r} is a Python object that was passed to Experiment, and run folders store no objects; use the "
+        "Python API in a script that creates the same Experiment, or load the weights with "
+        "Result.open(FOLDER).model(like=YOUR_MODULE)"
+    )
+
+
+def absent(reference: str) -> type:
+    """Return a class in place of a missing object, with which settings can be read. Building it raises SettingError."""
+    members = {"accepts_any_parameter": True, "__init__": lambda self, **_: _raise_absent(reference)}
+    return type("Absent", (), members)
+
+
+def receive(pickled: Mapping[str, bytes]) -> None:
+    """Hold the objects that another process has sent, in place of those that it sent before."""
+    received = {
+        hash(contents): _RECEIVED.get(hash(contents)) or Held(reference, *pickle.loads(contents))
+        for reference, contents in pickled.items()
+    }
+    _RECEIVED.clear()
+    _RECEIVED.update(received)
+    prefer(received.values())
+
+
+@contextmanager
+def standing_in(reference: str, value: object) -> Iterator[None]:
+    """Let a reference mean another object for a while."""
+    held = Held(reference, value)
+    try:
+        yield
+    finally:
+        _HELD.discard(held)
+
+
+def is_module(value: object) -> bool:
+    """Return whether a value is a `torch.nn.Module`, without importing torch."""
+    return any(base.__module__ == "torch.nn.modules.module" for base in type(value).__mro__)
+
+
+def is_data(value: object) -> bool:
+    """Return whether a value is a collection of samples or of data sets."""
+    has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
+    return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
+
+
+def __getattr__(name: str) -> Callable[..., Any]:
+    """Let pickle find the functions of `Held.maker`."""
+    if (held := lookup(name)) is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return held.maker

@@ -1,0 +1,171 @@
+"""Hashes a Python object by its contents, so that an equal object has the same hash in another process."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from hashlib import sha256
+from inspect import isroutine
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
+
+from fedgen.basics.objects import is_data
+from fedgen.basics.own_code import is_importable, is_user_code
+from fedgen.data.user_generators import RandomStates
+
+DATA_BYTES = 256 << 20
+"""How much of the arrays of a data set is hashed. An array beyond that counts by its shape and its first row."""
+
+SAMPLED_SETS = 8
+"""The number of data sets of which the first, the middle and the last sample are read."""
+
+
+def fingerprint(value: object, of_data: bool = False) -> tuple[str, frozenset[str]]:
+    """Return the hash of an object, and the modules whose code it uses.
+
+    Code that can be imported counts by its name. Other code counts by its bytecode and the variables that it reads. A
+    data set that computes its samples counts by its class, its length and a few samples.
+
+    >>> fingerprint(lambda x: 2 * x)[0] == fingerprint(lambda x: 2 * x)[0] != fingerprint(lambda x: 3 * x)[0]
+    True
+    """
+    hasher = _Hasher(of_data)
+    return hasher.digest(value).hex(), frozenset(hasher.modules - {"__main__"})
+
+
+class _Hasher:
+    def __init__(self, in_data: bool) -> None:
+        self.modules = set[str]()
+        self._in_data = in_data
+        self._bytes_left, self._sets_left = DATA_BYTES, SAMPLED_SETS
+        self._known: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
+
+    def digest(self, value: object) -> bytes:
+        if value is None or type(value) in (bool, int, float, complex, str):
+            return sha256(ascii(value).encode()).digest()
+        if id(value) not in self._known:
+            self._known[id(value)] = value, b"cycle"
+            outer = self._in_data
+            self._in_data |= isinstance(value, Dataset)
+            total = sha256()
+            for part in self._parts(value):
+                total.update(sha256(part).digest() if isinstance(part, bytes | memoryview) else self.digest(part))
+            self._in_data = outer
+            self._known[id(value)] = value, total.digest()
+        return self._known[id(value)][1]
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        """Return the values that determine an object."""
+        match value:
+            case bytes():
+                return [value]
+            case ModuleType():
+                self.modules.add(value.__name__)
+                return [value.__name__]
+            case type() | FunctionType():
+                return self._of_definition(value)
+            case CodeType():
+                counts = value.co_argcount, value.co_kwonlyargcount
+                return value.co_code, value.co_consts, value.co_names, value.co_varnames, counts
+            case MethodType():
+                return value.__func__, value.__self__
+            case property():
+                return [value.fget]
+            case cached_property():
+                return [value.func]
+            case staticmethod() | classmethod():
+                return [value.__func__]
+            case Tensor() | np.ndarray():
+                return self._of_array(value)
+            case nn.Module():
+                return _of_module(value)
+            case set() | frozenset():
+                return sorted(map(self.digest, value))
+            case dict():
+                return "dict", *(part for pair in value.items() for part in pair)
+            case list() | tuple():
+                return type(value), *value
+        if type(value) in (Subset, ConcatDataset, TensorDataset):
+            return type(value), vars(value)
+        is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
+        if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_indexed(value)):
+            return self._of_data_set(value)
+        try:
+            reduced = value.__reduce_ex__(4)
+        except Exception:  # such as a lock or an open file
+            return [type(value)]
+        return [reduced] if isinstance(reduced, str) else [[*x] if isinstance(x, Iterator) else x for x in reduced]
+
+    def _of_definition(self, value: type | FunctionType) -> Iterable[object]:
+        module = value.__module__ or ""
+        file = getattr(sys.modules.get(module), "__file__", None)
+        is_own = module == "__main__" or is_user_code(file or "<none>")
+        if module != "__main__" and (is_importable(value) or (isinstance(value, type) and not is_own)):
+            self.modules.add(module)
+            return module, value.__qualname__
+        if isinstance(value, type):  # Python and its libraries add members such as __slotnames__ and _abc_impl
+            members = vars(value).items()
+            own = {name: member for name, member in members if isroutine(member) or not name.endswith(("__", "_impl"))}
+            return value.__name__, value.__bases__, own
+        cells = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
+        names = dict.fromkeys(_globals_read_by(value.__code__))
+        is_library = value.__globals__.get("__name__") != "__main__" and not is_user_code(value.__code__.co_filename)
+        read = {} if is_library else {name: value.__globals__[name] for name in names if name in value.__globals__}
+        return value.__code__, value.__defaults__, value.__kwdefaults__, cells, read
+
+    def _of_array(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
+        if isinstance(value, Tensor):
+            if nn.parameter.is_lazy(value) or value.is_meta:
+                return
+            yield value.requires_grad
+            value = value.detach() if value.layout == torch.strided else value.detach().to_dense()
+        yield from (str(value.dtype), tuple(value.shape))
+        if self._in_data and value.ndim and (value.nbytes > self._bytes_left or isinstance(value, np.memmap)):
+            value = value[:1] if self._bytes_left > 0 else value[:0]
+        self._bytes_left -= value.nbytes * self._in_data
+        if isinstance(value, Tensor):
+            flat = (value.dequantize() if value.is_quantized else value).cpu().reshape(-1)
+            if flat.numel():
+                dense = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
+                yield dense.view(torch.uint8).numpy().data
+        else:
+            yield value.tolist() if value.dtype.hasobject else value.tobytes()
+
+    def _of_data_set(self, data: Any) -> Iterator[object]:
+        """Leave attributes out, as caches and open files change while a data set is read."""
+        size = len(data) if hasattr(data, "__len__") else 0
+        yield from (type(data), size)
+        self._sets_left -= 1
+        if size and self._sets_left >= 0:
+            generators, samples = RandomStates(data), []
+            with suppress(Exception), generators.borrow():  # the run explains a sample that cannot be read
+                generators.seed(0)
+                samples = [data[place] for place in sorted({0, size // 2, size - 1})]
+            yield samples
+
+
+def _is_indexed(value: object) -> bool:
+    """Return whether an object is a sequence of samples, rather than one sample with named fields."""
+    return is_data(value) and hasattr(value, "__len__") and not (isinstance(value, Mapping) or hasattr(value, "keys"))
+
+
+def _of_module(module: nn.Module) -> Iterator[object]:
+    yield type(module)
+    for name, value in sorted(vars(module).items()):  # the keys of hooks count the hooks of the whole process
+        yield name, [*value.values()] if "_hooks" in name and isinstance(value, dict) else value
+    yield dict(module.named_parameters())  # which shows tied weights, and those of TorchScript
+
+
+def _globals_read_by(code: CodeType) -> Iterator[str]:
+    yield from (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _globals_read_by(constant)

@@ -1,0 +1,110 @@
+"""The losses of `torch.nn` and `torch.nn.functional` as losses per sample, whose batch mean is torch's."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fedgen.contracts.targets import Targets
+from fedgen.errors import SettingError
+from fedgen.evaluation.losses import WeighedCrossEntropy
+
+FUNCTIONS: Mapping[type, Callable[..., Tensor]] = {
+    nn.BCELoss: functional.binary_cross_entropy,
+    nn.BCEWithLogitsLoss: functional.binary_cross_entropy_with_logits,
+    nn.CrossEntropyLoss: functional.cross_entropy,
+    nn.HingeEmbeddingLoss: functional.hinge_embedding_loss,
+    nn.HuberLoss: functional.huber_loss,
+    nn.KLDivLoss: functional.kl_div,
+    nn.L1Loss: functional.l1_loss,
+    nn.MSELoss: functional.mse_loss,
+    nn.MultiLabelSoftMarginLoss: functional.multilabel_soft_margin_loss,
+    nn.MultiMarginLoss: functional.multi_margin_loss,
+    nn.NLLLoss: functional.nll_loss,
+    nn.PoissonNLLLoss: functional.poisson_nll_loss,
+    nn.SmoothL1Loss: functional.smooth_l1_loss,
+    nn.SoftMarginLoss: functional.soft_margin_loss,
+}
+"""The losses of outputs and targets, and the function behind each."""
+
+OF_CLASSES = (functional.cross_entropy, functional.nll_loss)
+"""These divide by the total weight of the targets, rather than by their number."""
+
+LEAST_WEIGHT = 1e-12
+"""The weight of a sample that does not count, so that a batch of such samples has the loss 0."""
+
+
+@dataclass(frozen=True, eq=False)
+class TorchLoss:
+    """A function of `FUNCTIONS` with its `options`. With `weighted`, means over samples are weighted by `weigh`."""
+
+    function: Callable[..., Tensor]
+    options: Mapping[str, Any] = field(default_factory=dict)
+    reduction: str = "mean"
+    classes_last: bool = False
+    weighted: bool = False
+    lower_is_better = True
+
+    def __post_init__(self) -> None:
+        vars(self).update(dict.fromkeys(("weigh", "weigh_batch"), self._weights if self.weighted else None))
+
+    def for_targets(self, targets: Targets) -> Callable[[Tensor, Tensor], Tensor]:
+        """Return the loss for a data set; a built-in one, which the fastest engines know, if it is the same."""
+        if self.function not in OF_CLASSES:
+            return self
+        ignores = targets.kind != "classes" or 0 <= self._ignored < targets.outputs
+        weighted = self.reduction == "mean" and (ignores or self.options.get("weight") is not None)
+        if self.function is functional.cross_entropy and self.reduction == "mean" and not weighted:
+            return WeighedCrossEntropy((1.0,) * targets.outputs, self.options.get("label_smoothing", 0.0))
+        return replace(self, classes_last=targets.kind == "tokens", weighted=weighted)
+
+    @property
+    def _ignored(self) -> int:
+        return int(self.options.get("ignore_index", -100))
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if self.function in OF_CLASSES:
+            outputs = outputs.movedim(-1, 1) if self.classes_last else outputs
+        elif self.function is not functional.multi_margin_loss:
+            targets = targets.reshape(outputs.shape).float()
+        options = {
+            key: value.to(outputs.device) if torch.is_tensor(value) else value for key, value in self.options.items()
+        }
+        each = self.function(outputs, targets, **options, reduction="none").reshape(len(outputs), -1)
+        if self.weighted and not targets.is_floating_point():
+            return each.sum(1) / self._weights(targets)
+        return each.sum(1) if self.reduction == "batchmean" else each.mean(1)
+
+    def _weights(self, targets: Tensor) -> Tensor:
+        """Return the total weight [b] of each sample's targets[b, ...]."""
+        if targets.is_floating_point():  # probabilities, of which torch takes the plain mean
+            return targets.new_ones(len(targets))
+        counted, weight = targets != self._ignored, self.options.get("weight")
+        each = counted.float() if weight is None else weight.to(targets.device)[targets * counted] * counted
+        return each.reshape(len(targets), -1).sum(1).clamp_min(LEAST_WEIGHT)
+
+
+def loss_of(member: Any) -> Any:
+    """Adapt a loss of torch: its class, an instance, its function or a partial of that. Return others unchanged."""
+    loss: Any = member() if inspect.isclass(member) and member in FUNCTIONS else member
+    if type(loss) in FUNCTIONS:
+        function = FUNCTIONS[type(loss)]
+        options = {name: getattr(loss, name) for name in inspect.signature(function).parameters if hasattr(loss, name)}
+    else:
+        function, options = (loss.func, dict(loss.keywords)) if isinstance(loss, partial) else (loss, {})
+    if not any(function is known for known in FUNCTIONS.values()):
+        return member
+    reduction = options.pop("reduction", "mean")
+    if reduction == "sum":
+        raise SettingError(
+            f'{function.__name__} has reduction="sum", and fedgen minimises the mean of a batch; write '
+            'reduction="mean", or compute the sum in training.compute_loss'
+        )
+    return TorchLoss(function, options, reduction)

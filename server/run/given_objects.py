@@ -1,0 +1,64 @@
+"""Checks the Python objects of an experiment before a run starts or resumes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fedgen.basics import objects
+from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
+from fedgen.files.keys import paths
+from fedgen.server import experiment_file
+from fedgen.server.run.recorded import Recorded
+from fedgen.server.store import file_names
+from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.objects import check_unchanged
+
+MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
+
+
+def use_objects(experiment: Experiment, resumed: Path | None = None) -> None:
+    """Select the experiment's objects. Raises SettingError if one is missing or has changed."""
+    objects.prefer(experiment.objects)
+    missing = []
+    for key, reference in objects.references_in(experiment.model_dump()):
+        if held := objects.lookup(reference):
+            check_unchanged(key, held)
+        else:
+            missing.append(f"{key} {reference!r}")
+    if missing:
+        call = (
+            "fedgen.run(experiment)" if resumed is None else f"fedgen.resume({str(resumed)!r}, experiment=experiment)"
+        )
+        raise SettingError(
+            f"{' and '.join(missing)}: passed to Experiment as Python objects, which files do not store; create the "
+            f"same Experiment in Python, and call {call}"
+        )
+
+
+def changes_in(given: Experiment, recorded: Recorded) -> Table:
+    """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment."""
+    objects.prefer(given.objects)
+    resolved = _flat(recorded.experiment({}))
+    path = recorded.folder / file_names.EXPERIMENT
+    begun = _flat(parse_experiment(experiment_file.read_text(path), str(path))) if path.exists() else resolved
+    now = _flat(given)
+    changes = {key: now.get(key) for key in now | begun if now.get(key) not in (begun.get(key), resolved.get(key))}
+    for key, value in changes.items():
+        if key == "federation.rounds" or key.startswith(MAY_CHANGE):
+            continue
+        why = ""
+        if any(objects.references_in([value, begun.get(key)])):
+            why = (
+                "; an object counts by its code, the variables that it reads, its data and its initial weights, so "
+                "call torch.manual_seed before you create a module"
+            )
+        raise SettingError(
+            f"{recorded.folder} began with {key} = {begun.get(key)!r}, and the experiment has {value!r}; pass the "
+            f"same, or start a new run{why}"
+        )
+    return changes
+
+
+def _flat(experiment: Experiment) -> Table:
+    return dict(paths(experiment.model_dump(mode="json")))

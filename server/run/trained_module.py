@@ -1,0 +1,64 @@
+"""Returns a model of a run as a torch module that takes raw inputs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from fedgen import registry
+from fedgen.basics import objects
+from fedgen.data.preparation import Preparation
+from fedgen.errors import SettingError
+from fedgen.models.module_copy import snapshot
+from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.trained_model import trained_model
+from fedgen.server.store import file_names
+
+Inputs = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+@dataclass(frozen=True)
+class Standardise:
+    """A forward pre-hook that scales the first input as in training. The class and the state dict stay the user's."""
+
+    preparation: Preparation
+
+    def __call__(self, module: nn.Module, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Inputs:
+        if arguments:
+            return (self._scaled(arguments[0]), *arguments[1:]), keywords
+        first = next(iter(keywords))
+        return arguments, {**keywords, first: self._scaled(keywords[first])}
+
+    def _scaled(self, x: Tensor) -> Tensor:
+        scaling = self.preparation.scaling
+        return self.preparation.normalise(x if scaling is None else scaling.on(x.device).scaled(x))
+
+
+def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
+    """Load a model as `Result.model` describes."""
+    if like is not None:
+        return _loaded_into(snapshot(like), folder, client, best)
+    trained = trained_model(folder, client, best)
+    if trained.preparation.scaling is not None or trained.preparation.unit_norm:
+        trained.module.register_forward_pre_hook(Standardise(trained.preparation), prepend=True, with_kwargs=True)
+    return trained.module
+
+
+def _loaded_into(module: nn.Module, folder: Path, client: str | int | None, best: bool) -> nn.Module:
+    """Load a model with `module` in place of the object that the run was given."""
+    recorded = Recorded.read(folder)
+    registry.search_in(recorded.search_path)
+    section = recorded.experiment({}).model
+    if not objects.is_reference(section.name):
+        raise SettingError(f"{folder} builds its model from model.name {section.name!r}; leave `like` out")
+    path = folder / file_names.MODEL
+    if path.exists() and not section.save_trained_only:
+        stored = load_file(path)
+        if extra := [name for name, _ in module.named_parameters() if name not in stored]:
+            raise SettingError(f"`like` has {extra[0]!r}, which {path} does not have; pass a module as in the run")
+    with objects.standing_in(section.name, lambda **_: module):
+        return trained_module(folder, client, best, None)

@@ -1,0 +1,48 @@
+"""Pickles the Python objects of an experiment for other processes. They are never written to a run folder."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable
+from typing import Any
+
+from fedgen.basics import objects
+from fedgen.basics.own_code import format_exception
+from fedgen.errors import SettingError
+from fedgen.settings.experiment import Experiment
+
+
+def pickle_objects(experiments: Iterable[Experiment]) -> dict[str, bytes]:
+    """Return {reference: pickle} for `objects.receive`. Raises SettingError for an object that cannot be sent."""
+    keys = {reference: key for each in experiments for key, reference in objects.references_in(each.model_dump())}
+    pickled = {}
+    for held in filter(None, map(objects.lookup, keys)):
+        try:
+            pickled[held.reference] = _dumps((held.value, held.modules))
+        except Exception as error:
+            raise SettingError(
+                f"{keys[held.reference]} {held.reference!r} cannot be sent to other processes "
+                f"({format_exception(error)}); pass a function that creates it, or make a single run with "
+                'runtime={"backend": "serial"}'
+            ) from error
+    return pickled
+
+
+def _dumps(value: object) -> bytes:
+    import torch
+    from ray.cloudpickle import CloudPickler  # only that sends lambdas, and classes of `__main__`, by value
+
+    class Pickler(CloudPickler):
+        def reducer_override(self, each: object) -> Any:
+            # torch would send the whole storage with every slice of it.
+            if (
+                type(each) is torch.Tensor
+                and each.layout == torch.strided
+                and each.untyped_storage().nbytes() > each.nbytes
+            ):
+                return each.detach().clone().__reduce_ex__(4)
+            return super().reducer_override(each)  # type: ignore[no-untyped-call]
+
+    buffer = io.BytesIO()
+    Pickler(buffer).dump(value)  # type: ignore[no-untyped-call]
+    return buffer.getvalue()

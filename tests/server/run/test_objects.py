@@ -1,0 +1,282 @@
+"""Python objects in an experiment: modules, data sets and closures, their identity, and `Result.model`."""
+
+import copy
+import gc
+import os
+import pickle
+import subprocess
+import sys
+import threading
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import Dataset, Subset, TensorDataset
+
+from fedgen import Experiment, Result, SettingError, resume, run, sweep
+from fedgen.basics import objects
+from fedgen.server.pools import process_pool
+from fedgen.server.report.page import write_report
+from fedgen.server.store.pickled_objects import pickle_objects
+
+
+def samples(seed=0, size=60):
+    x = torch.randn(size, 4, generator=torch.Generator().manual_seed(seed))
+    return TensorDataset(x * torch.tensor([1.0, 10, 100, 0.1]) + 5, (x[:, 0] + x[:, 3] > 0).long())
+
+
+def network(seed=0, activation=nn.Tanh):
+    with torch.random.fork_rng():
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(4, 5), activation(), nn.Linear(5, 2))
+
+
+def experiment(model=None, dataset=None, rounds=2, **tables):
+    data = {"clients": 3, "partition": "iid", "standardise": True, **tables.pop("data", {})}
+    return Experiment(
+        data={"dataset": dataset or {"train": samples(), "test": samples(1)}, **data},
+        model=model or network(),
+        federation={"rounds": rounds, "cohort": 1.0},
+        tracking={"report": False},
+        **{"runtime": {"backend": "serial"}, **tables},
+    )
+
+
+def scaled_mean(factor):
+    return lambda updates, f: factor * updates.mean(0)
+
+
+def same_weights(first, second):
+    return all(map(torch.equal, first.state_dict().values(), second.state_dict().values()))
+
+
+class Computed(Dataset):
+    def __init__(self, data):
+        self.data, self.read = data, []
+
+    def __len__(self):
+        return len(self.data)
+
+    def __getitem__(self, index):
+        self.read.append(index)
+        return self.data[index]
+
+
+class WithClosure(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = network()
+        self.call = lambda x: self.layers(x)
+
+    def forward(self, x):
+        return self.call(x)
+
+
+def test_a_module_trains_from_its_weights_as_in_plain_torch(tmp_path):
+    net, data = network(), samples()
+    settings = {"data": {"clients": 1, "validation": 0.0, "standardise": False}}
+    training = {"batch_size": 60, "optimizer": {"lr": 0.001}}
+    given = experiment(net, {"train": data, "test": samples(1)}, training=training, **settings)
+    optimizer = torch.optim.SGD(net.parameters(), 0.001)
+    for _ in range(2):  # after the experiment has taken its copy
+        optimizer.zero_grad()
+        functional.cross_entropy(net(data.tensors[0]), data.tensors[1]).backward()
+        optimizer.step()
+    torch.testing.assert_close(run(given, tmp_path).model().state_dict(), net.state_dict())
+
+
+@pytest.mark.parametrize("form", [lambda net: net, lambda net: lambda: nn.Sequential(net)], ids=["instance", "lambda"])
+def test_the_users_objects_are_not_changed(form, tmp_path):
+    net, data = nn.Sequential(nn.BatchNorm1d(4), network()).eval(), samples()
+    net(data.tensors[0]).sum().backward()
+    before, gradients = copy.deepcopy(net), [each.grad.clone() for each in net.parameters()]
+    result = run(experiment(form(net), {"train": data, "test": data}), tmp_path)
+    assert not same_weights(result.model(), net)
+    assert same_weights(net, before)
+    assert not any(part.training for part in net.modules())
+    assert all(torch.equal(each.grad, old) for each, old in zip(net.parameters(), gradients, strict=True))
+    assert torch.equal(data.tensors[0], samples().tensors[0])
+
+
+def test_a_closure_in_a_module_uses_the_layers_of_the_copy(tmp_path):
+    assert run(experiment(WithClosure()), tmp_path / "a").sha256 == run(experiment(), tmp_path / "b").sha256
+
+
+def test_the_model_takes_raw_inputs(tmp_path):
+    result = run(experiment(WithClosure(), rounds=5), tmp_path)
+    x, y = samples(1).tensors
+    for model, metrics in ((result.model(), result.metrics), (result.model(best=True), result.best.metrics)):
+        assert type(model) is WithClosure
+        assert not model.training
+        assert functional.cross_entropy(model(x), y).item() == pytest.approx(metrics["loss"], rel=1e-5)
+        assert torch.equal(model(x=x), model(x))
+
+
+def test_the_model_of_a_client(tmp_path):
+    result = run(experiment(training={"method": "ditto"}), tmp_path)
+    x = samples(1).tensors[0]
+    assert not same_weights(result.model(client=1), result.model())
+    expected = torch.from_numpy(result.predict(x, client=1).probabilities)
+    torch.testing.assert_close(result.model(client=1)(x).softmax(1), expected)
+
+
+def test_closures_work_as_every_kind_of_function(tmp_path):
+    def fit(model, loader, context):
+        optimizer = context.optimizer(model)
+        for x, y in loader:
+            optimizer.zero_grad()
+            functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+
+    model = {"name": partial(network, 0), "metrics": [lambda outputs, y: (outputs.argmax(1) == y).float(), "accuracy"]}
+    tables = {"aggregation": {"rule": scaled_mean(1.0)}, "byzantine": {"attack": lambda h: h.mean(0), "clients": 1}}
+    given = experiment(model, lambda: (samples(), samples(1)), training={"fit": fit}, **tables)
+    result = run(given, tmp_path)
+    assert result.metrics[given.model.metrics[0]] == pytest.approx(result.metrics["accuracy"])
+
+
+def test_resume_takes_equal_objects_and_refuses_others(tmp_path):
+    def given(factor=1.0, **changes):
+        return experiment(aggregation={"rule": scaled_mean(factor)}, **changes)
+
+    whole = run(given(rounds=3), tmp_path / "whole").sha256
+    folder = run(given(), tmp_path / "run").folder
+    gc.collect()
+    with pytest.raises(SettingError, match=r"model\.name .*fedgen\.resume\(.*, experiment=experiment\)"):
+        resume(folder, rounds=3)
+    for key, other in {
+        "model.name": given(model=network(seed=1)),
+        "model.name =": given(model=network(activation=nn.ReLU)),
+        "data.dataset.name": given(dataset={"train": samples(2), "test": samples(1)}),
+        "aggregation.rule.name": given(factor=0.5),
+        "training.batch_size": given(training={"batch_size": 3}),
+    }.items():
+        with pytest.raises(SettingError, match=key):
+            resume(folder, experiment=other)
+    assert resume(folder, experiment=given(model=network().eval(), rounds=3)).sha256 == whole
+
+
+def test_a_variable_that_changes_before_the_run_is_refused(tmp_path):
+    factor = 1.0
+    given = experiment(aggregation={"rule": lambda updates, f: factor * updates.mean(0)})
+    factor = 2.0
+    with pytest.raises(SettingError, match=r"aggregation\.rule\.name .* has changed"):
+        run(given, tmp_path)
+
+
+def test_a_folder_opens_without_its_objects_and_has_no_pickles(tmp_path):
+    x = samples().tensors[0]
+    expected = run(experiment(partial(network, 3)), tmp_path).model()(x)
+    gc.collect()
+    write_report(tmp_path)
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and path.read_bytes()[:2] == b"\x80\x05"]
+    result = Result.open(tmp_path)
+    assert torch.equal(result.model(like=network())(x), expected)
+    with pytest.raises(SettingError, match="like="):
+        result.model()
+    for other in (nn.Linear(4, 2), nn.Sequential(*network(), nn.Linear(2, 2))):
+        with pytest.raises(SettingError, match="weight"):
+            result.model(like=other)
+
+
+def test_few_samples_identify_data_and_each_experiment_keeps_its_own(tmp_path):
+    sets = [Computed(samples()) for _ in range(100)]
+    Experiment(data=sets)
+    assert sum(len(each.read) for each in sets) <= 24
+    changed = samples()
+    changed.tensors[0][1] += 1  # which is not among the samples that are read
+    first, second = (experiment(dataset=Computed(each)) for each in (samples(), changed))
+    assert first.identity == second.identity
+    assert run(first, tmp_path / "first").metrics != run(second, tmp_path / "second").metrics
+    with pytest.raises(SettingError, match="has changed"):
+        resume(tmp_path / "first", experiment=second)
+    with pytest.raises(SettingError, match=r"data\.dataset"):
+        sweep(first, out=tmp_path / "study", grid={"data.dataset": [Computed(samples()), Computed(changed)]})
+
+
+def test_objects_are_freed_with_their_experiment():
+    reference = experiment(network(seed=77)).model.name
+    gc.collect()
+    assert objects.lookup(reference) is None
+
+
+def test_slices_of_a_tensor_are_sent_without_the_rest():
+    x = torch.zeros(1000, 100)
+    given = Experiment(data=[TensorDataset(part) for part in x.split(10)])
+    (sent,) = pickle_objects([given]).values()
+    assert len(sent) < 1.5 * x.nbytes
+    assert len(pickle.loads(sent)[0]) == 100
+
+
+def test_an_object_that_cannot_be_sent_is_named():
+    data = Computed(samples())
+    data.lock = threading.Lock()
+    with pytest.raises(SettingError, match=r"data\.dataset\.name .*serial"):
+        pickle_objects([experiment(dataset=data)])
+
+
+@pytest.mark.parametrize(
+    ("tables", "line"),
+    [
+        ({"data": {"clients": [Subset(samples(), [0])]}}, '"train": '),
+        ({"training": {"optimizer": torch.optim.Adam(network().parameters(), 0.5)}}, "Adam.parameters, lr=0.5"),
+    ],
+)
+def test_a_refusal_shows_the_line_to_write(tables, line):
+    with pytest.raises(SettingError, match=line):
+        Experiment(**tables)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("backend", [pytest.param("ray", marks=pytest.mark.ray), "processes"])
+def test_objects_reach_workers(backend, tmp_path, monkeypatch):
+    monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
+    model = {"name": network(), "loss": nn.CrossEntropyLoss(torch.tensor([1.0, 2.0]))}
+    given = experiment(
+        model, training={"block": 1, "fit": lambda model, loader, context: model[0].bias.data.add_(1)[0]}
+    )
+    apart = given.replace(runtime={"backend": backend, "workers": 1})
+    assert run(apart, tmp_path / "apart").sha256 == run(given, tmp_path / "serial").sha256
+
+
+@pytest.mark.extra
+def test_a_sweep_varies_objects(tmp_path):
+    study = sweep(experiment(), out=tmp_path / "study", grid={"model.name": [network(1), network(2)]}, runs_at_once=1)
+    alone = {run(experiment(network(seed)), tmp_path / str(seed)).sha256 for seed in (1, 2)}
+    assert {Result.open(each.folder).sha256 for each in study.runs} == alone
+
+
+SCRIPT = """
+import torch, fedgen
+class Net(torch.nn.Module):
+    kinds = {"a", "b", "c"}
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.LSTM(4, 2)
+    def forward(self, x):
+        return self.layer(x)[0] * SCALE if "a" in {"a", "b", "c"} else super().forward(x)
+SCALE = 2
+torch.manual_seed(0)
+net, data = Net(), torch.utils.data.TensorDataset(torch.randn(9, 4), torch.arange(9))
+def identity():
+    return fedgen.Experiment(data=data, model=net, aggregation={"rule": lambda u, f: SCALE * u[0]}).identity
+first = identity()
+net.eval()(data[:][0]).sum().backward()
+assert identity() == first
+SCALE = 3
+assert identity() != first
+print(first)
+"""
+
+
+@pytest.mark.extra
+def test_the_identity_is_the_same_in_other_processes():
+    identities = {
+        subprocess.check_output(
+            [sys.executable, "-c", "\n" * seed + SCRIPT], env={**os.environ, "PYTHONHASHSEED": str(seed)}
+        )
+        for seed in (1, 2)
+    }
+    assert len(identities) == 1
