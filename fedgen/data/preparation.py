@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from importlib import import_module
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, cast, get_args
 
 import numpy as np
 import torch
@@ -19,6 +19,7 @@ from fedgen.basics.lazy_samples import SMALL_BYTES
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
+from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import Targets
 from fedgen.data.images import ImageInputReader
@@ -75,7 +76,7 @@ class Preparation:
 
     `shape` and `dtype` describe one sample as the model sees it, and `answer` is the shape of one target. For a table,
     `target` and `unit` name the predicted column and its unit. With `unit_norm`, each sample is divided by its L2 norm
-    after the scaling.
+    after the scaling. `output_kind` is the resolved `model.output_kind`, and `given_y` is that of `Dataset`.
     """
 
     intake: InputReader
@@ -87,12 +88,15 @@ class Preparation:
     target: str = ""
     unit: str = ""
     unit_norm: bool = False
+    output_kind: str = "legacy"
+    given_y: tuple[str, tuple[int, ...]] | None = None
 
     @classmethod
     def of(cls, dataset: Dataset) -> Preparation:
         """Derive the preparation from the data set that an experiment trains on."""
         columns = dataset.schema.columns if dataset.schema else ()
         target = next((column for column in columns if column.role == "target"), None)
+        given = dataset.given_y if dataset.is_converted else None
         return cls(
             intake_of(dataset),
             dataset.input_shape,
@@ -102,6 +106,7 @@ class Preparation:
             tuple(dataset.y.shape[1:]),
             target.name if target else dataset.intake.target if dataset.intake else "",
             target.unit if target else "",
+            given_y=None if given is None else (str(given.dtype).removeprefix("torch."), tuple(given.shape)),
         )
 
     def ready(self, raw: RawSamples) -> Tensor:
@@ -121,12 +126,25 @@ class Preparation:
         """Add the preprocessing that the tables of `training.wrappers` apply in training and evaluation."""
         return replace(self, unit_norm=has_unit_norm(wrappers))
 
+    def logits(self, outputs: Tensor) -> Tensor | None:
+        """Convert outputs[s, ...] as `OutputForm.logits` does; None if their shape does not fit the targets."""
+        if outputs[0].numel() == self.targets.outputs and self.output_kind == "legacy":
+            return outputs
+        scale = cast(Scale, self.output_kind if self.output_kind in get_args(Scale) else "logits")
+        form = form_of(self.targets, outputs.shape[1:], torch.Size(self.answer), scale)
+        if form is None or self.output_kind == "legacy":
+            return None
+        count = outputs[0].numel() if self.targets.kind == "numbers" else form.logits(outputs[:1]).shape[-1]
+        return form.logits(outputs) if count == self.targets.outputs else None
+
     @property
     def example_data(self) -> Dataset:
         """Two samples of zeros with the same form, from which the model of an experiment can be made."""
         x = torch.zeros(2, *self.shape, dtype=self.dtype)
-        y = torch.zeros(2, *self.answer, dtype=torch.int64 if self.targets.kind in ("classes", "tokens") else None)
-        return Dataset("new samples", x, y, x, y, self.targets.names, kind=self.targets.kind, scaling=self.scaling)
+        y = torch.zeros(2, *self.answer, dtype=torch.int64)  # which `Dataset` casts to the dtype of the kind
+        given = self.given_y and torch.zeros(self.given_y[1], dtype=DTYPES[self.given_y[0]])
+        names, kind = self.targets.names, self.targets.kind
+        return Dataset("new samples", x, y, x, y, names, kind=kind, scaling=self.scaling, given_y=given)
 
     def record(self) -> dict[str, Json]:
         scaling = self.scaling
@@ -149,7 +167,9 @@ class Preparation:
                 "shape": [*self.answer],
                 "column": self.target,
                 "unit": self.unit,
+                **({"given": [self.given_y[0], [*self.given_y[1]]]} if self.given_y else {}),
             },
+            **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
             **({"unit_norm": True} if self.unit_norm else {}),
         }
 
@@ -172,6 +192,8 @@ class Preparation:
                 targets["column"],
                 targets["unit"],
                 bool(record.get("unit_norm")),
+                record.get("output_kind", "legacy"),
+                (targets["given"][0], tuple(targets["given"][1])) if "given" in targets else None,
             )
         except (KeyError, TypeError, ValueError) as error:
             raise SettingError(

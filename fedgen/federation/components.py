@@ -28,6 +28,7 @@ from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
+from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_dp_sgd, with_noise
@@ -108,7 +109,7 @@ class Components:
         learner = with_augmenter(experiment, example_data, learner_of(experiment, model, self.engine, on_host))
         self.learner = with_dp_sgd(experiment, learner, samples)
         self.experiment = resolve_auto(
-            experiment,
+            with_output_kind(experiment, model.form),
             ClientCost.of(experiment, model, self.engine, example_data, samples),
             self.engine,
             self.declared.traits.gradients,

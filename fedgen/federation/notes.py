@@ -21,6 +21,7 @@ from fedgen.federation import Federation
 from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
+from fedgen.federation.output_trial import output_notes
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array
@@ -76,6 +77,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *_graph_notes(federation),
         *federation.method.notes(),
+        *output_notes(experiment.model, federation.learner.model.form),
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
     ]

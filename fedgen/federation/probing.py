@@ -10,10 +10,12 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.outputs import OutputForm
 from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, outputs_of
+from fedgen.federation.output_trial import find_form, with_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
@@ -46,6 +48,7 @@ class ProbeResult:
     frozen: FrozenLayers
     engine: str
     engine_reason: str
+    form: OutputForm | None = None
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -62,6 +65,7 @@ class ProbeResult:
             frozen=frozen,
             engine=engine,
             engine_reason=engine_reason,
+            form=model.form,
         )
 
     @classmethod
@@ -79,9 +83,10 @@ class ProbeResult:
             engine_reason="",
         )
 
-    def apply_to(self, model: Model) -> tuple[Model, FrozenLayers]:
+    def apply_to(self, model: Model, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
-        known = model.but(
+        known = with_form(model, self.form, dataset).but(
+            form=self.form,
             kept=self.kept,
             remembers=self.remembers,
             settled=self.settled,
@@ -95,12 +100,18 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     """Probe the model on the host, and return it with its cacheable frozen layers (without dropout if `still`)."""
     x, y = dataset.x[:TRIED], dataset.y[:TRIED]
     if isinstance(model, SavedModel):
-        return _probe_pretrained(model, section, x, y, still)
+        logits = None if dataset.kind == "masks" else OutputForm(dataset.targets)
+        model, frozen = _probe_pretrained(with_form(model, logits, dataset), section, x, y, still)
+        return model.but(form=logits), frozen
+    form = None
     if model.alternates:
         check_objectives(section, model, dataset)
     else:
-        check_measures(section, model, outputs_of(section, model, x[:2]), y[:2])
-    model = measure_model(model, x, y)
+        outputs = outputs_of(section, model, x[:2])
+        form = find_form(section, model, dataset, outputs)
+        model = with_form(model, form, dataset)
+        check_measures(section, model, outputs, y[:2])
+    model = measure_model(model, x, y).but(form=form)
     if count_parameters(model) > MANY:
         gc.collect()
         free_heap()

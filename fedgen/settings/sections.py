@@ -170,6 +170,11 @@ class ModelSection(Choice):
     metrics: Annotated[tuple[Annotated[str, Named("metric")], ...], Field(strict=False)] = Field(
         ("accuracy",), description="metrics computed in addition to the loss"
     )
+    output_kind: Literal["auto", "logits", "log_probabilities", "probabilities", "legacy"] = Field(
+        "auto",
+        description="what a classifier returns; auto: found by a trial; legacy: one logit per class, unchecked, as in "
+        "older runs",
+    )
     weights: str | None = Field(
         None, description="initial weights: a .safetensors file, or the folder of an earlier run"
     )

@@ -27,7 +27,7 @@ from fedgen.server.exports.folder import (
     write_model,
 )
 from fedgen.server.run.recorded import own_models_have_noise
-from fedgen.server.run.trained_model import TrainedModel, wrappers_of
+from fedgen.server.run.trained_model import TrainedModel, with_settings
 from fedgen.server.store.guarantee import COMMON, publishable_metrics, spent_in, total_epsilon
 from fedgen.server.store.guarantee import OWN as OWN_MODELS
 from fedgen.sites.client.joined import START
@@ -68,7 +68,7 @@ def export_own_model(site: Site, folder: Path) -> Path:
         privacy = _guarantee(site, components, OWN_MODELS) if own_models_have_noise(components) else {}
     tensors = components.to_state_dict(row)
     module = module_with(experiment, preparation.example_data, tensors, str(site.file.path))
-    preparation = preparation.with_wrappers(wrappers_of(experiment))
+    preparation = with_settings(preparation, experiment)
     trained = TrainedModel(module, preparation, data_folder(site.file.keys.data_dir))
     files, described = standard_network(trained)
     if not described:

@@ -40,8 +40,9 @@ class Predictions:
 
     Attributes:
         labels: [s], the most likely of the `classes`; for multiple labels, those with a probability above 0.5.
-        probabilities: [s, classes].
-        values: [s] or [s, ...], the regression outputs in the target's `unit`.
+            For masks, [s, ...] with the class of each pixel.
+        probabilities: [s, classes], or [s, classes, ...] for masks.
+        values: [s] or [s, ...], the regression outputs in the target's `unit`, or masks of class numbers.
         beside: {column: cells[s]} with the identifiers and true labels of the samples.
         remarks: Notes on the samples, one sentence each.
         form: The format of the input file.
@@ -72,7 +73,7 @@ class Predictions:
         columns: dict[str, Cells] = dict(self.beside)
         if self.texts:
             return {**columns, "prediction": self.texts}
-        if self.classes:
+        if self.classes and self.labels.ndim == 1:
             columns[_free("prediction", columns)] = self.labels
             for place, name in enumerate(self.classes):
                 columns[_free(f"probability {name}", columns)] = self.probabilities[:, place]

@@ -120,6 +120,7 @@ class Model:
     def predict(self, samples: Any, encode: Encode | None = None) -> list[dict[str, Any]]:
         """Return each sample's `prediction` (a class name or a number) and the `probabilities` of the classes.
 
+        Of masks, the `prediction` has each pixel's class number, and the `probabilities` are [classes, ...].
         They are "" and NaN for a row that lacks a value, if training left such rows out.
         """
         targets = self.preparation["targets"]
@@ -129,7 +130,10 @@ class Model:
         if targets["kind"] == "numbers":
             return [{"prediction": value} for value in outputs.reshape(-1, *targets["shape"]).tolist()]
         several = targets["kind"] == "labels"
-        chances = (outputs.sigmoid() if several else outputs.softmax(-1)).tolist()
+        probabilities = self._probabilities(outputs)
+        if targets["kind"] == "masks":
+            return [{"prediction": each.argmax(0).tolist(), "probabilities": each.tolist()} for each in probabilities]
+        chances = probabilities.tolist()
         if targets["kind"] == "tokens":
             return [{"probabilities": row} for row in chances]
         by_name = [dict(zip(targets["names"], row, strict=True)) for row in chances]
@@ -140,6 +144,20 @@ class Model:
             ]
         likeliest = [max(row, key=row.__getitem__) if math.isfinite(sum(row.values())) else "" for row in by_name]
         return [{"prediction": name, "probabilities": row} for name, row in zip(likeliest, by_name, strict=True)]
+
+    def _probabilities(self, outputs: Tensor) -> Tensor:
+        """Convert outputs to probabilities [s, classes, ...], or [s, t, classes] of tokens."""
+        targets, scale = self.preparation["targets"], self.preparation.get("output_kind", "logits")
+        kind, shape = targets["kind"], targets["shape"]
+        if kind == "masks":
+            outputs = outputs.reshape(len(outputs), -1, *shape[shape[0] == 1 :])
+        elif kind != "tokens":
+            outputs = outputs.reshape(len(outputs), -1)
+        axis = -1 if kind == "tokens" else 1
+        if kind != "labels" and (outputs.shape[axis] > 1 or targets["outputs"] == 1):
+            return (outputs.clamp_min(1e-30).log() if scale == "probabilities" else outputs).softmax(axis)
+        positive = outputs.sigmoid() if scale == "logits" else outputs.exp() if "log" in scale else outputs.clamp(0, 1)
+        return positive if kind == "labels" else torch.cat([1 - positive, positive], 1)
 
     def outputs(self, x: Tensor) -> Tensor:
         """Run the module on prepared samples."""
@@ -205,7 +223,7 @@ class Framed:
 def prediction_cells(prediction: Mapping[str, Any]) -> dict[str, Any]:
     """Flatten the prediction for one sample to the cells of a table."""
     chances = prediction.get("probabilities", {})
-    if not isinstance(chances, Mapping):  # those of each token
+    if not isinstance(chances, Mapping):  # those of each token or pixel
         return dict(prediction)
     return {"prediction": prediction["prediction"], **{f"probability {name}": each for name, each in chances.items()}}
 

@@ -176,7 +176,7 @@ class TrainedModel:
 
     def _of(self, raw: RawSamples) -> Predictions:
         targets = self.preparation.targets
-        outputs = self.outputs(self.preparation.ready(raw))
+        outputs = self._logits(self.outputs(self.preparation.ready(raw)))
         remarks = raw.remarks
         infinite = ~outputs.isfinite().flatten(1).all(1).numpy() & ~raw.blank
         if count := int(infinite.sum()):
@@ -191,6 +191,13 @@ class TrainedModel:
             none = np.array([], np.str_)
             return Predictions((), none, without, values, raw.beside, self.preparation.unit, remarks, raw.form)
         names = np.array(targets.names, np.str_)
+        if targets.kind == "masks":
+            pixels = self.preparation.answer[self.preparation.answer[0] == 1 :]
+            chances = outputs.softmax(-1).mT.reshape(len(outputs), -1, *pixels).numpy()
+            masks = np.nan_to_num(chances).argmax(1)
+            labels, values = names[masks], masks.astype(np.float32)
+            labels[raw.blank | infinite], values[raw.blank | infinite] = "", np.nan
+            return Predictions(targets.names, labels, chances, values, raw.beside, "", remarks, raw.form)
         if targets.kind == "classes":
             chances = outputs.softmax(1).numpy()
             labels = np.where(raw.blank | infinite, "", names[np.nan_to_num(chances).argmax(1)])
@@ -209,12 +216,19 @@ class TrainedModel:
                 outputs = torch.cat([self.module(block) for block in x.split(size)]).float()
             except Exception as error:
                 raise SettingError(f"the model cannot take the samples: {format_exception(error)}") from error
-        if outputs.shape[0] != len(x) or outputs[0].numel() != self.preparation.targets.outputs:
-            raise SettingError(
-                f"the model gives {[*outputs.shape]} for {len(x)} samples; expected {self.preparation.targets.outputs} "
-                "numbers for each"
-            )
+        if outputs.shape[0] != len(x):
+            raise SettingError(f"the model gives {[*outputs.shape]} for {len(x)} samples; expected a row for each")
         return outputs
+
+    def _logits(self, outputs: Tensor) -> Tensor:
+        logits = self.preparation.logits(outputs)
+        if logits is None:
+            each = "pixel" if self.preparation.targets.kind == "masks" else "sample"
+            raise SettingError(
+                f"the model gives {[*outputs.shape]} for {len(outputs)} samples; expected "
+                f"{self.preparation.targets.outputs} numbers for each {each}"
+            )
+        return logits
 
 
 def _join_blocks(blocks: Sequence[Predictions]) -> Predictions:
@@ -309,12 +323,18 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
         raise SettingError(
             f"{path} is missing, as in runs of earlier versions, so that the data of the run are needed: {error}"
         ) from error
-    return Preparation.of(federation.dataset).with_wrappers(wrappers_of(experiment))
+    return with_settings(Preparation.of(federation.dataset), experiment)
 
 
 def _read_preparation(folder: Path, experiment: Experiment) -> Preparation:
     path = folder / file_names.PREPARATION
-    return Preparation.read(read_object(path), str(path)).with_wrappers(wrappers_of(experiment))
+    return with_settings(Preparation.read(read_object(path), str(path)), experiment)
+
+
+def with_settings(preparation: Preparation, experiment: Experiment) -> Preparation:
+    """Add what a resolved experiment says about the model's inputs and outputs."""
+    kind = experiment.model.output_kind
+    return replace(preparation.with_wrappers(wrappers_of(experiment)), output_kind="legacy" if kind == "auto" else kind)
 
 
 def wrappers_of(experiment: Experiment) -> list[dict[str, Any]]:

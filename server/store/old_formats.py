@@ -113,7 +113,15 @@ def _has_pretrained_model(resolved: Contents) -> bool:
     return get(resolved, "model.name") == "transformers" or is_pretrained(get(resolved, "model.name", ""))
 
 
+WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
+"""Models whose outputs mean the same whether or not a trial checks them."""
+
+
 EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
+    "model.output_kind": (
+        "legacy",
+        lambda resolved: get(resolved, "model.name") not in WITH_LOGITS and not _has_pretrained_model(resolved),
+    ),
     "model.train_new": (False, lambda resolved: get(resolved, "model.name") == "transformers"),
     "model.keep_head": (True, _has_pretrained_model),
     "model.trained.legacy": (True, lambda resolved: get(resolved, "model.trained.name") in ("lora", "biases")),

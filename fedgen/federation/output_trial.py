@@ -1,0 +1,102 @@
+"""Finds out before a run what the model's outputs are, and adapts its loss and metrics to them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
+from fedgen.data.targets import as_given
+from fedgen.errors import SettingError
+from fedgen.evaluation.adapting import adapted, with_targets
+from fedgen.evaluation.losses import absolute_error, mean_squared_error
+from fedgen.evaluation.measure import declared_traits
+from fedgen.evaluation.outputs import scale_by_values
+from fedgen.machine.generator import own_generator
+from fedgen.models.model import Model, PerSample
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
+
+AMPLIFICATION = 1000.0
+"""The factor on the last layer's parameters that drives any unbounded output out of [0, 1]."""
+
+
+def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Tensor) -> OutputForm | None:
+    """Interpret the outputs for the first samples. Return None if no loss or metric needs that and it is impossible."""
+    if section.output_kind == "legacy":
+        return None
+    targets, y = dataset.targets, dataset.y.shape[1:]
+    form = form_of(targets, outputs.shape[1:], y)
+    if form is None:
+        named = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
+        for name, measure in {f"model.loss {section.loss!r}": model.loss, **named}.items():
+            if declared_traits(measure).takes_logits:
+                raise SettingError(
+                    f"model.name {section.name!r} gives outputs {['b', *outputs.shape[1:]]}, and {name} needs "
+                    f"{expected_outputs(targets, y)}; change the last layer, or {OWN_LOSS}".replace("['b'", "[b")
+                )
+        return None
+    scale = _find_scale(model, form, dataset, outputs) if section.output_kind == "auto" else section.output_kind
+    return form_of(targets, outputs.shape[1:], y, scale)
+
+
+def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tensor) -> Scale:
+    if model.loss is mean_squared_error or model.loss is absolute_error:  # which pull an output towards 0 or 1
+        is_imported = dataset.kind == "labels" and dataset.given_y is not None
+        is_scored = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
+        return "probabilities" if is_scored and (form.binary or is_imported) else "logits"
+    scale = scale_by_values(form, outputs)
+    if scale in ("logits", "log_probabilities"):
+        return scale
+    return "probabilities" if _stays_in_unit_interval(model, dataset.x[:2]) else "logits"
+
+
+def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
+    """Test whether the outputs lie in [0, 1] for huge weights of either sign, in training and in evaluation."""
+    values = []
+    for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
+        with model.trial_module() as module, own_generator(), torch.no_grad():
+            for name, parameter in module.named_parameters():
+                if name in model.last_layer:
+                    parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
+            try:
+                values.append(module.train(training)(x).flatten())
+            except Exception:  # a module may work in one mode only
+                continue
+    found = torch.cat([torch.zeros(1), *values]).nan_to_num(0)
+    return bool(found.min() >= 0 and 0 < found.max() <= 1 + 1e-6)
+
+
+def with_form(model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
+    """Adapt the built-in loss and metrics to the outputs. Others get the targets as the user's data set gave them."""
+    given = dataset.given_y if dataset.is_converted else None
+
+    def adapt(measure: PerSample) -> PerSample:
+        if declared_traits(measure).takes_logits:
+            return measure if form is None else adapted(measure, form)
+        return measure if given is None else with_targets(measure, partial(as_given, given))
+
+    loss, metrics = adapt(model.loss), {name: adapt(metric) for name, metric in model.metrics.items()}
+    return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)
+
+
+def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:
+    """Resolve `model.output_kind`, so that the finding is stored with the run."""
+    if form is None or form.targets.kind == "numbers" or experiment.model.output_kind != "auto":
+        return experiment
+    model = experiment.model.model_copy(update={"output_kind": form.scale})
+    return experiment.model_copy(update={"model": model})
+
+
+def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
+    """Return a note on outputs other than one logit per class or label."""
+    if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
+        return []
+    return [
+        f"model.name {section.name!r} gives {form.describe()}; built-in losses, metrics and predictions read it so"
+        + ("" if form.scale == "logits" else ", without a second softmax or sigmoid")
+        + " (see model.output_kind)"
+    ]
