@@ -41,6 +41,7 @@ class Traits:
         own_data: Its clients load their own training data, so the partition is not used.
         own_server: Its own code runs the rounds and holds the model, so a run cannot be resumed.
         implied: implied(parameters) returns the values {table: {key: value}} that settings have with this method.
+        local: Its clients send nothing, so there is no global model, and their own models are evaluated instead.
     """
 
     alternating: bool = False
@@ -52,6 +53,7 @@ class Traits:
     own_data: bool = False
     own_server: bool = False
     implied: Callable[[Mapping[str, Any]], Mapping[str, Mapping[str, object]]] | None = None
+    local: bool = False
 
     @property
     def predicts(self) -> bool:

@@ -45,7 +45,7 @@ def with_targets(measure: PerSample, convert: Callable[[Tensor], Tensor]) -> Per
     return _with_call(measure, lambda outputs, y: measure(outputs, convert(y)))
 
 
-def _with_call(measure: PerSample, call: PerSample) -> PerSample:
+def _with_call(measure: object, call: PerSample) -> PerSample:
     """Give a new function the traits of a loss or metric."""
     if isinstance(measure, Measure):
         return Adapted(measure, call)

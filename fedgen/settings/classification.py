@@ -290,6 +290,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **OF_SIMULATIONS,
     # Methods.
     **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
+    **_part("method", "local", "", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part("method", "flower", "app run_config config", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part(
         "method",

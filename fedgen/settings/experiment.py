@@ -80,6 +80,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "faults.newcomers": (None, ()),
     "model.label_smoothing": (0.0,),
     "model.class_weights": (None,),
+    "model.output_kind": ("auto", "logits", "log_probabilities", "legacy"),
     "model.frozen_dropout": (None,),
     "model.frozen_dtype": ("float32",),
     "model.frozen_statistics": (True,),
@@ -367,6 +368,8 @@ class Experiment(SettingsInUse, Section):
         decisive["privacy"].pop("epsilon_budget")
         if self.split_seed == self.experiment.seed:
             decisive["data"]["split_seed"] = None
+        if ":" in self.model.loss:  # which gets the raw outputs, whatever they mean
+            decisive["model"].pop("output_kind")
         for part in (decisive["aggregation"]["rule"], *decisive["aggregation"]["wrappers"]):
             for name, key, value in LATER_OF_RULES:
                 if part["name"] == name and part[key] == value:

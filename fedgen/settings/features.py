@@ -245,8 +245,14 @@ NOT_SGD = feature("a method other than `sgd`", lambda s: s["training.method"].na
 GENERATIVE = _trait("a method for GANs", "alternating")
 NOT_GENERATIVE = _trait("a method with one loss", "alternating", False)
 NO_GRADIENTS = _trait("a method without gradients", "gradients", False)
+NO_BATCHES = feature(
+    "a method without gradients other than `spsa`",
+    lambda s: NO_GRADIENTS.find(s) and not SPSA.find(s),
+    "training.method",
+)
 REPLICATED = _trait("a method that sends all messages to all clients (`spsa`)", "replicated")
 MERGES_MODELS = _trait("a method that merges models", "replicated", False)
+LOCAL = _trait("a method whose clients train alone (`local`)", "local")
 ONCE = _trait("a method that ends in the setup phase", "one_shot")
 LACKS_MODE = _of_wrapped_method("a method whose `modes` lack the mode", _lacks_mode)
 SETUP = _of_wrapped_method("a setup exchange", lambda s: s.built("method").setup_rounds)

@@ -91,7 +91,7 @@ PARTS: Mapping[str, Mapping[str, str]] = {
     "privacy.release": {},
     METHOD: {
         "sgd": "FedAvg", "scaffold": "SCAFFOLD", "fednova": "FedNova", "feddyn": "FedDyn", "ditto": "Ditto",
-        "fedbn": "FedBN", "fedrep": "FedRep", "fedsyn": "FedSyn", "spsa": "SPSA",
+        "fedbn": "FedBN", "fedrep": "FedRep", "fedsyn": "FedSyn", "spsa": "SPSA", "local": "local training",
     },
     "training.compression": {"power_sgd": "PowerSGD", "qsgd": "QSGD", "random_k": "random-k", "top_k": "top-k"},
     "training.optimizer": {"adam": "Adam", "adamw": "AdamW", "sgd": "SGD"},

@@ -235,7 +235,8 @@ class TrainingSection(Section):
     )
     batch_size: int = Field(32, ge=1, description="samples per local step")
     micro_batch_size: Count | None = Field(
-        None, description="gradient accumulation: samples per forward pass; a step still has batch_size samples"
+        None,
+        description="samples per forward pass (gradient accumulation, or SPSA); a step still has batch_size samples",
     )
     checkpoint_activations: bool = Field(
         False, description="recompute the activations of each block of layers in the backward pass, to save memory"

@@ -59,6 +59,7 @@ class ModuleProbe:
     def __init__(self, trainer: Trainer) -> None:
         self._model = trainer.model
         self._precision = trainer.precision
+        self._micro_batch_size = trainer.micro_batch_size
         self.fillings = 0
 
     def home(self) -> Tensor | None:
@@ -98,10 +99,21 @@ class ModuleProbe:
             return nan
         seed_generator(self._model.seed)
         try:
-            return float(self._model.batch_loss(self._model.scratch, x, y))
+            return float(self._batch_loss(x, y))
         except Exception as error:
             errors.append(error)
             return nan
+
+    def _batch_loss(self, x: Tensor, y: Tensor) -> Tensor:
+        """Compute the loss of a batch, in forward passes of at most `micro_batch_size` samples."""
+        model, size = self._model, self._micro_batch_size
+        if size is None or len(y) <= size:
+            return model.batch_loss(model.scratch, x, y)
+        (objective,) = model.objectives
+        weights = torch.ones(len(y), device=y.device) if objective.weigh is None else objective.weigh(y)
+        parts = zip(*(whole.split(size) for whole in (weights.double(), x, y)), strict=True)
+        sums = [own.sum() * model.batch_loss(model.scratch, *part) for own, *part in parts]
+        return torch.stack(sums).sum() / weights.sum()
 
 
 class StackedProbe:

@@ -35,7 +35,7 @@ from fedgen.server.exports.excerpt import excerpt
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.prompted import PromptedExport
-from fedgen.server.exports.readme import LIMIT, model_of_mlflow, page_of, readme_of, remark_of
+from fedgen.server.exports.readme import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.result import Result
@@ -107,14 +107,17 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
     stored = StoredRun(run)
     privacy = model_guarantee(stored.privacy, of_client=client is not None)
     is_gossip = stored.setting("federation", "mode") == "gossip"
-    metrics = _model_metrics(result, best, is_gossip) if client is None else _metrics_of(run, str(client), result)
-    return {
+    metrics, where = (
+        (_model_metrics(result, best, is_gossip), "") if client is None else _metrics_of(run, str(client), result)
+    )
+    origin: dict[str, Json] = {
         "client": client,
         "notice": NOTICE_OF_NOISE if privacy else NOTICE_OF_OWN if model_guarantee(stored.privacy) else NOTICE,
         "privacy": privacy or "none",
         **_origin(run, result, best),
         "metrics": publishable_metrics(metrics, privacy, of_client=client is not None),
     }
+    return {**origin, "measured_on": where or measured_on(origin)} if origin["metrics"] else origin
 
 
 def _write_pretrained(folder: Path, module: Pretrained, preparation: Preparation, origin: Mapping[str, Json]) -> Path:
@@ -250,19 +253,26 @@ def standard_network(trained: TrainedModel) -> tuple[dict[str, bytes], dict[str,
     return files, described
 
 
-def _metrics_of(run: Path, client: str, result: Result) -> dict[str, Json]:
-    """Return the metrics of a client's own model: on its local test set, or else those of a peer in the last round."""
+def _metrics_of(run: Path, client: str, result: Result) -> tuple[dict[str, Json], str]:
+    """Return the metrics of a client's own model, and a sentence on their samples unless they are the usual ones.
+
+    They are those of its local test set, or else those of a peer in the last round.
+    """
     experiment = Recorded.read(run).experiment({})
     if (run / CLIENTS).exists() and not experiment.federation.finetune_steps:
         lines = [*csv.DictReader((run / CLIENTS).read_text("utf-8").splitlines())]
         line = next((line for key in ("name", "client") for line in lines if line.get(key) == client), {})
-        return {name: float(cell) for name, cell in line.items() if name not in NO_METRICS and cell}
+        where = (
+            f"Measured on the local test set of client {client}: {line.get('held_back')} samples held out from its own "
+            "data. On the common test set, or on other clients' data, the model may be much worse."
+        )
+        return {name: float(cell) for name, cell in line.items() if name not in NO_METRICS and cell}, where
     may_be_personal = registry.declared_class("method", experiment.training.method.name).personal is not Method.personal
     if may_be_personal or not result.records:
-        return {}
+        return {}, ""
     names = StoredRun(run).contents(PARTITION).get("owners", [])
     peer = names.index(client) if client in names else int(client)
-    return {name: values[peer] for name, values in result.records[-1].peers.items() if values[peer] is not None}
+    return {name: values[peer] for name, values in result.records[-1].peers.items() if values[peer] is not None}, ""
 
 
 def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:

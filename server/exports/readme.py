@@ -10,7 +10,7 @@ from typing import Any
 
 from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
-from fedgen.evaluation.metric_names import in_words
+from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.exports.example import Example
 from fedgen.server.store.file_names import CODE
 from fedgen.server.words import human_metric, markdown, printable
@@ -78,6 +78,7 @@ def page_of(
             *usage,
             "## Metrics\n",
             _table(metrics) if metrics else f"{unmeasured}\n",
+            *([f"{_text(measured_on(card))}\n"] if metrics else []),
             "## Data\n",
             _table(described),
             "## Settings\n",
@@ -94,6 +95,27 @@ def page_of(
             _table(hashes, ("file", "SHA-256")),
         ]
     )
+
+
+def measured_on(card: Mapping[str, Any]) -> str:
+    """Say on which samples the metrics of a card were measured."""
+    if card.get("measured_on"):
+        return str(card["measured_on"])
+    data = card["data"]
+
+    def samples(split: str) -> str:
+        count = data.get(split)
+        return f"the {count:,} {split} samples" if isinstance(count, int) else f"the server's {split} samples"
+
+    names = [MetricName.of(name) for name in card["metrics"]]
+    others = {
+        "validation": (samples("validation"), any(name.split == "validation" for name in names)),
+        "client": ("the clients' local test sets", any(name.of_clients for name in names)),
+        "train": ("the clients' training batches", any(name.split == "train" for name in names)),
+        "own": ("this site's held-out samples", any(name.measure.startswith("own_") for name in names)),
+    }
+    further = [f'"{word} ..." on {where}' for word, (where, occurs) in others.items() if occurs]
+    return f"Measured on {'; '.join([samples('test'), *further])}."
 
 
 def _guarantee(privacy: Mapping[str, Any] | str) -> str:

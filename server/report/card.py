@@ -84,6 +84,13 @@ class Card:
         return f'<div style="{SCROLLED}"><table style="{TABLE}">{body}</table></div>' if rows else ""
 
 
+def _measured_on(name: str) -> str:
+    metric = MetricName.of(name)
+    if metric.of_clients:
+        return "on the clients' local test sets"
+    return "on the training batches" if metric.split == "train" else f"on the {metric.split} set"
+
+
 def card_of(result: Result) -> Card:
     metrics = measures(result.metrics)
     name = leading_metric(metrics)
@@ -91,6 +98,7 @@ def card_of(result: Result) -> Card:
     title = [leading, format_count(result.rounds, "round"), human_seconds(result.seconds)]
     best = result.best
     beside = beside_baseline(name or "", result.baseline, metrics, result.initial_metrics)
+    beside = ", ".join(filter(None, [name and _measured_on(name), beside]))
     lines = [beside, result.message, str(result.folder)]
     if best is not None and name in best.metrics:
         lines = [f"best {round_name(best.round)}: {human_metric(name, measures(best.metrics)[name])}", *lines]

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from math import isfinite, sqrt
 
+import torch
 from torch import Tensor
 
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
+from fedgen.evaluation.constant import class_counts, constant_scores
+from fedgen.evaluation.losses import huber
 from fedgen.evaluation.metric_names import BASELINES, baselines_of
 from fedgen.federation import Federation
 from fedgen.server.words import NOT_LEARNED, format_count, format_metric, human_metric
@@ -23,20 +26,36 @@ IMBALANCED = 0.7
 FEWEST = 5
 """The number of test samples outside the majority class below which no metric shows that a model has learned."""
 
+LOSSES = ("binary_cross_entropy", "brier_score", "cross_entropy", "perplexity", "token_cross_entropy")
+"""The measures of predicted probabilities, for which lower is better."""
+
+LOSS_MARGIN = 0.01
+"""The fraction by which one of them must be below that of a constant prediction."""
+
+CONSTANTS = {
+    "classes": "the majority class",
+    "numbers": "one number",
+    "labels": "the same labels",
+    "masks": "one class for all pixels",
+    "tokens": "the frequencies of the tokens",
+}
+"""Kind of targets -> its constant prediction in words."""
+
 
 def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]) -> str:
     """Return a remark unless the last evaluation is known to beat a constant prediction, or a Gaussian."""
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if remark := _compare_with_gaussian(metrics):
         return remark
-    if "loss" in metrics:
-        metrics.setdefault(federation.experiment.model.loss, metrics["loss"])
+    section = federation.experiment.model
+    if "loss" in metrics and section.class_weights is None and not section.label_smoothing:
+        metrics.setdefault(section.loss, metrics["loss"])
     verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics)
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
         return f"whether the model has learned anything could not be tested: {verdict.reason}"
-    constant = "the majority class" if federation.dataset.kind == "classes" else "one number"
+    constant = CONSTANTS[federation.dataset.kind]
     return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", _likely_cause(federation, records)]))
 
 
@@ -54,17 +73,41 @@ def beats_constant(dataset: Dataset, metrics: Mapping[str, float]) -> Verdict | 
     y = dataset.test_y
     if dataset.kind == "numbers":
         return _beats_one_number(y.double().reshape(len(y), -1), metrics)
-    if dataset.baseline is None:
+    if dataset.kind not in CONSTANTS:
         return None
-    chance = {"accuracy": dataset.baseline, "balanced_accuracy": 1 / len(y.unique())}
-    # A model with class weights gives up accuracy for balanced accuracy. A high AUC alone changes no prediction.
-    chance = chance if chance.keys() & metrics.keys() else {"auc": 0.5}
-    verdicts = [
-        beats_chance(y, metrics[name], share, min(2 * sqrt(share * (1 - share) / len(y)), MARGIN))
-        for name, share in chance.items()
-        if name in metrics
-    ]
-    return max(verdicts, key=lambda verdict: verdict.holds, default=None)
+    known = {name: score for name, score in constant_scores(dataset.targets, y).items() if name in metrics}
+    if not known:
+        return None
+    if reason := _why_untested(dataset):
+        return Verdict("untested", reason)
+    # One metric is enough, as class weights trade accuracy for balanced accuracy. A high AUC changes no prediction.
+    scores = [name for name in known if name not in (*LOSSES, "auc")] or [name for name in known if name == "auc"]
+    margins = {name: min(2 * sqrt(known[name] * (1 - known[name]) / len(y)), MARGIN) for name in scores}
+    is_better = any(_exceeds(metrics[name], known[name], margins[name]) for name in scores)
+    if not scores or dataset.kind == "tokens":  # where a model learns long before its likeliest token changes
+        is_better |= any(metrics[name] < (1 - LOSS_MARGIN) * known[name] for name in known if name in LOSSES)
+    return Verdict("holds" if is_better else "fails")
+
+
+def _why_untested(dataset: Dataset) -> str:
+    """Say why the test targets vary too little to show that a model has learned; "" if they vary enough."""
+    y = dataset.test_y
+    if dataset.kind != "labels":
+        unit = {"masks": "pixel", "tokens": "token"}.get(dataset.kind, "sample")
+        return _too_uniform(class_counts(dataset.targets, y), unit)
+    others = len(y) - int(y.unique(dim=0, return_counts=True)[1].max())
+    return f"only {format_count(others, 'test sample')} lack the most frequent set of labels" if others < FEWEST else ""
+
+
+def _too_uniform(counts: Tensor, unit: str) -> str:
+    others = int(counts.sum() - counts.max())
+    if not others:
+        return f"all test {unit}s are of one class"
+    return f"the test set has only {format_count(others, unit)} outside its largest class" if others < FEWEST else ""
+
+
+def _exceeds(score: float, chance: float, margin: float) -> bool:
+    return score > chance + min(margin, (1 - chance) / 2)
 
 
 def beats_chance(y: Tensor, score: float, chance: float, margin: float) -> Verdict:
@@ -72,16 +115,15 @@ def beats_chance(y: Tensor, score: float, chance: float, margin: float) -> Verdi
 
     The margin is limited to half of the possible gain, so that a good score passes however imbalanced the labels are.
     """
-    others = len(y) - int(y.bincount().max())
-    if not others:
-        return Verdict("untested", "all test samples are of one class")
-    if others < FEWEST:
-        return Verdict("untested", f"the test set has only {format_count(others, 'sample')} outside its largest class")
-    return Verdict("holds" if score > chance + min(margin, (1 - chance) / 2) else "fails")
+    if reason := _too_uniform(y.bincount(), "sample"):
+        return Verdict("untested", reason)
+    return Verdict("holds" if _exceeds(score, chance, margin) else "fails")
 
 
 def _beats_one_number(y: Tensor, metrics: Mapping[str, float]) -> Verdict | None:
     errors = {"mean_squared_error": y.var(0, correction=0), "absolute_error": (y - y.median(0).values).abs()}
+    centres = (y.mean(0), y.median(0).values)  # the best constant for the Huber loss is near one of them
+    errors["huber"] = torch.stack([huber(centre.expand_as(y), y).mean() for centre in centres]).min()
     gains = [float(error.mean()) - metrics[name] for name, error in errors.items() if name in metrics]
     gain = metrics.get("r_squared", max(gains, default=None))
     if gain is None:
@@ -103,6 +145,8 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause"
     if not trained and not federation.facts.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
+    if federation.declared.traits.local:
+        return "each client has learned only from its own samples, which data.client_test evaluates"
     if federation.method.personal:
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
@@ -111,6 +155,15 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return "the training loss has grown: lower training.optimizer.lr, or scale the inputs"
     if (federation.dataset.baseline or 0) >= IMBALANCED:
         return "the classes are imbalanced: see the metrics balanced_accuracy and auc, and model.class_weights"
+    if _is_sparse(federation.dataset):
+        return "most labels or pixels are of one class, which is then a good guess: train longer, or weight the loss"
     if losses and losses[-1] < 0.7 * losses[0]:
         return "the training loss has fallen: the clients overfit their own samples, or the test samples differ"
     return "the training loss has hardly fallen: change training.optimizer.lr, or train longer" if losses else ""
+
+
+def _is_sparse(dataset: Dataset) -> bool:
+    if dataset.kind not in ("labels", "masks"):
+        return False
+    scores = constant_scores(dataset.targets, dataset.test_y)
+    return scores["label_accuracy" if dataset.kind == "labels" else "accuracy"] >= IMBALANCED

@@ -128,8 +128,8 @@ class BestModel:
 
 
 def _lead(federation: Federation) -> Lead | None:
-    """Choose a validation metric with a declared direction; None without one, or if the last model is unlearned."""
-    if federation.experiment.aggregation.unlearning_samples:
+    """Choose a validation metric with a declared direction; None without one, with unlearning, or without a model."""
+    if federation.experiment.aggregation.unlearning_samples or federation.declared.traits.local:
         return None
     known = directions(federation)
     on = federation.experiment.federation.stop.on

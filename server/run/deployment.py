@@ -19,6 +19,7 @@ from fedgen.federation.resolve import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
+from fedgen.server.rounds.local import LocalLoop
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of
@@ -47,7 +48,7 @@ class Deployment:
             loop: Loop = own()
             return loop
         if mode == "star":
-            return StarLoop()
+            return LocalLoop() if traits is not None and traits.local else StarLoop()
         from fedgen.server.rounds.gossip import Gossip
         from fedgen.server.rounds.virtual_time import VirtualTime
 

@@ -46,7 +46,7 @@ def is_scored(federation: Federation) -> bool:
     """Return whether the coordinator has a model that predicts the targets of its held-out samples."""
     traits, experiment = federation.declared.traits, federation.experiment
     stays_at_sites = experiment.cross_silo and experiment.federation.mode == "gossip"
-    return traits.predicts and not traits.own_server and not stays_at_sites
+    return traits.predicts and not (traits.own_server or traits.local or stays_at_sites)
 
 
 def score_initial_weights(session: Session) -> Metrics:

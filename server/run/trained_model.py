@@ -265,6 +265,11 @@ def trained_model(folder: Path, client: str | int | None = None, best: bool = Fa
     preparation = preparation_of(recorded, experiment)
     if client is not None and best:
         raise SettingError(ONE_BEST)
+    if client is None and registry.declared_class("method", experiment.training.method.name).traits.local:
+        raise SettingError(
+            f"{folder}: training.method = {experiment.training.method.name!r} trains no global model; choose a "
+            "client's own one, such as --client 0"
+        )
     if best and experiment.aggregation.unlearning_samples:
         raise SettingError(
             f"{folder} has no best round, as aggregation.unlearning_samples cleans only the last model; use that one"

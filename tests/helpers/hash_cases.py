@@ -119,6 +119,7 @@ TRAINING = {
         method: case(PERSONAL, rule("median", f=2), attacked("garbage"), training={"method": method})
         for method in ("fednova", "feddyn", "ditto", "fedrep")
     },
+    "local": case(PERSONAL, training={"method": "local"}),
     "fedbn": case(PERSONAL, BATCH_NORM, rule("median", f=2), attacked("garbage"), training={"method": "fedbn"}),
     "unlearning": case(
         data={"validation": 0.2}, aggregation={"unlearning_samples": 100}, federation={"rounds": 2}, in_ci="processes"

@@ -97,7 +97,8 @@ UNPAIRED |= {"method.flower_app"}
 
 UNPAIRED_KEYS = {
     "data": "dataset clients validation split_seed standardise standardise_images augment_dataset synthetic",
-    "model": "params loss metrics weights init save_trained_only frozen_dropout frozen_statistics frozen_dtype",
+    "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
+    "frozen_dtype",
     "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
     "federation": "rounds cohort min_clients concurrency staleness_exponent max_staleness evaluate_every",
     "gossip": "self_weight consensus_step seed_agreement hops signatures",

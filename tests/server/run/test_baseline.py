@@ -1,9 +1,19 @@
 """A run that is no better than a constant prediction says so."""
 
+from itertools import product
+
 import numpy as np
 import pytest
+import torch
 
 import fedgen
+from fedgen import registry
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.outputs import OutputForm
+from fedgen.evaluation.adapting import adapted
+from fedgen.evaluation.constant import constant_scores
+from fedgen.evaluation.measure import finish_metric
+from fedgen.server.run.baseline import beats_constant
 from fedgen.server.screen.run_view import end_line
 
 MAJORITY = "no better than always predicting the majority class"
@@ -53,3 +63,35 @@ def test_a_regression_is_compared_with_a_constant(lr, has_learned, tiny, run_in,
     model = {"loss": "mean_squared_error", "metrics": []}
     result = run_in(tiny(data=data, model=model, training={"optimizer": {"lr": lr}}, federation={"rounds": 10}))
     assert ("predicting one number" not in result.message) == has_learned
+
+
+@pytest.mark.parametrize(
+    ("kind", "shape", "names"),
+    [
+        ("classes", (), "accuracy balanced_accuracy f1 precision recall binary_f1"),
+        ("labels", (3,), "label_accuracy exact_match_accuracy label_f1 f1 precision"),
+        ("masks", (4, 4), "accuracy dice iou f1"),
+        ("tokens", (5,), "token_accuracy"),
+    ],
+)
+@pytest.mark.parametrize("classes", [2, 3])
+def test_the_best_constant_prediction_fails_and_a_good_one_holds(kind, shape, names, classes):
+    generator = torch.Generator().manual_seed(0)
+    classes, values = (3, 2) if kind == "labels" else (classes, classes)
+    y = (values * torch.rand(60, *shape, generator=generator) ** 2).long()
+    dataset = Dataset("toy", y.float(), y, y.float(), y, tuple("abc"[:classes]), kind=kind)
+    form = OutputForm(dataset.targets)
+    for name in set(names.split()) - ({"binary_f1"} if classes > 2 else set()):
+        metric = adapted(registry.build("metric", name, {}, targets=dataset.targets), form)
+        scores = []
+        for signs in product([-1.0, 1.0], repeat=classes):
+            outputs = torch.tensor(signs).expand(60, *(() if kind == "labels" else shape), -1)
+            values = metric(outputs.movedim(-1, 1) if kind == "masks" else outputs, dataset.y)
+            scores.append(finish_metric(metric, values.double(), dataset.y))
+        assert constant_scores(dataset.targets, dataset.y)[name] == pytest.approx(max(scores)), name
+        assert beats_constant(dataset, {name: max(scores)}).fails
+        assert beats_constant(dataset, {name: 0.99}).holds
+
+
+def test_without_a_metric_the_loss_decides(tiny, run_in):
+    assert MAJORITY in run_in(tiny(training=SLOW, model={"metrics": []})).message
