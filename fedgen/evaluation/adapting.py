@@ -42,7 +42,11 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
 
 def with_targets(measure: PerSample, convert: Callable[[Tensor], Tensor]) -> PerSample:
     """Return a loss or metric that converts its targets first."""
-    return _with_call(measure, lambda outputs, y: measure(outputs, convert(y)))
+    converted = _with_call(measure, lambda outputs, y: measure(outputs, convert(y)))
+    for name in ("weigh", "weigh_batch"):
+        if weigh := getattr(measure, name, None):
+            vars(converted)[name] = lambda y, weigh=weigh: weigh(convert(y))
+    return converted
 
 
 def _with_call(measure: object, call: PerSample) -> PerSample:

@@ -81,7 +81,7 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
                 else FrozenLayers()
             )
     else:
-        model, frozen = probe.apply_to(model, dataset)
+        model, frozen = probe.apply_to(model, section, dataset)
     folder = data_folder(experiment.runtime.data_dir)
     frozen.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen, experiment.training.checkpoint_activations)

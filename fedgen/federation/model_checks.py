@@ -11,9 +11,8 @@ from torch import Tensor
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS
-from fedgen.contracts.targets import KINDS
 from fedgen.errors import SettingError
-from fedgen.evaluation.measure import declared_traits, finish_metric, is_mean
+from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
@@ -36,6 +35,8 @@ def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
             remedy = f"; for a model with other inputs, {OWN_LOSS}" if ":" in section.name else ""
             if not x.is_floating_point() and ":" not in section.name:
                 remedy = "; samples of integers are tokens, and need a custom module, 'module:Class', that embeds them"
+            elif x.dim() > 2 and "shapes cannot be multiplied" in why:
+                remedy = "; to flatten each sample, write nn.Sequential(nn.Flatten(), YOUR_MODULE)"
             raise SettingError(
                 f"model.name {section.name!r} cannot take the samples of the data, which are "
                 f"{str(x.dtype).removeprefix('torch.')}{list(x.shape[1:])} each; given a batch x{list(x.shape)} it "
@@ -93,10 +94,12 @@ def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tens
     for name, measure in means.items():
         got = _shape_of(partial(measure, outputs, y))
         if got != (len(y),):
+            remedy = f"; for other outputs, {OWN_LOSS}" if isinstance(got, str) else ""
+            if got == ():
+                remedy = f'; pass reduction="none" to the torch loss in it, or for a loss of the whole batch {OWN_LOSS}'
             raise SettingError(
                 f"{name} must give one number per sample, shape {(len(y),)}, for outputs {tuple(outputs.shape)} and "
-                f"targets {tuple(y.shape)}; it gave {got}"
-                + ("" if declared_traits(measure).target_types == KINDS else f"; for other outputs, {OWN_LOSS}")
+                f"targets {tuple(y.shape)}; it gave {got}{remedy}"
             )
     for name, measure in model.metrics.items():
         if not is_mean(measure) and (complaint := _finish_problem(measure, outputs, y)):

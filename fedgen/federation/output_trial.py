@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -34,9 +35,10 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
         named = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
         for name, measure in {f"model.loss {section.loss!r}": model.loss, **named}.items():
             if declared_traits(measure).takes_logits:
+                shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
                 raise SettingError(
-                    f"model.name {section.name!r} gives outputs {['b', *outputs.shape[1:]]}, and {name} needs "
-                    f"{expected_outputs(targets, y)}; change the last layer, or {OWN_LOSS}".replace("['b'", "[b")
+                    f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
+                    f"{expected_outputs(targets, y)}; change the last layer, or {OWN_LOSS}"
                 )
         return None
     scale = _find_scale(model, form, dataset, outputs) if section.output_kind == "auto" else section.output_kind
@@ -70,16 +72,18 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     return bool(found.min() >= 0 and 0 < found.max() <= 1 + 1e-6)
 
 
-def with_form(model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
+def with_form(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Adapt the built-in loss and metrics to the outputs. Others get the targets as the user's data set gave them."""
     given = dataset.given_y if dataset.is_converted else None
 
-    def adapt(measure: PerSample) -> PerSample:
+    def adapt(measure: PerSample, form: OutputForm | None) -> PerSample:
         if declared_traits(measure).takes_logits:
             return measure if form is None else adapted(measure, form)
         return measure if given is None else with_targets(measure, partial(as_given, given))
 
-    loss, metrics = adapt(model.loss), {name: adapt(metric) for name, metric in model.metrics.items()}
+    # A built-in loss that stands in for one of torch gets the raw values, as that would.
+    loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss else form)
+    metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
     return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)
 
 
@@ -95,8 +99,10 @@ def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
     if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
         return []
+    readers = "built-in metrics and predictions" if ":" in section.loss else "the loss, metrics and predictions"
+    second = "" if form.scale == "logits" else ", without a second softmax or sigmoid"
+    raw = f"; model.loss {section.loss!r} gets the outputs unchanged" if ":" in section.loss else ""
     return [
-        f"model.name {section.name!r} gives {form.describe()}; built-in losses, metrics and predictions read it so"
-        + ("" if form.scale == "logits" else ", without a second softmax or sigmoid")
-        + " (see model.output_kind)"
+        f"model.name {section.name!r} gives {form.describe()} (model.output_kind); {readers} take that into "
+        f"account{second}{raw}"
     ]

@@ -83,9 +83,9 @@ class ProbeResult:
             engine_reason="",
         )
 
-    def apply_to(self, model: Model, dataset: Dataset) -> tuple[Model, FrozenLayers]:
+    def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
-        known = with_form(model, self.form, dataset).but(
+        known = with_form(section, model, self.form, dataset).but(
             form=self.form,
             kept=self.kept,
             remembers=self.remembers,
@@ -101,7 +101,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     x, y = dataset.x[:TRIED], dataset.y[:TRIED]
     if isinstance(model, SavedModel):
         logits = None if dataset.kind == "masks" else OutputForm(dataset.targets)
-        model, frozen = _probe_pretrained(with_form(model, logits, dataset), section, x, y, still)
+        model, frozen = _probe_pretrained(with_form(section, model, logits, dataset), section, x, y, still)
         return model.but(form=logits), frozen
     form = None
     if model.alternates:
@@ -109,7 +109,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     else:
         outputs = outputs_of(section, model, x[:2])
         form = find_form(section, model, dataset, outputs)
-        model = with_form(model, form, dataset)
+        model = with_form(section, model, form, dataset)
         check_measures(section, model, outputs, y[:2])
     model = measure_model(model, x, y).but(form=form)
     if count_parameters(model) > MANY:

@@ -413,7 +413,8 @@ TABLE: Mapping[str, PolicyRow] = {
     **_parts(
         "metric",
         "absolute_error accuracy auc balanced_accuracy brier_score calibration_error exact_match_accuracy f1 "
-        "exact_match label_accuracy label_f1 mean_squared_error perplexity r_squared token_accuracy",
+        "exact_match label_accuracy label_f1 mean_squared_error perplexity r_squared token_accuracy "
+        "binary_f1 dice iou precision recall",
     ),
     # Training.
     **_parts(

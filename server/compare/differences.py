@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from fedgen.files.keys import get, put
+from fedgen.files.keys import drop, get, put
 from fedgen.server.store.old_formats import earlier_behaviour
 from fedgen.settings import sections
 from fedgen.settings.choice import name_of
@@ -24,7 +24,7 @@ SEED = "experiment.seed"
 IGNORED = ("runtime.", "tracking.", "experiment.name", "experiment.label")
 """Settings that change no result."""
 
-DERIVED = ("training.block", "training.engine", "aggregation.slice")
+DERIVED = ("training.block", "training.engine", "aggregation.slice", "model.output_kind")
 """Settings that follow from others where they are "auto"."""
 
 BY_MODE: Mapping[str, Mapping[str, object]] = {
@@ -219,10 +219,11 @@ def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Co
 
 
 def _as_started(config: Config) -> Config:
-    """Add the settings that describe a run which is older than their keys."""
+    """Add the settings that describe a run which is older than their keys. All kinds of logits count as one."""
     for path, value in earlier_behaviour(config).items():
         config = put(config, path, value)
-    return config
+    is_plain = get(config, "model.output_kind") in LATER["model.output_kind"]
+    return drop(config, "model.output_kind") if is_plain else config
 
 
 def complete(configs: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.objects import is_reference
 from fedgen.data.preparation import Preparation
 from fedgen.server.exports.alone import sequence
 from fedgen.server.store.file_names import MAIN
@@ -118,9 +119,9 @@ FOLDER = "source"
 
 
 def source_of(run: Path, experiment: Experiment, preparation: Preparation) -> tuple[dict[str, bytes], dict[str, Json]]:
-    """({file: its contents}, how the card says to make the module); nothing for a model of fedgen."""
+    """({file: its contents}, how the card says to make the module); nothing for a built-in model or an object."""
     module, colon, name = experiment.model.name.partition(":")
-    if not colon:
+    if not colon or is_reference(experiment.model.name):
         return {}, {}
     if module == "__main__":
         module = Path(MAIN).stem

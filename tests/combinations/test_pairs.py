@@ -79,7 +79,7 @@ def run(names: Names, rounds: int = ROUNDS, resume: bool = False) -> Outcome:
 
 def check_saved_model(experiment: Experiment, result: Result) -> None:
     """The run, its export and the card agree on the accuracy, and the run says so if its headline is another."""
-    if "accuracy" not in result.metrics:
+    if "accuracy" not in result.metrics or experiment.training.method.name == "local":  # which saves no model
         return
 
     def program_if_needed(module: Any, x: Any) -> Any:
@@ -161,7 +161,7 @@ def check_bytes(names: Names, outcome: Outcome) -> None:
 
     experiment = outcome.plan.experiment
     if experiment.federation.mode == "star":
-        assert all(per_sender(outcome.result))
+        assert all(per_sender(outcome.result)) != (experiment.training.method.name == "local")
         if experiment.compresses:
             (other,) = (name for name in names if not name.startswith("compression."))
             assert max(per_sender(outcome.result), default=0) < min(per_sender(run_alone(other)), default=1)

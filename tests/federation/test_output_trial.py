@@ -140,6 +140,12 @@ def test_outputs_that_only_look_like_probabilities_are_logits(which, model, expe
     assert Federation(experiment(which, **model)).experiment.model.output_kind == "logits"
 
 
+def test_a_loss_of_torch_gets_the_raw_outputs(experiment):
+    federation = Federation(experiment("three", outputs=3, end="softmax", loss="torch.nn:CrossEntropyLoss"))
+    outputs, y = X.softmax(1), X.argmax(1)
+    assert federation.learner.model.loss(outputs, y).mean() == pytest.approx(functional.cross_entropy(outputs, y))
+
+
 def test_logits_and_their_log_softmax_keep_their_loss(experiment):
     for end in ("", "log_softmax"):
         federation = Federation(experiment("three", outputs=3, end=end))
