@@ -22,7 +22,6 @@ from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
-from fedgen.rows import columns_of
 from fedgen.training.schedules import Constant
 
 DECODED_NUMBERS = 1 << 25
@@ -64,7 +63,7 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
     """Evaluate some peers, given the state {name: [N, ...]} of all."""
     evaluation = federation.evaluations[part.number]
     states = part.state or {name: canonical(tensor[part.peers]) for name, tensor in state.items()}
-    parts = columns_of(len(evaluation.y), BLOCK)
+    parts = federation.evaluation_blocks(len(evaluation.y))
     blocks = [_metrics_per_sample(federation, states, evaluation, samples) for samples in parts]
     measures = federation.learner.model.measures
     metrics: Tensors = {}
@@ -83,7 +82,7 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
 def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Evaluation, samples: slice) -> Tensors:
     """Return {metric: float64[..., b, ...]} on the host, for the metrics that this evaluation set reports."""
     y = evaluation.y[samples]
-    at_once = max(1, DECODED_NUMBERS // max(1, evaluation.x.shape[1:].numel()))
+    at_once = federation.learner.model.whole_batches(DECODED_NUMBERS // max(1, evaluation.x.shape[1:].numel()))
     if isinstance(evaluation.x, LazySamples) and len(y) > at_once:
         end = samples.start + len(y)
         pieces = [slice(first, min(first + at_once, end)) for first in range(samples.start, end, at_once)]
@@ -152,9 +151,17 @@ def measure_clients(federation: Federation, measuring: Measuring, members: Block
     if has_own_models(federation):
         per_sample = _one_by_one(federation, measuring, members, x.split(counts), y.split(counts))
     else:
-        per_sample = values_of(federation.method, measuring.state, x, y, counts)
+        per_sample = _of_consecutive_clients(federation, measuring.state, x, y, counts)
     measures = federation.learner.model.measures
     return {name: _by_client(measures.get(name), on_host(value), y, counts) for name, value in per_sample.items()}
+
+
+def _of_consecutive_clients(federation: Federation, state: Tensors, x: Tensor, y: Tensor, counts: list[int]) -> Tensors:
+    """Return {metric: float64[s, ...]} of one state. No evaluation batch has samples of two clients."""
+    if federation.learner.model.evaluation_batch == 1:
+        return values_of(federation.method, state, x, y, counts)
+    parts = [values_of(federation.method, state, *own) for own in zip(x.split(counts), y.split(counts), strict=True)]
+    return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
 
 
 def training_losses(federation: Federation, state: Tensors, item: tuple[int, Tensor]) -> list[Tensor]:
@@ -163,8 +170,11 @@ def training_losses(federation: Federation, state: Tensors, item: tuple[int, Ten
     block = federation.block(clients, state["model"], {}, round)
     if (byzantine := federation.byzantine_among(clients, round)).any():
         block = federation.attack.poison(block, byzantine.to(block.start.device))
-    x, y = block.x[block.mask], block.y[block.mask]
-    parts = [federation.method.evaluate(state, x[part], y[part])["loss"] for part in columns_of(len(y), BLOCK)]
+    x, y = block.samples.take(block.samples.index[block.mask])
+    sizes = BLOCK if federation.learner.model.evaluation_batch == 1 else block.counts.tolist()
+    parts = [
+        federation.method.evaluate(state, *part)["loss"] for part in zip(x.split(sizes), y.split(sizes), strict=True)
+    ]
     losses = _by_client(federation.learner.model.measures.get("loss"), on_host(torch.cat(parts)), y, [1] * len(y))
     return list(losses.split(block.counts.tolist()))
 

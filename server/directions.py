@@ -23,6 +23,8 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
     measures = federation.learner.model.measures
     declared = {name: declared_by(measure).lower_is_better for name, measure in measures.items()}
     metrics = {"train_loss": declared["loss"]}
+    scalars = [name for objective in federation.learner.model.objectives for name in objective.scalars]
+    metrics |= {str(MetricName(name, "train")): declared.get(name) for name in scalars}
     for evaluation in federation.evaluations:
         metrics |= {evaluation.report_name(name): declared[name] for name in evaluation.only or declared}
         if evaluation.domain:
@@ -35,7 +37,7 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
                 metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
     for name in metrics.keys() & {"backdoor_rate", "validation_backdoor_rate"}:
         metrics[name] = True  # an accuracy, but on the attack's labels
-    if federation.experiment.data.client_test:
+    if federation.has_local_tests:
         metrics |= {
             str(MetricName(measure, statistic=statistic)): declared[measure]
             for measure in declared

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NoReturn
+from typing import Any, NoReturn, Protocol
 
 import numpy as np
 import torch
@@ -28,6 +28,16 @@ class Places:
 
     numbers: Array
     total: int
+
+
+class SampleStore(Protocol):
+    """Samples of any form, which fedgen refers to by their numbers. `sha256` identifies them."""
+
+    @property
+    def sha256(self) -> str: ...
+
+    def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
+        """Return these samples, with the random numbers of their transforms drawn from the seed."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +69,10 @@ class Dataset:
         intake: Reads further samples in the same way; None for arrays and images.
         is_standardised: Whether `standardised` made this data set.
         given_y: [0, ...], the dtype and shape of the targets of an imported data set, whose kind was inferred.
+        is_per_client: Whether the owners' samples came as a data set or file for each.
+        validation: The number of samples at the end of `x` that are a given validation set. They have no owner.
+        test_client: int64[s], each test sample's owner, if the clients have given test sets of their own.
+        samples: For the kind "custom", the samples themselves; `x` and `test_x` then hold their numbers.
     """
 
     name: str
@@ -84,6 +98,10 @@ class Dataset:
     intake: InputReader | None = None
     is_standardised: bool = False
     given_y: Tensor | None = None
+    is_per_client: bool = False
+    validation: int = 0
+    test_client: Tensor | None = None
+    samples: SampleStore | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):
@@ -168,6 +186,13 @@ class Dataset:
         return Targets.of(self.kind, self.classes, self.y)
 
     @lazy_property
+    def labelled(self) -> Dataset:
+        """The data set as a partition sees it: the labels of custom samples, if they have any, are its targets."""
+        if self.kind != "custom" or not (self.classes or self.y.is_floating_point()):
+            return self
+        return replace(self, kind="classes" if self.classes else "numbers")
+
+    @lazy_property
     def baseline(self) -> float | None:
         """The test accuracy of predicting the most frequent class; None unless the targets are classes."""
         return float(torch.bincount(self.test_y).max()) / len(self.test_y) if self.kind == "classes" else None
@@ -191,6 +216,10 @@ class Dataset:
                 digest.update(tensor.contiguous().numpy().data)
         if self.client is not None:
             digest.update(repr(self.clients).encode() + self.client.contiguous().numpy().tobytes())
+        if self.validation or self.samples:
+            digest.update(repr((self.validation, self.samples and self.samples.sha256)).encode())
+        if self.test_client is not None:
+            digest.update(self.test_client.numpy().tobytes())
         for name, column in self.columns.items():
             digest.update(name.encode() + column.tobytes())
         return digest.hexdigest()

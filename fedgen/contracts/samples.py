@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.errors import FedgenError
 
 Making = Callable[[Tensor, Tensor], Tensor]
 """(values[k, ...], positions int64[k]) -> new values[k, ...], deterministic for each position."""
@@ -31,12 +32,14 @@ class Samples:
         pool_y: The shared targets [t, ...].
         index: int64[n, m], the position of sample j of client i. Padding points at a sample of zeros.
         change: An attack's modification. A position p >= t means the sample at p - t with this change applied.
+        are_numbers: Whether the pools hold only the numbers of custom samples, and not the samples themselves.
     """
 
     pool_x: Tensor
     pool_y: Tensor
     index: Tensor
     change: Change | None = None
+    are_numbers: bool = False
 
     @classmethod
     def of(cls, x: Tensor, y: Tensor) -> Samples:
@@ -52,12 +55,20 @@ class Samples:
     @lazy_property
     def x(self) -> Tensor:
         """The inputs [n, m, ...], padded with zeros."""
-        return self._samples_at(self.pool_x, self.index, (self.change or Change()).x)
+        return self._padded(self.pool_x, (self.change or Change()).x)
 
     @lazy_property
     def y(self) -> Tensor:
         """The targets [n, m], padded with zeros."""
-        return self._samples_at(self.pool_y, self.index, (self.change or Change()).y)
+        return self._padded(self.pool_y, (self.change or Change()).y)
+
+    def _padded(self, pool: Tensor, change: Making | None) -> Tensor:
+        if self.are_numbers:
+            raise FedgenError(
+                "a component reads `block.x` or `block.y`, but only training.compute_loss understands these samples; "
+                "train through `trainer.train`, or write the algorithm as training.fit"
+            )
+        return self._samples_at(pool, self.index, change)
 
     def take(self, places: Tensor, read: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return x[*places, ...] and y[*places, ...]. `read` is the unchanged x, if it was already read."""

@@ -8,13 +8,13 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-TargetKind = Literal["classes", "numbers", "labels", "tokens", "masks"]
+TargetKind = Literal["classes", "numbers", "labels", "tokens", "masks", "custom"]
 
 
 KINDS: tuple[TargetKind, ...] = get_args(TargetKind)
 
 
-ORDINARY: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens", "masks")
+ORDINARY: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens", "masks", "custom")
 """The kinds that a component supports by default. They are spelled out, so that a new kind is opt-in."""
 
 
@@ -39,7 +39,8 @@ class Targets:
     Attributes:
         kind: "classes" has y[s] int64 and "tokens" y[s, t] int64 (or IGNORED), as indices into `names`. "numbers" has
             y[s, ...] float32, and "labels" y[s, c] float32 of 0 and 1. "masks" has y[s, ...] int64, in which values
-            that are no index into `names` mark pixels that are not scored.
+            that are no index into `names` mark pixels that are not scored. With "custom", only `training.compute_loss`
+            knows the targets, and y[s] holds the labels for the partition.
         outputs: The number of model outputs per sample, or per position for tokens.
         names: The names of the classes, labels or tokens.
     """
@@ -60,6 +61,8 @@ class Targets:
 
 def cast_targets(kind: TargetKind, y: Tensor) -> Tensor:
     """Cast targets to the dtype of their kind: integers to any kind, other real values to numbers and labels."""
+    if kind == "custom":
+        return y
     wanted = _FORMS[kind][0]
     sort = not (y.is_floating_point() or y.is_complex() or y.dtype == torch.bool)
     return y.to(wanted) if sort or (wanted.is_floating_point and not y.is_complex()) else y
@@ -67,6 +70,8 @@ def cast_targets(kind: TargetKind, y: Tensor) -> Tensor:
 
 def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor) -> str:
     """Describe why the targets are invalid for their kind, or return ""."""
+    if kind == "custom":
+        return ""
     dtype, dimensions, words = _FORMS[kind]
     has_too_many = y.dim() > dimensions and kind not in ("numbers", "masks")
     if y.dtype != dtype or y.dim() < dimensions or has_too_many or 0 in y.shape:

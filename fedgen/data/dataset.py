@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,20 @@ from fedgen.old_names import old_functions
 
 
 class Source(ABC):
-    """Base class of the "dataset" components: frozen dataclasses whose `load` reads or generates the data."""
+    """Base class of the "dataset" components: frozen dataclasses whose `load` reads or generates the data.
+
+    A source that `has_custom_samples` gives them to `training.compute_loss` as they are, through `load_custom`.
+    """
+
+    has_custom_samples: ClassVar[bool] = False
+
+    def count_clients(self, folder: Path) -> int:
+        """Return the number of clients if the data come as one data set or file for each, and otherwise 0."""
+        return 0
+
+    def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
+        """Load the data set for `training.compute_loss`. label(sample) gives the labels for the partition."""
+        return self.load(folder)
 
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if the train/test split was made for another partition."""

@@ -38,11 +38,11 @@ def list_images(path: Path, reading: int) -> Listing:
     if reading < 3:
         has_splits = {"train", "test"} <= {folder.name for folder in folders}
         return [[*_list_classes(path / name)] for name in (("train", "test") if has_splits else (".",))]
-    named = [folder for folder in folders if _split_of(folder.name)]
+    named = [folder for folder in folders if split_of(folder.name)]
     are_classes = not any(map(_folders, folders)) and 2 * len(named) <= len(folders)
     if not are_classes and (splits := _splits(folders)):  # `bullet_train` and `crash_test` may be classes
         return [[image for folder in split for image in _list_classes(folder)] for split in splits]
-    inner = [_splits(own) if all(_split_of(each.name) for each in own) else [] for own in map(_folders, folders)]
+    inner = [_splits(own) if all(split_of(each.name) for each in own) else [] for own in map(_folders, folders)]
     if not any(inner):
         return [[*_list_classes(path)]]
     if not all(inner):
@@ -58,24 +58,25 @@ def remarks_on_images(path: Path, listing: Listing) -> tuple[str, ...]:
     classes = {*map(Path, {image.file.rpartition(os.sep)[0] for part in listing for image in part})}
     above = {parent for folder in classes for parent in folder.parents if parent.is_relative_to(path)}
     unused = sorted({entry for folder in above for entry in visible(folder)} - classes - above)
-    has_validation = any(_split_of(entry.name) == "val" for entry in unused)
+    has_validation = any(split_of(entry.name) == "val" for entry in unused)
     remedy = "data.validation holds out a fraction of the training images instead" if has_validation else ""
     remarks = note_unused(path.name, "files and folders", [entry.relative_to(path) for entry in unused], remedy)
     domains = sorted({image.domain for image in listing[0]}) if len(listing) == 1 else []
-    if names := [name for name in domains if any(map(_split_of, [name, *re.split("[-_ ]", name)]))]:
+    if names := [name for name in domains if any(map(split_of, [name, *re.split("[-_ ]", name)]))]:
         mixed = "is taken for a domain, and its images are divided at random; splits need both `train` and `test`"
         return (*remarks, f"{path.name}: the folder {names[0]!r} {mixed}")
     return remarks
 
 
-def _split_of(name: str) -> str:
+def split_of(name: str) -> str:
+    """Return the key of `SPLITS` that a name stands for, or ""."""
     form = r"(.*[-_ ])?({})[-_ ]?(set|split|data|images?|imgs?|\d+)?"
     return next((split for split, names in SPLITS.items() if re.fullmatch(form.format(names), name, re.I)), "")
 
 
 def _splits(folders: Sequence[Path]) -> list[list[Path]]:
     """Return [training folders, test folders], or [] without both. `val` replaces a missing or unlabelled `test`."""
-    train, test, val = ([each for each in folders if _split_of(each.name) == split] for split in SPLITS)
+    train, test, val = ([each for each in folders if split_of(each.name) == split] for split in SPLITS)
     if val and train and _folders(train[0]) and not any(map(_folders, test)):
         test = []
     return [train, test or val] if train and (test or val) else []

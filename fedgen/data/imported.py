@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -13,18 +13,19 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.custom_samples import custom_dataset
 from fedgen.data.dataset import Source
 from fedgen.data.images import as_displayed, pixels_of, stored_images, unify_images
 from fedgen.data.on_demand import DatasetReader
 from fedgen.data.records import TARGETS, array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
+from fedgen.data.splits import Splits, all_samples, is_indexed, splits_by_position, splits_of, with_indexed_sets
 from fedgen.data.targets import imported_targets, owners, owners_as_read
-from fedgen.data.test_part import draw_test_mask
 from fedgen.data.user_generators import RandomStates
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_generator, own_global_generators, seed_generator, seed_global_generators
@@ -36,18 +37,23 @@ FOLDER = ("folder", "root")
 OURS = (*FOLDER, "train", "name")
 """Arguments that are no parameters of the experiment file."""
 
-TEST_SHARE = 0.2
-
 READING = 4
-"""The current version of the rules for reading. Versions 1 and 2 read every sample once, before the run."""
+"""The current version of the rules for reading. Versions 1 and 2 read every sample once, before the run. Up to
+version 3, splits were recognised by their positions, and a validation set was ignored."""
+
+_COUNTED: dict[str, tuple[Any, int]] = {}
+"""The calls whose clients were counted since data were last loaded: {arguments: (function, clients)}."""
+
+_MADE: list[tuple[MakerCall, Splits | Dataset]] = []
+"""The result of the call that has just counted the clients, which spares the load that follows a second call."""
 
 
 @cache
 def source_of(maker: Any) -> Any:
     """Wrap a user's function or sample class in a `Source` class. Return anything else unchanged.
 
-    `maker` returns a `Dataset`; samples, such as a torch or Hugging Face data set; a pair (training, test) of them; or
-    {"train": ..., "test": ...}. If it has an argument `train`, it is called with True and with False.
+    `maker` returns a `Dataset`, or samples in one of the forms of `splits_of`. If it has an argument `train`, it is
+    called with True and with False.
     """
     samples = inspect.isclass(maker) and not hasattr(maker, "load") and hasattr(maker, "__getitem__")
     if not (samples or inspect.isfunction(maker)):
@@ -56,6 +62,8 @@ def source_of(maker: Any) -> Any:
     ours = () if "reading" in accepted else ("reading",)
 
     class Imported(Source):
+        has_custom_samples = True
+
         def __init__(self, **arguments: object) -> None:
             reading = arguments.pop("reading", READING) if ours else READING
             if reading not in (1, 2, 3, 4):
@@ -63,12 +71,26 @@ def source_of(maker: Any) -> Any:
             self.reading = int(reading)
             self.arguments = arguments
 
-        def load(self, folder: Path) -> Dataset:
+        def _call(self, folder: Path) -> MakerCall:
             known = self.arguments | {name: folder for name in FOLDER if name in accepted}
-            call = MakerCall(maker, known, "train" in accepted, self.reading)
+            return MakerCall(maker, known, "train" in accepted, self.reading)
+
+        def count_clients(self, folder: Path) -> int:
+            return self._call(folder).count_clients()
+
+        def load(self, folder: Path) -> Dataset:
+            call = self._call(folder)
             with call.with_seeds():
                 data = call.result()
                 return data if isinstance(data, Dataset) else _dataset(call, data)
+
+        def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
+            call = self._call(folder)
+            with call.with_seeds():
+                data = call.result()
+                if isinstance(data, Dataset):
+                    return data
+                return custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
 
     plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
     plain += [inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=READING) for each in ours]
@@ -98,25 +120,50 @@ class MakerCall:
             (seed_global_generators if self.reading > 2 else seed_generator)(0)
             yield
 
-    def result(self) -> Any:
-        """Return a `Dataset`, a pair of training and test samples, or all samples."""
+    def count_clients(self) -> int:
+        """Return the number of data sets of clients. The experiments of a sweep share one call."""
+        key = repr((self.maker, self.arguments))
+        _MADE.clear()
+        if self.reading > 3 and key not in _COUNTED:
+            with self.with_seeds():
+                data = self._make()
+                _MADE.append((self, data))
+            _COUNTED[key] = self.maker, 0 if isinstance(data, Dataset) else len(data.train.clients)
+        return _COUNTED[key][1] if self.reading > 3 else 0
+
+    def result(self) -> Splits | Dataset:
+        made = [data for call, data in _MADE if call == self]
+        _MADE.clear()
+        _COUNTED.clear()
+        return made[0] if made else self._make()
+
+    def _make(self) -> Splits | Dataset:
+        name = self.maker.__name__
         if self.twice:
-            return [self.maker(**self.arguments, train=part) for part in (True, False)]
-        data = self.maker(**self.arguments)
-        if not isinstance(data, Mapping):
+            data = tuple(self.maker(**self.arguments, train=part) for part in (True, False))
+        else:
+            data = self.maker(**self.arguments)
+        if isinstance(data, Dataset):
             return data
-        parts = [data[part] for part in ("train", "test") if part in data] or [*data.values()]
-        return parts if len(parts) > 1 else parts[0]
+        splits = (splits_of if self.reading > 3 else splits_by_position)(name, data)
+        is_joined = (
+            len((*splits.train.sets, *splits.validation.sets)) > 1 or splits.train.clients or splits.test.clients
+        )
+        return with_indexed_sets(name, splits) if is_joined else splits
+
+    def indexed(self) -> Splits:
+        """Make the data sets again, as `load_custom` has them."""
+        with self.with_seeds():
+            data = self._make()
+            assert isinstance(data, Splits)
+            return with_indexed_sets(self.maker.__name__, data)
 
     def part(self, number: int) -> Any:
-        """Make the training samples (0) or the test samples (1) again."""
+        """Make the training and validation samples (0) or the test samples (1) again."""
         with self.with_seeds():
-            data = self.result()
-        return data[number] if _is_pair(data) else data
-
-
-def _is_pair(data: object) -> bool:
-    return isinstance(data, tuple | list) and len(data) == 2
+            data = self._make()
+        assert isinstance(data, Splits)
+        return data.pool(number)
 
 
 @dataclass(frozen=True)
@@ -137,43 +184,43 @@ class ImportedSplit:
         return replace(self, x=x, y=self.y[chosen], client=None if self.client is None else self.client[chosen])
 
 
-def _dataset(call: MakerCall, data: Any) -> Dataset:
+def _dataset(call: MakerCall, splits: Splits) -> Dataset:
     name, reading = call.maker.__name__, call.reading
-    pair = _is_pair(data)
-    if isinstance(data, tuple | list) and len(data) > 2 and _is_data_set(data[0]):
-        raise SettingError(
-            f"data.dataset {name!r} gives {len(data)} data sets; return (train, test), and set data.validation to hold "
-            "out a part of the first"
-        )
-    places = None
-    if pair:
-        training, test = (_part(call, each, number) for number, each in enumerate(data))
+    training, places = _part(call, splits.pool(0), 0), None
+    validation, owner = splits.validation.size, splits.owners
+    if owner is None and training.client is not None:
+        owner = training.client[: len(training.y) - validation]
+    if splits.test.sets:
+        test = _part(call, splits.pool(1), 1)
     else:
-        both = _part(call, data, 0)
-        groups = [] if both.client is None or reading == 1 else [both.client]
-        is_test = draw_test_mask(TEST_SHARE, both.y if both.y.ndim == 1 else np.zeros(len(both.y)), name, groups)
-        training, test = both.select(~is_test), both.select(is_test)
+        labels = training.y if training.y.ndim == 1 else np.zeros(len(training.y))
+        is_test = splits.draw_test(name, labels, None if reading == 1 else owner)
+        training, test = training.select(~is_test), training.select(is_test)
+        owner = None if owner is None else owner[~is_test[: len(owner)]]
         places = Places(np.flatnonzero(~is_test), len(is_test))
     x, test_x = _samples(name, training, test, reading=reading)
-    clients, client = owners_as_read(reading, owners(training.client, len(x), name), training.client)
-    remarks = tuple(dict.fromkeys((*training.remarks, *test.remarks)))
+    clients, client = owners_as_read(reading, owners(owner, len(x) - validation, name), owner)
     kind, classes, (y, test_y), of_targets = imported_targets(
         name, (training.y, test.y), (training.x, test.x), not x.is_floating_point(), reading
     )
-    remarks += of_targets
-    given_y = y[:0].clone() if reading >= 4 else None
-    dataset = partial(Dataset, name, client=client, clients=clients, places=places, remarks=remarks, given_y=given_y)
+    dataset = partial(
+        Dataset,
+        name,
+        client=None if client is None else torch.nn.functional.pad(client, (0, validation)),
+        clients=splits.train.clients or clients,
+        is_per_client=bool(splits.train.clients),
+        test_client=splits.test_owners,
+        validation=validation,
+        places=places,
+        remarks=tuple(dict.fromkeys((*splits.remarks, *training.remarks, *test.remarks, *of_targets))),
+        given_y=y[:0].clone() if reading >= 4 else None,
+    )
     if kind != "classes":
         return dataset(x, y, test_x, test_y, classes, kind=kind)
-    known = _class_names(data[0] if pair else data, reading)
+    known = _class_names(splits.pool(0), reading)
     if known and all(name.isdecimal() and int(name) < len(known) for name in classes):
         classes = tuple(known[int(name)] for name in classes)
     return dataset(x, y, test_x, test_y, classes)
-
-
-def _is_data_set(data: object) -> bool:
-    """Return whether an object is a torch Dataset or like one, rather than a record."""
-    return hasattr(data, "__getitem__") and not isinstance(data, Mapping | Sequence | Tensor | np.ndarray)
 
 
 def _class_names(data: object, reading: int) -> Sequence[str]:
@@ -197,7 +244,12 @@ def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
         raise SettingError(
             f"data.dataset {name!r} gives a DataLoader; return its `dataset`, as fedgen draws the batches"
         )
-    if not _is_indexed(data) or not len(data):
+    if isinstance(data, tuple | list) and data and _is_like_data_set(data[0]):
+        raise SettingError(
+            f"data.dataset {name!r} gives {len(data)} data sets that are no torch.utils.data.Dataset; for one client "
+            'each, derive them from that class, or return {"train": {"north": ..., "south": ...}}'
+        )
+    if not is_indexed(data) or not len(data):
         return _iterated_part(name, data, call.reading)
     reader = DatasetReader(name, data, partial(call.part, number), number)
     try:
@@ -206,7 +258,7 @@ def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
         return _whole_part(name, data, call.reading)
     has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f"
     if behaviour.has_random_targets or has_tokens:
-        why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens"
+        why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens or masks"
         remark = f"data.dataset {name!r} is read only once, as {why}; its random transforms are drawn once per sample"
         varies = behaviour.is_random or behaviour.has_random_targets
         return replace(_whole_part(name, data, call.reading), remarks=(*reader.remarks, *[remark] * varies))
@@ -227,10 +279,8 @@ def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
     return ImportedSplit(x, reader.targets, _owners(reader.owners), remarks=remarks)
 
 
-def _is_indexed(data: object) -> bool:
-    if isinstance(data, IterableDataset) and type(data).__getitem__ is IterableDataset.__getitem__:
-        return False  # the inherited method only raises
-    return hasattr(data, "__getitem__") and hasattr(data, "__len__") and not isinstance(data, str)
+def _is_like_data_set(data: object) -> bool:
+    return hasattr(data, "__getitem__") and not isinstance(data, Mapping | Sequence | Tensor | np.ndarray)
 
 
 def _iterated_part(name: str, data: Any, reading: int) -> ImportedSplit:
@@ -252,13 +302,7 @@ def _owners(owners: Sequence[object]) -> Array | None:
 def _whole_part(name: str, data: Any, reading: int) -> ImportedSplit:
     from PIL.Image import Image
 
-    indexed = _is_indexed(data)
-    if not indexed and hasattr(data, "__getitem__") and not hasattr(data, "__iter__"):  # Python would never stop
-        raise SettingError(f"data.dataset {name!r}: {type(data).__name__} has no __len__, the number of its samples")
-    try:
-        records = [data[place] for place in range(len(data))] if indexed else [*data]
-    except TypeError as error:
-        raise SettingError(f"data.dataset {name!r} gives {type(data).__name__}; expected samples (x, y)") from error
+    records = all_samples(name, data)
     if not records:
         raise SettingError(f"data.dataset {name!r} gives no samples")
     rows = [split_record(name, record) for record in records]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -15,13 +16,15 @@ from torch import Tensor
 from fedgen.basics.lazy_samples import samples_of
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import note_unused_arrays, read_user_arrays
+from fedgen.data.client_files import ClientPaths, client_paths, common_name
 from fedgen.data.dataset import Source
 from fedgen.data.image_files import ImageFiles
-from fedgen.data.image_folders import list_images, remarks_on_images
+from fedgen.data.image_folders import Listing, list_images, remarks_on_images
 from fedgen.data.images import LITTER, ImageInputReader, size_of, stored_images
 from fedgen.data.targets import ThirdReading, checked_class_indices, labels_as_read, owners, owners_as_read
 from fedgen.data.test_part import ShareOfFile, draw_test_mask, places_of, with_test_part
-from fedgen.files.folders import OwnFile, files_below, locate
+from fedgen.errors import SettingError
+from fedgen.files.folders import files_below, locate
 from fedgen.parameters import Array
 from fedgen.registry import register
 
@@ -41,21 +44,30 @@ class OwnImages(Source):
     y_train, x_test and y_test, and may have client_train[s], their clients.  In a folder, the classes may be inside
     of folders of domains, as in photo/dog and sketch/dog, and in splits such as `train` and `test` or `val`.
     Without test images, a fraction is the test set.  Image files are read as a viewer shows them: upright, in their
-    colours, transparent pixels on white.  Grey ones among coloured ones get three channels.
+    colours, transparent pixels on white.  Grey ones among coloured ones get three channels.  Several folders are
+    one client each.
 
     Raises SettingError that names the file that is no image, or has another size than the first.
     """
 
-    path: OwnFile = "images"
+    path: ClientPaths = "images"
     test: ShareOfFile = 0.2
     size: Annotated[
         tuple[Side, Side] | None, Field(strict=False, description="height and width to which images are resized")
     ] = None
     reading: ThirdReading = 3
 
+    def count_clients(self, folder: Path) -> int:
+        return 0 if isinstance(self.path, str) else len(self.path)
+
     def load(self, folder: Path) -> Dataset:
+        if not isinstance(self.path, str):
+            return replace(self._of_clients(client_paths(folder, self.path)), name=common_name(self.path))
         path = locate(folder, self.path, "data.dataset.path")
-        return self._of_files(path) if path.is_dir() else self._of_arrays(path)
+        if not path.is_dir():
+            return self._of_arrays(path)
+        listed = list_images(path, self.reading)
+        return replace(self._of_files(path, listed), remarks=remarks_on_images(path, listed))
 
     def _dataset(self, path: Path, images: Iterable[Tensor], labels: Parts) -> Dataset:
         classes, (y, test_y) = labels_as_read(self.reading, checked_class_indices(*labels, str(path)), *labels)
@@ -69,12 +81,12 @@ class OwnImages(Source):
 
         Return `size` if that is set, or if the images are arrays.
         """
-        path = locate(folder, self.path, "data.dataset.path")
-        if self.size is not None or not path.is_dir():
+        paths = client_paths(folder, {"": self.path} if isinstance(self.path, str) else self.path).values()
+        if self.size is not None or not all(path.is_dir() for path in paths):
             return self.size
-        listed = (image.file for part in list_images(path, self.reading) for image in part)
-        files = listed if self.reading > 2 else (str(f) for f in files_below(path) if f.name.lower() not in LITTER)
-        sizes = {*map(size_of, files)}
+        listed = (image.file for path in paths for part in list_images(path, self.reading) for image in part)
+        below = (str(file) for path in paths for file in files_below(path) if file.name.lower() not in LITTER)
+        sizes = {*map(size_of, listed if self.reading > 2 else below)}
         height, width = (len(sizes) == 1 and sizes.pop()) or largest
         return (height, width) if height <= largest[0] and width <= largest[1] else largest
 
@@ -91,18 +103,42 @@ class OwnImages(Source):
         remarks = note_unused_arrays(path, arrays)
         return replace(dataset, client=client, clients=clients, places=places_of(arrays), remarks=remarks)
 
-    def _of_files(self, path: Path) -> Dataset:
-        listed = list_images(path, self.reading)
+    def _of_clients(self, paths: Mapping[str, Path]) -> Dataset:
+        """Join one folder for each client. If they have splits, each client has a test set of its own."""
+        if file := next((path for path in paths.values() if not path.is_dir()), None):
+            raise SettingError(f"data.dataset.path: {file} is a file; give each client a folder of class folders")
+        listings = {path: list_images(path, self.reading) for path in paths.values()}
+        if len(listings) < len(paths):
+            raise SettingError("data.dataset.path lists a folder twice; give each client its own")
+        if len({*map(len, listings.values())}) > 1:
+            lacking = next(path for path, listing in listings.items() if len(listing) == 1)
+            raise SettingError(f"{lacking} lacks the folders for training and testing that other clients have")
+        splits = [*zip(*listings.values(), strict=True)]
+        listed = [[image for own in split for image in own] for split in splits]
+        owners = [torch.repeat_interleave(torch.tensor([*map(len, split)])) for split in splits]
+        dataset = self._of_files(Path(os.path.commonpath([*listings])), listed, owners[0].numpy())
+        return replace(
+            dataset,
+            client=owners[0] if dataset.places is None else owners[0][dataset.places.numbers],
+            clients=tuple(paths),
+            is_per_client=True,
+            test_client=owners[1] if len(owners) > 1 else None,
+            remarks=tuple(remark for path, listing in listings.items() for remark in remarks_on_images(path, listing)),
+        )
+
+    def _of_files(self, path: Path, listed: Listing, *groups: Array) -> Dataset:
+        """Read the listed images. Each value of the groups[s], such as their clients, keeps one for training."""
         parts = len(listed) > 1
         image_files = [image_file for part in listed for image_file in part]
         reader = ImageFiles([image_file.file for image_file in image_files], self.size, self.reading)
         images = reader.scan_all(path)
         labels, domains = (np.array([image_file[place] for image_file in image_files]) for place in (1, 0))
         kinds = np.array([f"{image_file.domain}/{image_file.label}" for image_file in image_files])
-        test = np.arange(len(labels)) >= len(listed[0]) if parts else draw_test_mask(self.test, kinds, str(path))
+        test = (
+            np.arange(len(labels)) >= len(listed[0]) if parts else draw_test_mask(self.test, kinds, str(path), groups)
+        )
         samples = (samples_of(images, torch.from_numpy(np.flatnonzero(part)), reader.content) for part in (~test, test))
         dataset = self._dataset(path, samples, (labels[~test], labels[test]))
-        dataset = replace(dataset, remarks=remarks_on_images(path, listed))
         places = None if parts else Places(np.flatnonzero(~test), len(test))
         if not any(domains):
             return replace(dataset, places=places)

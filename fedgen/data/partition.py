@@ -184,7 +184,7 @@ class Natural(Partition):
             raise SettingError(
                 f"data.partition 'natural': the samples are of {len(owners)} clients; set data.clients = {len(owners)}"
             )
-        return [np.flatnonzero(owner == each) for each in range(clients)]
+        return np.split(np.argsort(owner, kind="stable"), np.bincount(owner).cumsum()[:-1])
 
     def owned(self, dataset: Dataset, folder: Path) -> Ownership | None:
         if self.by == "client" and dataset.client is not None:

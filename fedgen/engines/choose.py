@@ -203,7 +203,7 @@ def convolutions(model: Model, x: Tensor) -> float:
     return PASSES * _sum_over_layers(model, x, {_ConvNd: _conv_operations})
 
 
-def operations(model: Model, x: Tensor) -> float:
+def operations(model: Model, x: Tensor, y: Tensor | None = None) -> float:
     """Count the operations of all products with weights in a training pass over one sample."""
 
     def count_products(layer: nn.Module, output: Tensor | tuple[Tensor, ...]) -> float:
@@ -213,7 +213,7 @@ def operations(model: Model, x: Tensor) -> float:
     counts = {_ConvNd: _conv_operations, nn.Linear: count_products, **dict.fromkeys(SEQUENCES, count_products)}
     if isinstance(model.skeleton, LanguageModel):  # every token costs the same, and a whole sample takes seconds
         return PASSES * x.shape[-1] * _sum_over_layers(model, x[:TRIED_ALONE][..., :1], counts)
-    return PASSES * _sum_over_layers(model, x, counts)
+    return PASSES * _sum_over_layers(model, x, counts, y)
 
 
 def _conv_operations(layer: nn.Module, output: Tensor) -> float:
@@ -237,7 +237,10 @@ def normalises_planes(model: Model, x: Tensor) -> bool:
 
 
 def _sum_over_layers(
-    model: Model, x: Tensor, counts: Mapping[type[nn.Module], Callable[[nn.Module, Tensor], float]]
+    model: Model,
+    x: Tensor,
+    counts: Mapping[type[nn.Module], Callable[[nn.Module, Tensor], float]],
+    y: Tensor | None = None,
 ) -> float:
     """Sum counts[type](layer, output) over the layers of a forward pass; 0 if the module fails."""
     if not any(isinstance(part, tuple(counts)) for part in model.skeleton.modules()):
@@ -256,7 +259,7 @@ def _sum_over_layers(
         try:
             with own_generator(), torch.no_grad(), warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                module(model.arrange(x[:TRIED_ALONE]))
+                model.run(module, x[:TRIED_ALONE], None if y is None else y[:TRIED_ALONE])
         except Exception:  # training reports a module that fails
             return 0.0
     return total

@@ -121,7 +121,7 @@ def _train_one(
     states: Tensors,
     buffers: Tensors,
 ) -> Tensor:
-    """Train one client into rows[client], and return its mean loss in each turn."""
+    """Train one client into rows[client], and return its mean loss in each turn, with further scalars."""
     here = slice(client, client + 1)
     workspace.begin(task.start[client], {name: value[client] for name, value in buffers.items()})
     state = {name: value[here] for name, value in states.items()}
@@ -154,7 +154,7 @@ def _train_one(
     for name, value in buffers.items():
         value[client] = workspace.module.get_buffer(name)  # a module may have put another tensor in its place
     rows[client] = workspace.row[0]
-    return torch.stack([_total(of_turn, rows) for of_turn in losses]) / max(int(task.batches.sizes[client].sum()), 1)
+    return torch.hstack([_total(of_turn, rows) for of_turn in losses]) / max(int(task.batches.sizes[client].sum()), 1)
 
 
 def _backward(
@@ -166,7 +166,7 @@ def _backward(
     shares = objective.shares(y)
     if parts <= 1:
         losses = weight_losses(objective.losses(workspace.module, x, y, drawn), shares)
-        losses.mean().backward()
+        (losses[:, 0] if objective.scalars else losses).mean().backward()
         return [losses.detach()]
     of_parts = []
     own_shares = [None] * parts if shares is None else shares.tensor_split(parts)
@@ -180,8 +180,8 @@ def _backward(
 def _total(losses: list[Tensor], rows: Tensor) -> Tensor:
     """Sum the losses, step by step on the host and with two kernels on a GPU."""
     if losses and rows.device != HOST:
-        return torch.cat(losses).sum(dtype=rows.dtype)
-    total = rows.new_zeros(())
+        return torch.cat(losses).sum(0, dtype=rows.dtype)
+    total = rows.new_zeros(losses[0].shape[1:] if losses else ())
     for of_step in losses:
-        total += of_step.sum()
+        total += of_step.sum(0)
     return total

@@ -40,7 +40,7 @@ class ClientCost:
         training = experiment.training
         steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)
         batch = min(training.batch_size, samples)
-        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * operations(model, example_data.x)))
+        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * operations(model, example_data.x, example_data.y)))
 
 
 def block_size(experiment: Experiment, work: ClientCost) -> int:

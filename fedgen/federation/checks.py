@@ -52,13 +52,14 @@ def has_own_data(experiment: Experiment) -> bool:
 
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:
+    partition = ("data.partition", "partition", experiment.data.partition.name)
+    metrics = [("model.metrics", "metric", metric) for metric in experiment.model.metrics]
     chosen = [
-        *([] if has_own_data(experiment) else [("data.partition", "partition", experiment.data.partition.name)]),
+        *([] if has_own_data(experiment) or targets.kind == "custom" else [partition]),
         ("training.method", "method", experiment.training.method.name),
         *(("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers),
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),
-        ("model.loss", "loss", experiment.model.loss),
-        *(("model.metrics", "metric", metric) for metric in experiment.model.metrics),
+        *([] if experiment.training.compute_loss else [("model.loss", "loss", experiment.model.loss), *metrics]),
     ]
     errors = ErrorCollector()
     for setting, kind, name in chosen:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Container, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
 from fedgen.data.partition import Ownership, Partition, Shard, sample_means
 from fedgen.errors import SettingError
-from fedgen.federation.checks import check_target_types, has_own_data
+from fedgen.federation.checks import check_target_types, has_own_data, target_types
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
@@ -31,7 +31,8 @@ class ClientSplit:
     """The sorted sample numbers of each client in this process, and the sample counts of all N clients.
 
     `shards` are the training sets and `client_tests` the local test sets. `held_out` is the server's, for validation
-    and root samples. `counts` int64[N] and `class_counts` int64[N, classes] include clients at other sites.
+    and root samples. `counts` int64[N] and `class_counts` int64[N, classes] include clients at other sites. If the
+    data set has `given_tests` for each client, `client_tests` are numbers of test samples.
     """
 
     shards: list[Tensor]
@@ -42,11 +43,17 @@ class ClientSplit:
     class_counts: Tensor | None
     owners: tuple[str, ...] = ()
     serves: bool = True
+    given_tests: bool = False
+
+    @property
+    def held_out_locally(self) -> list[Tensor]:
+        """The numbers of the training samples that each client holds out as its local test set."""
+        return [tests[:0] for tests in self.client_tests] if self.given_tests else self.client_tests
 
     @property
     def whole(self) -> list[Shard]:
         """The sorted sample numbers of each client, including its local test set."""
-        return [torch.cat(both).sort().values.numpy() for both in zip(self.shards, self.client_tests, strict=True)]
+        return [torch.cat(both).sort().values.numpy() for both in zip(self.shards, self.held_out_locally, strict=True)]
 
     @classmethod
     def of_server(
@@ -94,12 +101,11 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
 
 def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
     section = experiment.data
-    name = section.partition.name
-    check_target_types("data.partition", "partition", name, registry.find("partition", name), dataset.targets)
+    check_partition(experiment, dataset)
     streams = Streams(experiment.split_seed)
     owned = find_owners(experiment, dataset)
     owners = owned.names if owned is not None and len(owned.names) == section.clients else ()
-    training, held_out = _hold_out(experiment, dataset, owned, streams)
+    training, held_out = _hold_out(experiment, dataset.labelled, owned, streams)
     whole = shards_of(experiment, dataset, training, streams)
     dataset = apply_feature_skew(dataset, whole, skew, streams)
     shards, tests = hold_out_local(section.client_test, whole, streams)
@@ -107,7 +113,23 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
-    return dataset, ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
+    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
+    if dataset.test_client is None or owners != dataset.clients:
+        return dataset, split
+    sizes = dataset.test_client.bincount(minlength=len(owners)).tolist()
+    given = [*dataset.test_client.argsort(stable=True).split(sizes)]
+    return dataset, replace(split, client_tests=given, given_tests=True)
+
+
+def check_partition(experiment: Experiment, dataset: Dataset) -> None:
+    name = experiment.data.partition.name
+    partition = registry.find("partition", name)
+    if dataset.labelled.kind == "custom" and "custom" not in target_types("partition", name, partition):
+        raise SettingError(
+            f"data.partition {name!r} needs the labels of the samples; name a function from a sample to its label as "
+            'data.label, or set data.partition = "iid"'
+        )
+    check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets)
 
 
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
@@ -127,6 +149,8 @@ def _hold_out(
     """
     data = experiment.data
     samples = len(dataset.y)
+    if dataset.validation:
+        return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
     spared = np.zeros(samples, np.bool_)
     if min(part.params.get("reading", 2) for part in (data.dataset, data.partition)) > 1:
@@ -165,6 +189,8 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
     partition = _partition(experiment)
     generator = np.random.default_rng(streams.seed_for("partition"))
     arguments = inspect.signature(partition.split).parameters
+    if "x" in arguments and dataset.kind == "custom":
+        raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
     offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
     try:
         split: Any = partition.split(dataset.y[training].numpy(), clients, generator, **offered)
@@ -269,7 +295,7 @@ BINS = 12
 
 @dataclass(frozen=True)
 class Holdings:
-    """Label counts int64[N, columns] (none for tokens) and totals [N] by client, and the feature skew's amounts."""
+    """Label counts int64[N, columns] (none without labels) and totals [N] by client, and the feature skew's amounts."""
 
     kind: TargetKind
     columns: tuple[str, ...]
@@ -283,13 +309,13 @@ class Holdings:
     def of(
         cls, dataset: Dataset, shards: Sequence[Tensor], skew: FeatureSkew | None = None, owners: tuple[str, ...] = ()
     ) -> Holdings:
-        kind, y, names = dataset.kind, dataset.y, dataset.classes
+        kind, y, names = dataset.labelled.kind, dataset.y, dataset.classes
         if kind == "numbers":
             y, names = _bin_targets(torch.cat(list(shards)), y)
         samples = torch.tensor([len(shard) for shard in shards])
         shifts = ("", ()) if skew is None else (skew.measure, tuple(skew.amounts(len(shards)).tolist()))
         others = (*shifts, owners)
-        if kind in ("tokens", "masks"):
+        if kind in ("tokens", "masks", "custom"):
             return cls(kind, (), torch.zeros(len(shards), 0, dtype=torch.int64), samples, *others)
         counts = [
             y[shard].sum(0).long() if kind == "labels" else torch.bincount(y[shard], minlength=len(names))

@@ -26,6 +26,7 @@ from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
+from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.output_trial import with_output_kind
@@ -36,6 +37,7 @@ from fedgen.files.folders import data_folder
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
 from fedgen.privacy.release import MechanismContext
+from fedgen.rows import columns_of
 from fedgen.scheduling.selection import Selection
 from fedgen.settings.choice import Choice
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
@@ -246,6 +248,10 @@ class Components:
     def sent_layout(self, reply_layout: Layout) -> Layout:
         """Return the layout of a gossip message: `reply_layout`, followed by the last local update for some rules."""
         return with_delta(reply_layout) if self.rule.sends_change else reply_layout
+
+    def evaluation_blocks(self, samples: int) -> list[slice]:
+        """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
+        return columns_of(samples, self.learner.model.whole_batches(BLOCK))
 
     def for_evaluation(self, state: Tensors) -> Tensors:
         """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""

@@ -47,7 +47,7 @@ class Federation(Components):
     Attributes:
         asked: The experiment before "auto" was resolved.
         shards: For each client, the indices of its training samples.
-        client_tests: For each client, the indices of its local test samples.
+        client_tests: For each client, the indices of its local test samples (see `ClientSplit`).
         validation: The indices of the server's validation samples.
         root: The indices of the trusted samples on which the server trains as client N, if the rule needs that.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
@@ -149,7 +149,8 @@ class Federation(Components):
             x, y = self._with_synthetic
         state = {name: value.to(device) for name, value in client_state.items()}
         start = start.to(device).expand(len(clients), -1)
-        return Block(clients, start, Samples(x, y, index.to(device)), counts, state, round, self.streams)
+        samples = Samples(x, y, index.to(device), are_numbers=self.dataset.kind == "custom")
+        return Block(clients, start, samples, counts, state, round, self.streams)
 
     @lazy_property
     def synthetic(self) -> SyntheticPool | None:
@@ -177,10 +178,18 @@ class Federation(Components):
         """Return the size of the generator that every client downloads before this round."""
         return self.synthetic.size_bytes if round == 0 and self.synthetic is not None else 0
 
+    @lazy_property
+    def has_local_tests(self) -> bool:
+        """Whether clients are evaluated on test sets of their own."""
+        return bool(self.experiment.data.client_test) or self.client_split.given_tests
+
     def held_out_by(self, clients: Tensor) -> tuple[Tensor, Tensor, list[int]]:
         """Return the concatenated local test sets x[s, ...], y[s] of these clients on the device, and their sizes."""
         own = [self.client_tests[client] for client in clients.tolist()]
-        return *self.samples_at(torch.cat(own)), list(map(len, own))
+        if not self.client_split.given_tests:
+            return *self.samples_at(torch.cat(own)), list(map(len, own))
+        test, numbers = self.evaluations[0], torch.cat(own).to(self.learner.device)
+        return test.x[numbers], test.y[numbers], list(map(len, own))
 
     def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples x[s, ...], y[s] with these numbers, on the device."""

@@ -35,9 +35,11 @@ from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
 from fedgen.federation.model_checks import check_tokens
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
+from fedgen.federation.task_trial import as_task_model, probe_task, with_findings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.custom_task import BatchScalar
 from fedgen.models.frozen import DiskCacheLocation, FrozenLayers
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.low_rank import Lora
@@ -63,6 +65,8 @@ from fedgen.training.trainer import Trainer
 
 def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None = None) -> Model:
     """Build the experiment's model and probe it on the host, unless another process supplies `probe`."""
+    if experiment.training.compute_loss:
+        return _task_model(experiment, dataset, streams, probe)
     section = experiment.model
     model = unprobed_model(section, dataset, streams, probe)
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
@@ -88,6 +92,17 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
     return model.but(metrics={}) if model.alternates else model
 
 
+def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None) -> Model:
+    """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
+    model = as_task_model(experiment, dataset, _without_measures(experiment.model, dataset, streams, probe))
+    if probe is None:
+        _check_module(experiment, model)
+        model = probe_task(model, experiment.model, dataset)
+    else:
+        model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], probe.task)
+    return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
+
+
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:
     """Return whether a training sample differs from step to step, by augmentation or by its data set's transforms."""
     return bool(experiment.data.augment) or is_random(dataset.x)
@@ -109,19 +124,29 @@ def unprobed_model(
     section: ModelSection, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
 ) -> Model:
     """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
-    is_saved = is_pretrained(section)
-    last_layer = LastLayer(example_data.x[:2].clone(), set(probe.last_layer if probe else ()), weightless=is_saved)
     loss = _loss(section, example_data)
+    return _without_measures(section, example_data, streams, probe).but(
+        loss=loss,
+        metrics={name: _measure("metric", name, example_data) for name in section.metrics},
+        answers=_answers(section, example_data, loss),
+    )
+
+
+def _without_measures(
+    section: ModelSection, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
+) -> Model:
+    is_saved = is_pretrained(section)
+    x = None if example_data.kind == "custom" else example_data.x[:2].clone()
+    last_layer = LastLayer(x, set(probe.last_layer if probe else ()), weightless=is_saved)
     return (SavedModel if is_saved else Model)(
         _with_start_weights(maker_of(section, example_data, mapped=is_saved), section, last_layer),
-        loss,
-        {name: _measure("metric", name, example_data) for name in section.metrics},
+        BatchScalar(lower_is_better=True),
+        {},
         xavier=section.init == "xavier",
         seed=streams.seed_for("initial_model", 0),
         settled=is_saved,
         find_last_layer=last_layer,
         frozen_dtype=torch.bfloat16 if section.frozen_dtype == "bfloat16" else torch.float32,
-        answers=_answers(section, example_data, loss),
     )
 
 
@@ -172,6 +197,11 @@ def maker_of(section: ModelSection, dataset: Dataset, mapped: bool = False) -> C
         raise SettingError(
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
             "makes one"
+        )
+    if dataset.kind == "custom":
+        raise SettingError(
+            f"model.name {section.name!r} is built for the shapes of inputs and targets, which only "
+            "training.compute_loss knows; name a torch.nn.Module of your own, 'module:Class'"
         )
     if dataset.kind == "tokens" and ":" not in section.name and not isinstance(network, TokenNetwork):
         raise SettingError(
@@ -246,7 +276,7 @@ def _measure(kind: str, name: str, dataset: Dataset) -> Any:
 def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
     """Return the engine, and why no faster one was chosen, from trials on the host (see `choose_engine`)."""
     training = experiment.training
-    if training.fit is not None or has_own_data(experiment):
+    if training.fit or training.compute_loss or has_own_data(experiment):
         return "sequential", ""
     precision = training.precision if training.device == "cpu" else "float32"  # a GPU's autocast has other rules
     if experiment.privacy.per_sample:
@@ -328,7 +358,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
 def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors, where: str) -> nn.Module:
     """Build the module in evaluation mode from `tensors`, read from `where`. Missing ones keep their initial values."""
     if experiment.model.save_trained_only:
-        model = unprobed_model(experiment.model, example_data, Streams(experiment.experiment.seed))
+        model = _without_measures(experiment.model, example_data, Streams(experiment.experiment.seed))
         if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
             tensors = model.state_dict(model.layout.flatten(tensors))
     with own_generator():

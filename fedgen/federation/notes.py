@@ -58,6 +58,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     if of_training_samples and not federation.declared.traits.own_data:
         checks += [
             _lists,
+            _pooled_note,
             _single,
             _classes,
             _test_classes_note,
@@ -223,6 +224,17 @@ def _lists(federation: Federation) -> str:
     )
 
 
+def _pooled_note(federation: Federation) -> str:
+    data, dataset = federation.experiment.data, federation.dataset
+    if not dataset.is_per_client or data.partition.name in ("natural", "file"):
+        return ""
+    return (
+        f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
+        f"{data.partition.name!r} pools and divides it again; to keep these clients, leave out data.partition and "
+        "data.clients"
+    )
+
+
 def _single(federation: Federation) -> str:
     dataset = federation.dataset
     generates = federation.alternates  # which needs no classes
@@ -263,9 +275,9 @@ def _describe_missing(dataset: Dataset, y: Tensor, samples: str, known: Tensor |
 def _validation_note(federation: Federation) -> str:
     share = federation.experiment.data.validation
     samples = len(federation.dataset.y)
-    held_out = samples - len(federation.training) - sum(map(len, federation.client_tests))
+    held_out = samples - len(federation.training) - sum(map(len, federation.client_split.held_out_locally))
     planned = int(share * samples + 0.5)
-    if held_out >= planned:
+    if held_out >= planned or federation.dataset.validation:
         return ""
     return (
         f"data.validation = {share} holds out {held_out:,} samples instead of {planned:,}, as every owner and every "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +19,7 @@ from fedgen.federation.output_trial import find_form, with_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
+from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.last_layer import LastLayer
@@ -49,6 +50,7 @@ class ProbeResult:
     engine: str
     engine_reason: str
     form: OutputForm | None = None
+    task: TaskFindings = field(default_factory=TaskFindings)
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -66,6 +68,7 @@ class ProbeResult:
             engine=engine,
             engine_reason=engine_reason,
             form=model.form,
+            task=model.findings if isinstance(model, TaskModel) else TaskFindings(),
         )
 
     @classmethod

@@ -26,6 +26,7 @@ from fedgen.data.targets import as_task
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.checks import supported_kinds
+from fedgen.federation.custom_training import function_of
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
@@ -85,7 +86,8 @@ def load_dataset(experiment: Experiment) -> Loaded:
     device = experiment.training.device, experiment.training.precision
     scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
     _source(experiment).check_partition(data.partition.name, data.partition.params)
-    key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device])
+    task = experiment.training.compute_loss and (True, data.label)
+    key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
     key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     if _KEPT is not None and key in _KEPT:
         return _KEPT[key]
@@ -107,9 +109,12 @@ def read_dataset(experiment: Experiment) -> Dataset:
     """Read the data set of an experiment, without standardising it."""
     source, name = _source(experiment), experiment.data.dataset.name
     column = str(experiment.data.partition.params.get("by", ""))
+    folder = data_folder(experiment.runtime.data_dir)
+    is_custom = experiment.training.compute_loss is not None and source.has_custom_samples
+    label = function_of("data.label", experiment.data.label, "sample")
     try:
         with encoding_for(experiment.training.device, experiment.training.precision):
-            dataset = source.load_for(data_folder(experiment.runtime.data_dir), column)
+            dataset = source.load_custom(folder, label) if is_custom else source.load_for(folder, column)
     except SettingError:
         raise
     except Exception as error:

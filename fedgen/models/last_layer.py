@@ -19,9 +19,12 @@ FindLastLayer = Callable[[nn.Module], set[str]]
 
 @dataclass
 class LastLayer:
-    """Finds the last layer by running the first module on x[b, ...]; if `weightless`, on fake tensors."""
+    """Finds the last layer by running the first module on x[b, ...]; if `weightless`, on fake tensors.
 
-    x: Tensor
+    Without x, it is the layer that the module creates last.
+    """
+
+    x: Tensor | None
     names: set[str] = field(default_factory=set)
     weightless: bool = False
 
@@ -52,8 +55,10 @@ def _of(module: nn.Module, owner: str) -> set[str]:
     return own or {name for name, each in named.items() if id(each) in shared}
 
 
-def _trace_output(module: nn.Module, x: Tensor, copy: Callable[[nn.Module], nn.Module]) -> set[str]:
+def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module], nn.Module]) -> set[str]:
     """Find the parameters of the layer nearest to the output in the autograd graph; none if the trial on x fails."""
+    if x is None:
+        return set()
     layers: dict[Node, str] = {}
 
     def make_hook(path: str) -> Callable[[nn.Module, object, object], None]:

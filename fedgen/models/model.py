@@ -317,10 +317,16 @@ class Model:
     def forward(self, tensors: Tensors, *inputs: object, x: Tensor | None = None) -> Tensor:
         """Outputs of the module with these tensors; those that are missing are its own, which stay as they are."""
         inputs = inputs if x is None else (x, *inputs)
+        with self._with_own_buffers(tensors) as tensors:
+            return functional_call(self.module, tensors, inputs)  # type: ignore[no-any-return]
+
+    @contextmanager
+    def _with_own_buffers(self, tensors: Tensors) -> Iterator[Tensors]:
+        """Yield the tensors for a `functional_call` after which the module is as it was."""
         kept = {name: value.clone() for name, value in self.first_kept.items()}
         shared = self._shared
         try:
-            return functional_call(self.module, {**kept, **tensors}, inputs)  # type: ignore[no-any-return]
+            yield {**kept, **tensors}
         finally:
             for held, name, tensor in shared:
                 held[name] = tensor
@@ -338,6 +344,30 @@ class Model:
         return x.to(memory_format=torch.channels_last) if self.channels_last else x
 
     @property
+    def evaluation_batch(self) -> int:
+        """The number of consecutive samples that are evaluated together, if results depend on that; otherwise 1."""
+        return 1
+
+    def whole_batches(self, samples: int) -> int:
+        """Round a number of samples that are evaluated at a time, so that it splits no evaluation batch."""
+        return max(1, samples // self.evaluation_batch) * self.evaluation_batch
+
+    def batch_of(self, x: Tensor, y: Tensor) -> Any:
+        """Return a batch of the data set as `training.fit` gets it."""
+        return x, y
+
+    def sample_of(self, x: Tensor, y: Tensor) -> Any:
+        """Return one sample of the data set as `training.fit` gets it."""
+        return x, y
+
+    def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
+        """Pass a batch through a module, for hooks that watch it."""
+        module(self.arrange(x))
+
+    def check_per_sample(self, what: str) -> None:
+        """Raise FedgenError if the model gives no outputs for each sample, which `what` needs."""
+
+    @property
     def measures(self) -> dict[str, PerSample]:
         return {**self.metrics, "loss": self.loss}
 
@@ -352,6 +382,7 @@ class Model:
 
     def features(self, row: Tensor, x: Tensor) -> Tensor:
         """Compute the inputs [s, ...] of the last layer for samples x[s, ...], with the model row[d] in eval mode."""
+        self.check_per_sample("Model.features")
         with torch.no_grad(), own_generator(), evaluating(self.module):
             return trace_last_layer(partial(self.forward, self.layout.view(row), self.arrange(x)))[1]
 

@@ -27,6 +27,7 @@ class TrainingObjective:
 
     losses(call, x[b, ...], y[b], drawn[b, normals + uniforms]) -> [b], where `drawn` has fresh standard normal numbers,
     then uniform ones on [0, 1). weigh(y) -> [b] weights the samples, and `term` is the part that a method has added.
+    With further `scalars` to report, `losses` returns [b, 1 + scalars], with the losses in the first column.
     """
 
     name: str
@@ -36,6 +37,7 @@ class TrainingObjective:
     uniforms: int = 0
     weigh: Callable[[Tensor], Tensor] | None = None
     term: LossTerm | None = None
+    scalars: tuple[str, ...] = ()
 
     def shares(self, y: Tensor) -> Tensor | None:
         """Return the factors [b], with mean 1, of the losses of a batch, or None if all are 1."""

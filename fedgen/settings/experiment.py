@@ -35,6 +35,7 @@ from fedgen.settings.choice import (
 )
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import find_conflicts
+from fedgen.settings.data_defaults import with_data_defaults
 from fedgen.settings.idle import DEVICES, SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explain_errors
 from fedgen.settings.objects import by_name
@@ -86,7 +87,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "model.frozen_statistics": (True,),
     "federation.server_optimizer.nesterov": (False,),
     "model.save_trained_only": (True, False),
-    "training.fit": (None,),
+    **dict.fromkeys(("training.fit", "training.compute_loss", "data.collate", "data.label"), (None,)),
     "training.compression": ({"name": "none"},),
     "gossip.consensus_step": (0.2,),
     "training.micro_batch_size": (None,),
@@ -288,6 +289,7 @@ class Experiment(SettingsInUse, Section):
         try:
             if isinstance(training := tables.get("training", {}), Mapping):
                 tables["training"] = with_optimizer(training, tables.get("model"))
+            tables = with_data_defaults(tables)
             super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(with_implied(tables)))))
         except ValidationError as error:
             raise SettingError("\n".join(map(old.named, explain_errors(error, Experiment)))) from error

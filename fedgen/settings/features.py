@@ -305,6 +305,30 @@ def _has_other_loss(setup: ExperimentSetup) -> bool:
         raise Undecided from None
 
 
+def _has_custom_samples(setup: ExperimentSetup) -> bool:
+    try:
+        source = registry.find("dataset", setup["data.dataset"].name)
+    except SettingError:  # loading the data set reports it
+        raise Undecided from None
+    return bool(setup["training.compute_loss"] and getattr(source, "has_custom_samples", False))
+
+
+def _lacks_local_tests(setup: ExperimentSetup) -> bool:
+    may_give_them = ":" in setup["data.dataset"].name or setup["data.dataset"].name == "encoded"
+    return not (setup["data.client_test"] or (may_give_them and setup.built("has_local_tests")))
+
+
+COMPUTE_LOSS = any_set("training.compute_loss")
+CUSTOM_SAMPLES = feature("`training.compute_loss` on your own samples", _has_custom_samples)
+NO_CUSTOM_SAMPLES = feature("without `training.compute_loss` on your own samples", lambda s: not _has_custom_samples(s))
+NO_LOCAL_TESTS = feature("without `data.client_test`", _lacks_local_tests)
+GIVEN_LOCAL_TESTS = feature("a test set for each client", lambda s: s.built("client_split").given_tests)
+PRETRAINED = feature(
+    "a pretrained model by its name",
+    lambda s: registry.is_pretrained(s["model.name"]) or s["model.name"] == "transformers",
+    "model.name",
+)
+PREDICTING = feature("`fedgen predict` or `export`", lambda s: s.built("predicts"))
 OTHER_LOSS = feature("a loss other than `cross_entropy`", _has_other_loss, "model.loss")
 GAN = feature("a GAN", _is_gan, "model.name")
 NO_GAN = feature("a model that is no GAN", lambda s: not _is_gan(s), "model.name")

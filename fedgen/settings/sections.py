@@ -114,7 +114,17 @@ class DataSection(Section):
     """The data set and its partition among the clients."""
 
     dataset: Annotated[Choice, PartKind("dataset", "digits")] = _component("digits", "data set")
-    clients: int = Field(100, ge=1, description="number of clients N among which the training set is partitioned")
+    collate: str | None = Field(
+        None, description="with training.compute_loss: 'module:function' from a list of samples to a batch"
+    )
+    label: str | None = Field(
+        None, description="with training.compute_loss: 'module:function' from a sample to its label, for the partition"
+    )
+    clients: int = Field(
+        100,
+        ge=1,
+        description="number of clients N among which the training set is partitioned; default for divided data: theirs",
+    )
     partition: Annotated[Choice, PartKind("partition", "dirichlet")] = _component(
         "dirichlet", "IID or non-IID partition of the training set among the clients"
     )
@@ -125,7 +135,8 @@ class DataSection(Section):
         0.1,
         ge=0,
         lt=1,
-        description="fraction of the training set held out at the server, for early stopping and model selection",
+        description="fraction of the training set held out for early stopping and model selection, if the data have no "
+        "validation set",
     )
     client_test: float = Field(
         0.0, ge=0, lt=1, description="fraction of each client's samples held out as its local test set"
@@ -212,6 +223,11 @@ class TrainingSection(Section):
     )
     fit: str | None = Field(
         None, description="custom training loop as 'module:function', called with (model, loader, context)"
+    )
+    compute_loss: str | None = Field(
+        None,
+        description="any task, as 'module:function' from (model, batch) to the loss or a dictionary of loss and "
+        "metrics",
     )
     optimizer: Annotated[Choice, PartKind("optimizer", "sgd")] = _component(
         "sgd", "client optimiser; default for fedsyn and servergen: Adam with betas (0.5, 0.9)"

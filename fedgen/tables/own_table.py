@@ -14,11 +14,12 @@ from pydantic import Field
 
 from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
+from fedgen.data.client_files import ClientPaths, common_name
 from fedgen.data.dataset import Source
 from fedgen.data.test_part import Share
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import EXACT, check_classes, checked_classes
-from fedgen.files.folders import OwnFile, locate
+from fedgen.files.folders import locate
 from fedgen.files.table import Table, matching_name, number, read_table
 from fedgen.machine.memory import without_garbage_collection
 from fedgen.registry import register
@@ -31,6 +32,7 @@ from fedgen.tables.cleaning import (
     with_one_answer,
     without_blank_columns,
 )
+from fedgen.tables.client_tables import ClientTables
 from fedgen.tables.column_features import FeatureRows, target_remarks
 from fedgen.tables.column_kind import ReadingHints
 from fedgen.tables.draft import draft_of
@@ -54,12 +56,13 @@ class OwnTable(Source):
     """Your own table: CSV or Parquet, one sample per row, with a label column and numeric or categorical features.
 
     x[s, d]: numbers as they are (data.standardise scales them), and categories one-hot encoded.
-    Equivalent cells, such as 3 and 3.0, are one category.  Identifiers of the rows are left out.
+    Equivalent cells, such as 3 and 3.0, are one category.  Identifiers of the rows are left out.  Several files, or a
+    folder of them, are one client each.
 
     Raises SettingError that names file, line and column of what cannot be used.
     """
 
-    path: OwnFile = "table.csv"
+    path: ClientPaths = "table.csv"
     label: Annotated[str | None, Field(description="label column; default: the last column")] = None
     kind: Annotated[Literal["classes", "numbers"], Field(description="type of the labels")] = "classes"
     test: Annotated[
@@ -104,22 +107,40 @@ class OwnTable(Source):
     def load(self, folder: Path) -> Dataset:
         return self.load_for(folder, "")
 
+    def count_clients(self, folder: Path) -> int:
+        clients = ClientTables.of(folder, self.path, self.test)
+        return len(clients.files) if clients else 0
+
     def load_for(self, folder: Path, column: str) -> Dataset:
+        clients = ClientTables.of(folder, self.path, self.test)
         with without_garbage_collection():
             if self.schema is not None:
-                return self.declared(folder, self.schema).load(column)
-            errors = ErrorCollector()
-            path = locate(folder, self.path, "data.dataset.path")
-            try:
-                table = self._read(path, {column}, errors=errors)
-            except SettingError as error:  # of a column that can be read in two ways
-                errors.add(error)
-                raise errors.error from error
-            dataset = errors.also(lambda: self.of(table, folder, column))
-            if dataset.schema is None:  # by reading 1
-                return dataset
-            label = next(column.name for column in dataset.schema.columns if column.role == "target")
-            return replace(dataset, draft=partial(self.draft, path, label))
+                dataset = self.declared(folder, self.schema).load(column, clients)
+            else:
+                dataset = self._load_undeclared(folder, column, clients)
+        return replace(dataset, is_per_client=True) if clients else dataset
+
+    def _load_undeclared(self, folder: Path, column: str, clients: ClientTables | None) -> Dataset:
+        errors = ErrorCollector()
+        file = partial(locate, folder, self.name, "data.dataset.path")
+
+        def read(path: Path, like: Table | None = None) -> Table:
+            return self._read(path, {column}, like, errors)
+
+        try:
+            table = clients.read(read, self.client or "client") if clients else read(file())
+        except SettingError as error:  # of a column that can be read in two ways
+            errors.add(error)
+            raise errors.error from error
+        dataset = errors.also(lambda: self.of(table, folder, column))
+        if dataset.schema is None or clients:  # by reading 1, or without one file from which to draft a schema
+            return dataset
+        label = next(column.name for column in dataset.schema.columns if column.role == "target")
+        return replace(dataset, draft=partial(self.draft, file(), label))
+
+    @property
+    def name(self) -> str:
+        return common_name(self.path)
 
     def declared(self, folder: Path, schema: str) -> DeclaredTable:
         if self.reading == 1:
@@ -146,7 +167,7 @@ class OwnTable(Source):
     @property
     def settings(self) -> TableSettings:
         return TableSettings(
-            path=self.path,
+            path=self.name,
             label=self.label,
             kind=self.kind,
             client=self.client,
@@ -211,14 +232,14 @@ class OwnTable(Source):
         labels = self._labels(table, roles.label)
         test = test_rows(known, labels == no_and_yes[1] if no_and_yes else labels, table, roles, column, settings)
         missing_policy = MissingValuePolicy(self.missing, settings.empty, ~test, settings.reader)
-        x, used, declared = features(table, roles, self.path, missing_policy)
+        x, used, declared = features(table, roles, self.name, missing_policy)
         classes: tuple[str, ...] = ()
         remarks = note_unseen(used.values(), x, test)
         if self.kind == "numbers":
             remarks += target_remarks(labels)
             labels = labels.astype(np.float32)
         else:
-            classes, parts = checked_classes(labels[~test], labels[test], f"{self.path}, column {roles.label!r}")
+            classes, parts = checked_classes(labels[~test], labels[test], f"{self.name}, column {roles.label!r}")
             labels = np.empty(len(test), np.int64)
             labels[~test], labels[test] = parts
             if classes[::-1] == no_and_yes:  # no is the class 0 in every language, as by a schema
@@ -252,10 +273,10 @@ class OwnTable(Source):
             return np.array([*map(float, cells)])
         whole = wrong is None and max(abs(float(cell)) for cell in cells) < EXACT
         labels = np.array(cells, np.float64 if whole else np.str_)
-        check_classes(labels, f"{self.path}, column {name!r}", 'data.dataset.kind = "numbers"')
+        check_classes(labels, f"{self.name}, column {name!r}", 'data.dataset.kind = "numbers"')
         if (labels == labels[0]).all():
             raise SettingError(
-                f"{self.path}: column {name!r} has the label {cells[0]!r} in every row, so there is nothing to learn; "
+                f"{self.name}: column {name!r} has the label {cells[0]!r} in every row, so there is nothing to learn; "
                 "name another column as data.dataset.label"
             )
         return labels

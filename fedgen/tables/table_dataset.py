@@ -18,6 +18,7 @@ from fedgen.files.categories import encode_names
 from fedgen.files.folders import locate
 from fedgen.files.table import Table, read_table
 from fedgen.tables.cleaning import lost_owners, partition_columns, split_mask, with_test_file
+from fedgen.tables.client_tables import ClientTables
 from fedgen.tables.column_features import FeatureRows
 from fedgen.tables.column_kind import ReadingHints
 from fedgen.tables.declared_rows import rows_of
@@ -107,11 +108,14 @@ class DeclaredTable:
     declaration: Declaration
     folder: Path
 
-    def load(self, column: str = "") -> Dataset:
-        """Load the data set for a partition by `column`. All errors are reported together."""
-        path = locate(self.folder, self.settings.path, "data.dataset.path")
+    def load(self, column: str = "", clients: ClientTables | None = None) -> Dataset:
+        """Load the data set, or the tables of `clients`, for a partition by `column`. Reports all errors together."""
         errors = ErrorCollector()
-        cells = self._read(path, errors)
+        if clients is None:
+            cells = self._read(locate(self.folder, self.settings.path, "data.dataset.path"), errors)
+        else:
+            owner = self.settings.client or self.declaration.head.client or "client"
+            cells = clients.read(lambda path, first: self._read(path, errors), owner)
         return errors.also(lambda: self.of(cells, column))
 
     def of(self, cells: Table, column: str = "") -> Dataset:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 from typing import Any
 
 import torch
@@ -68,11 +69,11 @@ class FitContext:
 
 
 class ClientLoader:
-    """Iterates over a client's (x, y) batches like a `DataLoader`. Every pass is shuffled and augmented again."""
+    """Iterates over a client's batches like a `DataLoader`. Every pass is shuffled and augmented again."""
 
     def __init__(self, trainer: Trainer, block: Block, augments_dataset: bool = True) -> None:
         self.batch_size = trainer.batch_size
-        self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None)
+        self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None, trainer.model)
         self._trainer = replace(trainer, epochs=None if trainer.steps else 1)
         self._block = block
         self._passes = 0
@@ -80,32 +81,32 @@ class ClientLoader:
     def __len__(self) -> int:
         return int(steps_of(self._trainer, self._block)[0])
 
-    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+    def __iter__(self) -> Iterator[Any]:
         block = self._block
         if self._passes:
             block = replace(block, streams=Streams(block.streams.seed_for("fit_pass", self._passes)))
         self._passes += 1
-        return client_batches(block.samples, self._trainer.batches(block), 0)
+        return starmap(self._trainer.model.batch_of, client_batches(block.samples, self._trainer.batches(block), 0))
 
 
-class ClientDataset(torch.utils.data.Dataset[tuple[Tensor, Tensor]]):
+class ClientDataset(torch.utils.data.Dataset[Any]):
     """The samples of one client, which are augmented again each time they are read."""
 
-    def __init__(self, block: Block, augmenter: Augmenter | None = None) -> None:
-        self._samples, self._augmenter = block.samples, augmenter
+    def __init__(self, block: Block, augmenter: Augmenter | None, model: Model) -> None:
+        self._samples, self._augmenter, self._model = block.samples, augmenter, model
         self._places = block.samples.index[0, : int(block.counts[0])]
 
     def __len__(self) -> int:
         return len(self._places)
 
-    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+    def __getitem__(self, index: int) -> Any:
         places, pool = self._places[index, None], self._samples.pool_x
         # `fit` has seeded torch's generator, so the data set's own transforms are new each time and repeatable.
         read = next(read_ahead(pool, [(places, torch.randint(2**47, (1,)).numpy())])) if is_random(pool) else None
         x, y = self._samples.take(places, read)
         if self._augmenter is not None and self._augmenter.parts:
             x = self._augmenter.draws(torch.rand(1, self._augmenter.width).numpy(), x.device).augmented(x)
-        return x[0], y[0]
+        return self._model.sample_of(x[0], y[0])
 
 
 @dataclass(frozen=True)

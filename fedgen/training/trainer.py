@@ -137,7 +137,8 @@ class Trained:
 
     Attributes:
         rows: [n, d], the trained models.
-        losses: [n, objectives], the mean loss of the samples, each measured before its step.
+        losses: [n, objectives], the mean loss of the samples, each measured before its step. An objective's
+            further `scalars` follow its loss.
         optimizer_state: {name: [n, ...]}, the optimiser's state after the last step.
         steps: [n], the number of steps that each client took.
         buffers: {name: [n, ...]}, the buffers that training has changed.
@@ -275,6 +276,7 @@ class Trainer:
             return self.fit(self, block)
         task = self._task(block, control, objectives)
         if extra_loss:
+            self.model.check_per_sample("extra_loss")
             task = replace(
                 task,
                 optimizer_steps=tuple(
@@ -400,5 +402,6 @@ def _steps_on(steps: Tensor, device: torch.device) -> Tensor:
 
 
 def _metrics(optimizer_steps: Sequence[OptimizerStep], losses: Tensor) -> Tensors:
-    names = [f"train_{optimizer_step.objective.prefix.replace('.', '_')}loss" for optimizer_step in optimizer_steps]
+    objectives = [optimizer_step.objective for optimizer_step in optimizer_steps]
+    names = [f"train_{each.prefix.replace('.', '_')}{name}" for each in objectives for name in ("loss", *each.scalars)]
     return dict(zip(names, losses.unbind(1), strict=True))

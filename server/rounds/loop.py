@@ -115,6 +115,7 @@ class Session:
         named = (
             ("model.name", model.name),
             ("model.loss", model.loss),
+            ("training.compute_loss", training.compute_loss or ""),
             *(("model.metrics", name) for name in model.metrics),
             ("training.method", training.method.name),
             *(("training.wrappers", wrapper.name) for wrapper in training.wrappers),

@@ -119,7 +119,7 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     parts = [
         SampleRange(number, part)
         for number, samples in enumerate(evaluations)
-        for part in columns_of(len(samples.y), BLOCK)
+        for part in session.federation.evaluation_blocks(len(samples.y))
     ]
     blocks: list[list[Tensors]] = [[] for _ in evaluations]
     for part, measured in zip(parts, session.evaluated(evaluate_state, parts, state), strict=True):

@@ -151,7 +151,7 @@ class _Comparison:
         remedy = f"set data.split_seed = {earlier.split_seed}, and the same"
         for what, numbers, keys in (
             ("validation", federation.validation, "data.validation"),
-            ("local test", torch.cat(federation.client_tests), "partition and data.client_test"),
+            ("local test", torch.cat(federation.client_split.held_out_locally), "partition and data.client_test"),
         ):
             if leaked := _count(own[numbers.numpy()], seen, trained):
                 yield Problem(

@@ -93,7 +93,7 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     """
     experiment = federation.experiment
     accuracy = record.metrics.get("accuracy")
-    untested = federation.method.personal and not (experiment.data.client_test or federation.declared.traits.local)
+    untested = federation.method.personal and not (federation.has_local_tests or federation.declared.traits.local)
     gossip = experiment.merges_models
     plain = federation.declared.traits.gradients and not untested and not gossip
     if accuracy is None or federation.dataset.kind != "classes" or plain:

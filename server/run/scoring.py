@@ -57,7 +57,7 @@ def score_initial_weights(session: Session) -> Metrics:
         return {}
 
     def measure(number: int, evaluation: Evaluation) -> list[Tensors]:
-        parts = [SampleRange(number, part) for part in columns_of(len(evaluation.y), BLOCK)]
+        parts = [SampleRange(number, part) for part in federation.evaluation_blocks(len(evaluation.y))]
         return session.evaluated(evaluate_initial_state, parts, None)
 
     return _reduce(federation, measure)
@@ -118,7 +118,7 @@ def _measure(
 ) -> Iterable[Tensors]:
     """Yield {metric: float64[b, ...]} block by block. Samples are already standardised, as `predict` would do."""
     at_once = min(BLOCK, max(1, INPUT_NUMBERS // max(1, evaluation.x.shape[1:].numel())))
-    for part in columns_of(len(evaluation.y), at_once):
+    for part in columns_of(len(evaluation.y), federation.learner.model.whole_batches(at_once)):
         interrupt.check()
         x = trained.preparation.normalise(evaluation.x[part])
         values = federation.learner.model.evaluate_module(trained.module, x, evaluation.y[part])

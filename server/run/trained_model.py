@@ -72,7 +72,8 @@ class StoredModels:
                 f"{folder} has no checkpoint yet; runtime.checkpoint_every sets after how many rounds it is written"
             )
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
-        probe = ProbeResult.of_pretrained(experiment.training.engine) if is_pretrained(experiment.model) else None
+        needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
+        probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
         components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
         return cls(folder, partition, counts, example_data, components, loaded[0])
 
@@ -247,12 +248,17 @@ def _join_blocks(blocks: Sequence[Predictions]) -> Predictions:
 
 
 @process_kept()
-def trained_model(folder: Path, client: str | int | None = None, best: bool = False) -> TrainedModel:
-    """Load the global model of a run, a client's own model (by name or number), or that of the best round."""
+def trained_model(
+    folder: Path, client: str | int | None = None, best: bool = False, predicts: bool = True
+) -> TrainedModel:
+    """Load the global model of a run, a client's own model (by name or number), or that of the best round.
+
+    If it `predicts`, fedgen must know its inputs and outputs.
+    """
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
-    check_situation(experiment, uses_model=True)
+    check_situation(experiment, uses_model=True, predicts=predicts)
     if own_sources.named_modules(experiment):
         recorded.check_code(experiment)
     if _makes_samples(experiment):

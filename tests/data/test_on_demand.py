@@ -92,7 +92,8 @@ def test_transforms_act_in_every_step_and_are_seeded_by_client_and_round(source:
 
 def test_transforms_act_in_the_data_set_of_a_training_function(tiny: Tiny) -> None:
     federation = Federation(experiment_of(tiny, "numpy"))
-    dataset = ClientDataset(federation.block(torch.tensor([0]), federation.method.initial_state(0)["model"], {}, 0))
+    block = federation.block(torch.tensor([0]), federation.method.initial_state(0)["model"], {}, 0)
+    dataset = ClientDataset(block, None, federation.learner.model)
     (first, _), (second, _) = dataset[0], dataset[0]
     assert (first != second).nonzero().tolist() == [[0, 0, 1]]
 

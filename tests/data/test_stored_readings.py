@@ -51,5 +51,5 @@ def test_samples_of_the_first_reading_are_those_of_then(name: str, folder: Path)
 
 def test_another_reading_is_an_error(folder: Path) -> None:
     for name in ("images", "own_samples:pictures"):
-        with pytest.raises(SettingError, match=r"reading.* expected 1(, 2 or 3| or 2)"):
-            sha256(folder, {"name": name, "reading": 4}, standardise=False)
+        with pytest.raises(SettingError, match=r"reading.* expected 1(, 2, 3 or 4|, 2 or 3| or 2)"):
+            sha256(folder, {"name": name, "reading": 5}, standardise=False)

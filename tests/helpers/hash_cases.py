@@ -303,6 +303,11 @@ SHARED_DIRECTIONS = {
 FIT = {"training": {"fit": "random_user_code:noisy_fit"}}
 FLOWER = {"name": "flower", "app": "random_user_code:noisy_app"}
 APP = {"training": {"method": FLOWER, "steps": DEFAULT, "batch_size": DEFAULT}}
+TASK = {
+    "data": {"dataset": "own_task:noisy_sites", "collate": "own_task:collate"},
+    "model": {"name": "own_task:Net", "metrics": ["auc"]},
+    "training": {"compute_loss": "own_task:noisy_loss"},
+}
 USER_CODE = {
     "own fit": case(FIT, in_ci="processes"),
     "own fit in gossip": case(FIT, federation={"mode": "gossip"}),
@@ -314,6 +319,8 @@ USER_CODE = {
         data={"dataset": "random_user_code:NoisyImages", "partition": "iid", "client_test": 0.2},
         in_ci="processes",
     ),
+    "own task": case(TASK, data={"client_test": 0.2}, in_ci="processes collective"),
+    "own task in gossip": case(TASK, federation={"mode": "gossip"}),
     "Flower client": case(APP, in_ci="processes"),
     "Flower client in gossip": case(APP, RING, in_ci="processes"),
 }

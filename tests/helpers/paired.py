@@ -28,6 +28,13 @@ def fit(model: Any, loader: Any, context: Any) -> Any:
     return loss
 
 
+def compute_loss(model: Any, batch: Any) -> Any:
+    """A custom task whose loss differs from the built-in one."""
+    outputs = model(batch[0])
+    right = outputs.argmax(1) == batch[1]
+    return {"loss": cross_entropy(outputs, batch[1], label_smoothing=0.05), "accuracy": right.float().mean()}
+
+
 app = ClientApp()
 
 
@@ -96,7 +103,8 @@ UNPAIRED |= {"method.flower_app"}
 """Components that need files or other data."""
 
 UNPAIRED_KEYS = {
-    "data": "dataset clients validation split_seed standardise standardise_images augment_dataset synthetic",
+    "data": "dataset collate label clients validation split_seed standardise standardise_images "
+    "augment_dataset synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
     "frozen_dtype",
     "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
@@ -158,6 +166,7 @@ SETTINGS: dict[str, Feature] = {
     "class_weights": Feature({"model.class_weights": [1.0] * 5 + [2.0] * 5}),
     "client_test": Feature({"data.client_test": 0.2}),
     "finetune": Feature({"data.client_test": 0.2, "federation.finetune_steps": 1}),
+    "compute_loss": Feature({"training.compute_loss": f"{__name__}:compute_loss"}),
     "fit": Feature({"training.fit": f"{__name__}:fit"}),
     "proximal": Feature({"training.proximal": 0.1}),
     "clip_norm": Feature({"training.clip_norm": 0.5}),

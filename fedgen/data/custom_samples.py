@@ -1,0 +1,170 @@
+"""Samples of any form, for `training.compute_loss`. They stay in the user's data sets until a batch needs them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import accumulate, groupby
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.own_code import format_exception
+from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.splits import Splits
+from fedgen.data.targets import name_indices
+from fedgen.data.user_generators import RandomStates
+from fedgen.errors import FedgenError, SettingError
+from fedgen.files.progress import count_sample, say
+
+IDENTIFYING = 8
+"""The number of samples, evenly spaced, that identify the data together with the lengths of the data sets."""
+
+
+class CustomSamples:
+    """The `SampleStore` of a user's data sets, numbered consecutively: training, validation and test samples.
+
+    Each process makes its own data sets with `make`, so that none shares an open file with another.
+    """
+
+    def __init__(self, name: str, splits: Splits, make: Callable[[], Splits]) -> None:
+        self.name, self._make = name, make
+        self._open(splits)
+        self.sha256 = self._identity(with_samples=True)
+        self.is_repeatable = self.sha256 == self._identity(with_samples=True)
+        self.sha256 = self.sha256 if self.is_repeatable else self._identity(with_samples=False)
+
+    def _open(self, splits: Splits) -> None:
+        self._sets = (*splits.train.sets, *splits.validation.sets, *splits.test.sets)
+        self._starts = [0, *accumulate(map(len, self._sets))]
+        self._generators: dict[int, RandomStates] = {}
+        self._process: int | None = os.getpid()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_sets": (), "_generators": {}, "_process": None}
+
+    def _reopen(self) -> None:
+        if self._process == os.getpid():
+            return
+        self._open(self._make())
+        if self._identity(self.is_repeatable) != self.sha256:
+            self._process = None
+            raise FedgenError(
+                f"data.dataset {self.name!r} gives other samples in a worker than when the run began; it must return "
+                "the same data at every call, so seed its random generators"
+            )
+
+    def _identity(self, with_samples: bool) -> str:
+        digest = hashlib.sha256(repr(self._starts).encode())
+        spaced = np.unique(np.linspace(0, self._starts[-1] - 1, IDENTIFYING).astype(int)).tolist()
+        for number in spaced if with_samples else ():
+            for piece in _contents(self.read([number], seed=1)[0], {}):
+                digest.update(piece)
+        return digest.hexdigest()
+
+    def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
+        self._reopen()
+        samples: list[Any] = []
+        for part, group in groupby(numbers, lambda number: bisect_right(self._starts, number) - 1):
+            data, places = self._sets[part], [number - self._starts[part] for number in group]
+            with self._seeded(part, seed + len(samples)):
+                at_once = getattr(data, "__getitems__", None)  # as a DataLoader uses it
+                samples += at_once(places) if at_once else [data[place] for place in places]
+            count_sample()
+        return samples
+
+    @contextmanager
+    def _seeded(self, part: int, seed: int) -> Iterator[None]:
+        if part not in self._generators:
+            self._generators[part] = RandomStates(self._sets[part])
+        with self._generators[part].borrow():
+            self._generators[part].seed(seed)
+            yield
+
+
+def _contents(value: Any, seen: dict[int, object]) -> Iterator[bytes]:
+    """Yield bytes that are the same for equal samples in every process. `seen` ends cycles of references."""
+    if value is None or isinstance(value, str | bytes | int | float | np.generic | os.PathLike):
+        yield repr(value).encode()
+    elif isinstance(value, Tensor):
+        dense = value.detach().cpu().to_dense().contiguous()
+        yield repr((dense.dtype, [*dense.shape])).encode() + dense.flatten().view(torch.uint8).numpy().tobytes()
+    elif hasattr(value, "__array__") or hasattr(value, "__array_interface__"):  # also Pillow's images
+        array = np.asarray(value)
+        yield repr((array.dtype, array.shape)).encode()
+        yield from _contents(array.tolist(), seen) if array.dtype.hasobject else [array.tobytes()]
+    elif id(value) not in seen and not callable(value) | isinstance(value, set | frozenset):
+        seen[id(value)] = value
+        yield type(value).__name__.encode()
+        is_container = isinstance(value, list | tuple)
+        items = value.items() if isinstance(value, Mapping) else value if is_container else _attributes(value)
+        for item in items:
+            yield from _contents(item, seen)
+
+
+def _attributes(value: object) -> list[object]:
+    slots = [getattr(value, name, None) for name in getattr(type(value), "__slots__", ())]
+    return [*slots, *getattr(value, "__dict__", {}).values()]
+
+
+def custom_dataset(
+    name: str, splits: Splits, make: Callable[[], Splits], label: Callable[[Any], object] | None
+) -> Dataset:
+    """Build the data set whose inputs are the numbers of the samples, and whose targets are their labels, if any."""
+    samples = CustomSamples(name, splits, make)
+    count = splits.train.size + splits.validation.size
+    classes, y = ((), torch.zeros(count, dtype=torch.int64)) if label is None else _labels(samples, count, label)
+    x, owner, places = torch.arange(count), splits.owners, None
+    test_x = count + torch.arange(splits.test.size)
+    if not len(test_x):
+        is_test = splits.draw_test(name, y.numpy(), owner)
+        x, y, test_x, places = x[~is_test], y[~is_test], x[is_test], Places(np.flatnonzero(~is_test), count)
+        owner = None if owner is None else owner[~is_test[: len(owner)]]
+    remark = (
+        f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
+        "repeatable; use the global generator of torch, NumPy or Python"
+    )
+    return Dataset(
+        name,
+        x,
+        y,
+        test_x,
+        y.new_zeros(len(test_x)),
+        classes,
+        kind="custom",
+        client=None if owner is None else torch.from_numpy(np.pad(owner, (0, splits.validation.size))),
+        clients=splits.train.clients,
+        is_per_client=bool(splits.train.clients),
+        test_client=splits.test_owners,
+        validation=splits.validation.size,
+        remarks=(*splits.remarks, *[remark] * (not samples.is_repeatable)),
+        places=places,
+        samples=samples,
+    )
+
+
+def _labels(samples: CustomSamples, count: int, label: Callable[[Any], object]) -> tuple[tuple[str, ...], Tensor]:
+    """Return the class names and int64[count], or no names and float32[count] if the labels are not all integers."""
+    values: list[Array] = []
+    for first in range(0, count, 32):
+        say(f"reading the labels of {samples.name}: {first:,} of {count:,} samples")
+        for sample in samples.read(range(first, min(first + 32, count)), seed=first):
+            try:
+                values.append(np.array(np.asarray(label(sample)).item()))
+            except Exception as error:
+                raise SettingError(
+                    f"data.label must return one number or string for each sample; for sample {len(values)} it failed "
+                    f"({format_exception(error)})"
+                ) from error
+    labels = np.array(values)
+    if labels.dtype.kind == "O" or (labels.dtype.kind == "f" and not np.isfinite(labels).all()):
+        raise SettingError("data.label must return one finite number or string for each sample")
+    if labels.dtype.kind == "f" and (labels % 1).any():
+        return (), torch.from_numpy(labels.astype(np.float32))
+    return name_indices(labels)

@@ -1,0 +1,166 @@
+"""Builds the model of a run with `training.compute_loss`, and tries that function on one batch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgen import registry
+from fedgen.basics.own_code import format_exception
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.outputs import OutputForm
+from fedgen.contracts.targets import KINDS, Targets
+from fedgen.engines.choose import TRIED
+from fedgen.engines.trial import measure_model
+from fedgen.errors import FedgenError, SettingError
+from fedgen.evaluation.adapting import adapted
+from fedgen.evaluation.measure import Measure, Weigh, declared_traits, is_mean
+from fedgen.evaluation.metric_names import MetricName
+from fedgen.evaluation.outputs import find_outputs
+from fedgen.federation.custom_training import function_of
+from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.custom_task import BatchScalar, CustomTask, TaskFindings, TaskModel, predictions_of, scalar_names
+from fedgen.models.model import Model, PerSample
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
+
+
+def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Model:
+    compute_loss = function_of("training.compute_loss", experiment.training.compute_loss, "model", "batch")
+    collate = function_of("data.collate", experiment.data.collate, "samples")
+    assert compute_loss is not None
+    task = CustomTask(compute_loss, collate, dataset.samples, experiment.training.batch_size)
+    return model.as_a(TaskModel, task=task)
+
+
+@dataclass(frozen=True)
+class _ReadOnce:
+    """A `SampleStore` of a few samples, which trials get as copies."""
+
+    samples: Mapping[int, object]
+    sha256: str = ""
+
+    def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
+        return [deepcopy(self.samples[number]) for number in numbers]
+
+
+def probe_task(model: Model, section: ModelSection, dataset: Dataset) -> Model:
+    """Find the scalars that `compute_loss` returns and what training changes, from the first client's first batch."""
+    assert isinstance(model, TaskModel)
+    size = model.task.batch_size
+    size = size if dataset.client is None else int((dataset.client[:size] == dataset.client[0]).cumprod(0).sum())
+    x, y, task = dataset.x[:size], dataset.y[:size], model.task
+    if task.samples is not None:
+        task = replace(task, samples=_ReadOnce(dict(zip(x.tolist(), task.samples.read(x.tolist(), 0), strict=True))))
+    trained, evaluated = (_try_batch(model, task, x.clone(), y, training) for training in (True, False))
+    for name in (*scalar_names(trained), *scalar_names(evaluated)):
+        if not name or MetricName.of(str(name)).measure != name:
+            raise SettingError(
+                f"training.compute_loss returns the scalar {name!r}; name it by a string without a prefix such as "
+                "train_, validation_ or client_, which fedgen adds itself"
+            )
+    findings = TaskFindings(scalar_names(trained), scalar_names(evaluated))
+    tried = with_findings(model.but(task=task), _with_metrics(findings, section, trained, evaluated, len(y)))
+    return measure_model(tried, x[:TRIED], y[:TRIED]).but(task=model.task, channels_last=False)
+
+
+def with_findings(model: Model, findings: TaskFindings) -> Model:
+    """Give the model the metrics that the trial has found."""
+    assert isinstance(model, TaskModel)
+    scalars = {name: BatchScalar(_direction(model.task, name)) for name in findings.evaluated}
+    computed = {name: _metric_of_outputs(name, findings.form) for name in findings.metrics}
+    return model.but(findings=findings, metrics={**computed, **scalars})
+
+
+def _with_metrics(
+    findings: TaskFindings, section: ModelSection, trained: Mapping[str, Any], evaluated: Mapping[str, Any], size: int
+) -> TaskFindings:
+    """Add the `model.metrics` that are no scalars already. The default, accuracy, is added only if it applies."""
+    names = tuple(name for name in section.metrics if name not in findings.evaluated)
+    if not names:
+        return findings
+    try:
+        outputs, targets = predictions_of(evaluated, size)
+        if isinstance(of_training := trained.get("outputs"), Tensor) and of_training.shape == outputs.shape:
+            outputs = of_training  # whose autograd graph tells a sigmoid from small logits
+        traits = [declared_traits(registry.find("metric", name)) for name in names]
+        kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
+        scale = None if section.output_kind in ("auto", "legacy") else section.output_kind
+        interprets = any(each.target_types != KINDS for each in traits)
+        form = find_outputs(outputs, targets, kinds, scale) if interprets else None
+        for name in names:
+            values = (metric := _metric_of_outputs(name, form))(outputs.detach(), targets).double()
+            if len(values) != size or (is_mean(metric) and values.dim() != 1):
+                raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
+    except Exception as error:
+        if section.metrics == ModelSection(name=section.name).metrics:
+            return findings
+        why = str(error) if isinstance(error, FedgenError) else format_exception(error)
+        raise SettingError(f"model.metrics = {[*names]} cannot be computed: {why}") from error
+    return replace(findings, metrics=names, form=form)
+
+
+def _metric_of_outputs(name: str, form: OutputForm | None) -> PerSample:
+    targets = Targets("custom", 0) if form is None else form.targets
+    metric: PerSample = registry.build("metric", name, {}, targets=targets)
+    if form is not None:
+        metric = adapted(metric, form, always=True)
+    weigh = declared_traits(metric).weigh
+    return metric if weigh is None else _WeightedMean(metric, weigh)
+
+
+class _WeightedMean(Measure):
+    """A metric with sample weights, which it keeps beside its values, as the data set does not know the targets."""
+
+    def __init__(self, metric: PerSample, weigh: Weigh) -> None:
+        self._metric, self._weigh = metric, weigh
+        vars(self).update(lower_is_better=declared_traits(metric).lower_is_better)
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        weights = self._weigh(targets).double()
+        return torch.stack([self._metric(outputs, targets) * weights, weights], dim=-1)
+
+    def finish(self, said: Tensor) -> Tensor:
+        return said[:, 0].sum() / said[:, 1].sum()
+
+
+def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:
+    """Return the result of `compute_loss` in training or evaluation mode. Raises SettingError if it fails."""
+    with model.trial_module() as module, own_generator(), torch.set_grad_enabled(training):
+        seed_generator(model.seed)
+        try:
+            task.batch(x, y)
+        except Exception as error:
+            remedy = "" if task.collate else "; name a function from a list of samples to a batch as data.collate"
+            raise SettingError(f"{len(y)} samples cannot be collated ({format_exception(error)}){remedy}") from error
+        try:
+            result = task(module.train(training), x, y)
+        except FedgenError as error:
+            raise SettingError(str(error)) from error
+        except Exception as error:
+            mode = "training mode" if training else "evaluation mode, where gradients are off"
+            raise SettingError(
+                f"training.compute_loss failed on a batch of {len(y)} samples in {mode} ({format_exception(error)})"
+            ) from error
+    if training and not result["loss"].requires_grad:
+        raise SettingError(
+            "training.compute_loss returns a loss without a gradient; compute it with the model that it is given, and "
+            "do not detach it"
+        )
+    return result
+
+
+def _direction(task: CustomTask, name: str) -> bool | None:
+    """Return whether a scalar is better if lower: as declared, as for the built-in metric of that name, or a loss."""
+    declared = getattr(task.compute_loss, "lower_is_better", {})
+    if isinstance(declared, Mapping) and name in declared:
+        return bool(declared[name])
+    for kind in ("metric", "loss"):
+        if name in registry.places(kind):
+            return declared_traits(registry.find(kind, name)).lower_is_better
+    return True if name.endswith("loss") else None

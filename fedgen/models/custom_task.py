@@ -1,0 +1,228 @@
+"""A model that is trained and evaluated only through the user's `compute_loss(model, batch)`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+from torch.utils._pytree import tree_map
+from torch.utils.data import default_collate
+
+from fedgen.basics.lazy import lazy_property
+from fedgen.contracts.dataset import SampleStore
+from fedgen.contracts.outputs import OutputForm
+from fedgen.errors import FedgenError
+from fedgen.machine.device import HOST
+from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators
+from fedgen.models.functional import singular_vectors
+from fedgen.models.model import Model
+from fedgen.models.objectives import Call, TrainingObjective
+from fedgen.parameters import Tensors
+
+PREDICTIONS = ("outputs", "targets")
+"""The keys of the result of `compute_loss` from which `model.metrics` are computed."""
+
+
+@dataclass(frozen=True)
+class CustomTask:
+    """The user's functions, and the samples that batches are numbers of; without `samples`, batches are (x, y)."""
+
+    compute_loss: Callable[[Any, Any], object]
+    collate: Callable[[list[Any]], object] | None
+    samples: SampleStore | None
+    batch_size: int
+
+    def batch(self, x: Tensor, y: Tensor) -> Any:
+        """Read and collate a batch, and move it to the device of x. Its random numbers follow from torch's."""
+        if self.samples is None and self.collate is None:
+            return [x, y]
+        samples = [*zip(x, y, strict=True)] if self.samples is None else self.samples.read(x.tolist(), _draw_seed())
+        batch = (self.collate or default_collate)(samples)
+        return batch if x.device == HOST else to_device(batch, x.device)
+
+    def __call__(self, module: Call, x: Tensor, y: Tensor) -> Mapping[str, Any]:
+        """Return the result of `compute_loss` for a batch, as a mapping with a scalar tensor under "loss"."""
+        with _seeded_by_torch():
+            result = self.compute_loss(module, self.batch(x, y))
+        named = result if isinstance(result, Mapping) else {"loss": result}
+        if not isinstance(loss := named.get("loss"), Tensor) or loss.numel() != 1:
+            got = f"a tensor {[*loss.shape]}; reduce it with .mean()" if isinstance(loss, Tensor) else repr(loss)[:60]
+            raise FedgenError(
+                f'training.compute_loss must return a scalar tensor, or a dictionary with one under "loss"; its loss '
+                f"is {got}"
+            )
+        return {**named, "loss": loss.reshape(())}
+
+
+def to_device(batch: object, device: torch.device) -> Any:
+    """Move everything in nested dictionaries, lists and tuples that has a method `to`."""
+
+    def moves(value: object) -> bool:
+        return callable(getattr(value, "to", None))
+
+    return tree_map(lambda value: value.to(device) if moves(value) else value, batch, is_leaf=moves)
+
+
+def _draw_seed() -> int:
+    return int(torch.randint(2**47, ()))
+
+
+@contextmanager
+def _seeded_by_torch() -> Iterator[None]:
+    """Seed all global generators from torch's, which fedgen has seeded, and restore them afterwards."""
+    seed = _draw_seed()
+    with own_global_generators():
+        seed_global_generators(seed)
+        yield
+
+
+def scalar_names(result: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the keys of the further scalars in a result of `compute_loss`."""
+
+    def is_scalar(value: object) -> bool:
+        return isinstance(value, Real | np.bool_) or (isinstance(value, Tensor | np.ndarray) and not value.shape)
+
+    return tuple(name for name, value in result.items() if name not in ("loss", *PREDICTIONS) and is_scalar(value))
+
+
+def _scalars(result: Mapping[str, Any], names: tuple[str, ...], dtype: torch.dtype) -> list[Tensor]:
+    """Return the scalars of these names, without gradients, on the device of the loss."""
+    if {*(found := scalar_names(result))} != {*names}:
+        raise FedgenError(
+            f"training.compute_loss must return the same scalars for every batch; it returned {['loss', *names]} for "
+            f"the first, and now {['loss', *found]}"
+        )
+    return [torch.as_tensor(result[name]).detach().to(result["loss"].device, dtype) for name in names]
+
+
+@dataclass(frozen=True)
+class BatchScalar:
+    """A loss or metric of a whole batch. Each sample gets its value, so that means weight batches by their sizes."""
+
+    lower_is_better: bool | None
+
+    def __call__(self, value: Tensor, y: Tensor) -> Tensor:
+        return value.expand(len(y))
+
+
+@dataclass(frozen=True)
+class TaskFindings:
+    """What `compute_loss` has returned in a trial.
+
+    Attributes:
+        trained: The names of its further scalars in training mode.
+        evaluated: The same in evaluation mode.
+        metrics: The names of the `model.metrics` that are computed from its outputs and targets.
+        form: The meaning of these outputs, if a built-in metric needs it.
+    """
+
+    trained: tuple[str, ...] = ()
+    evaluated: tuple[str, ...] = ()
+    metrics: tuple[str, ...] = ()
+    form: OutputForm | None = None
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class TaskModel(Model):
+    """A model whose inputs, outputs and loss fedgen does not interpret.
+
+    Its `metrics` are those of the `findings`: scalars of the batch, and functions of outputs and targets.
+    """
+
+    task: CustomTask
+    findings: TaskFindings = TaskFindings()
+
+    @lazy_property
+    def objectives(self) -> tuple[TrainingObjective, ...]:
+        task, names = self.task, self.findings.trained
+
+        def losses(module: Call, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
+            result = task(module, x, y)
+            loss: Tensor = result["loss"].float()
+            if names:
+                loss = torch.stack([loss, *_scalars(result, names, loss.dtype)])
+            return loss.expand(len(y), *loss.shape)
+
+        return (TrainingObjective("", slice(0, self.parameters.size), losses, scalars=names),)
+
+    @property
+    def evaluation_batch(self) -> int:
+        return self.task.batch_size
+
+    def batch_of(self, x: Tensor, y: Tensor) -> Any:
+        return self.task.batch(x, y)
+
+    def sample_of(self, x: Tensor, y: Tensor) -> Any:
+        return (x, y) if self.task.samples is None else self.task.samples.read([int(x)], _draw_seed())[0]
+
+    def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
+        self.task(module, x, x if y is None else y)
+
+    def batch_loss(self, call: Call, x: Tensor, y: Tensor) -> Tensor:
+        loss: Tensor = self.task(call, x, y)["loss"]
+        return loss.double()
+
+    def check_per_sample(self, what: str) -> None:
+        raise FedgenError(f"{what} needs the outputs of each sample, which training.compute_loss keeps to itself")
+
+    def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
+        measuring = _Applied(self.module, partial(self._measure, self.module, self.module, x, y))
+        for row in rows:
+            tensors = self.layout.view(row)
+            with self._with_own_buffers({**tensors, **singular_vectors(self.module, tensors)}) as tensors:
+                yield functional_call(measuring, {f"module.{name}": value for name, value in tensors.items()})
+
+    def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
+        seed_generator(self.seed)
+        size = self.task.batch_size
+        batches = [self._of_batch(module, *batch) for batch in zip(x.split(size), y.split(size), strict=True)]
+        return {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
+
+    def _of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
+        result = self.task(module, x, y)
+        names = self.findings.evaluated
+        scalars = dict(zip(names, _scalars(result, names, torch.float64), strict=True), loss=result["loss"])
+        predictions = predictions_of(result, len(y), self.findings.form) if self.findings.metrics else ()
+        return {
+            name: (measure(scalars[name], y) if name in scalars else measure(*predictions)).double()
+            for name, measure in self.measures.items()
+        }
+
+
+def predictions_of(result: Mapping[str, Any], samples: int, form: OutputForm | None = None) -> tuple[Tensor, Tensor]:
+    """Return the outputs and targets in a result of `compute_loss`, which must have one row for each sample."""
+    outputs, targets = (result.get(key) for key in PREDICTIONS)
+    for key, value in zip(PREDICTIONS, (outputs, targets), strict=True):
+        if not isinstance(value, Tensor) or value.shape[:1] != (samples,):
+            got = [*value.shape] if isinstance(value, Tensor) else "nothing" if value is None else type(value).__name__
+            raise FedgenError(
+                f"training.compute_loss must return a tensor [{samples}, ...] under {key!r}, with one row for each "
+                f"sample of the batch, and it returned {got}; return one, or return the metric as a scalar"
+            )
+    assert isinstance(outputs, Tensor)
+    assert isinstance(targets, Tensor)
+    if form is not None and form.scale == "probabilities" and bool(((outputs < 0) | (outputs > 1)).any()):
+        raise FedgenError(
+            "the outputs of training.compute_loss were taken for probabilities, as those of the first batch were from "
+            '0 to 1, but now they are not; set model.output_kind = "logits"'
+        )
+    return outputs, targets
+
+
+class _Applied(nn.Module):
+    """Lets `functional_call` replace the tensors of a module while a function uses it in any way."""
+
+    def __init__(self, module: nn.Module, function: Callable[[], Tensors]) -> None:
+        super().__init__()
+        self.module, self.function = module, function
+
+    def forward(self) -> Tensors:
+        return self.function()

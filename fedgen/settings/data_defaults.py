@@ -1,0 +1,35 @@
+"""Defaults of [data] that follow from the data set: its number of clients, and the partition."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.files.folders import data_folder
+from fedgen.settings.choice import Choice, PartKind
+
+
+def with_data_defaults(tables: Mapping[str, object]) -> Table:
+    """Return the tables with one client for each data set of a client, unless they set the clients and partition.
+
+    Samples that only `training.compute_loss` understands are partitioned IID by default, unless they have labels.
+    """
+    data = tables.get("data")
+    if not isinstance(data, Mapping) or "dataset" not in data or {"clients", "partition"} <= data.keys():
+        return dict(tables)
+    defaults: Table = {}
+    with suppress(Exception):  # validation and loading report what is wrong, with its setting
+        choice = PartKind("dataset").complete(Choice.model_validate(data["dataset"]))
+        source = registry.build("dataset", choice.name, choice.params)
+        if source.has_custom_samples and _value(tables, "training", "compute_loss") and not data.get("label"):
+            defaults["partition"] = "iid"
+        if clients := source.count_clients(data_folder(_value(tables, "runtime", "data_dir"))):
+            defaults |= {"clients": clients, "partition": "natural"}
+    return {**tables, "data": {**defaults, **data}}
+
+
+def _value(tables: Mapping[str, object], table: str, key: str) -> str | None:
+    section = tables.get(table)
+    return section.get(key) if isinstance(section, Mapping) else getattr(section, key, None)

@@ -1,0 +1,150 @@
+"""Data that come divided: splits by their keys, and one data set, table or image folder for each client."""
+
+import numpy as np
+import pytest
+import torch
+from messages import missing
+from PIL import Image
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+from fedgen import Experiment, SettingError
+from fedgen.federation import Federation
+from fedgen.federation.notes import notes
+
+GIVEN = {}
+
+
+def part(mark, size=10):
+    """Samples whose only feature tells which part they are from."""
+    return TensorDataset(torch.full((size, 1), float(mark)), torch.arange(size) % 2)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(part(7))
+
+
+def given():
+    GIVEN["calls"] += 1
+    return GIVEN["data"]
+
+
+def federation_of(data, dataset=given, **keys):
+    GIVEN.update(data=data, calls=0)
+    return Federation(Experiment(data={"dataset": dataset, **keys}, model={"name": "logistic"}))
+
+
+def marks(x):
+    return sorted({*x.flatten().long().tolist()})
+
+
+def of_clients(federation):
+    return dict(zip(federation.owners, (marks(federation.dataset.x[each]) for each in federation.shards), strict=True))
+
+
+def test_clients_validation_and_local_test_sets_follow_from_the_keys():
+    train, test = {"south": part(1), "north": part(2, 20)}, {"north": part(4, 6), "south": part(3, 4)}
+    federation = federation_of({"test": test, "val": part(5), "train": train, "extra": part(6)})
+    assert GIVEN["calls"] == 1
+    assert of_clients(federation) == {"south": [1], "north": [2]}
+    assert federation.counts.tolist() == [10, 20]
+    assert [marks(each.x) for each in federation.evaluations] == [[3, 4], [5]]
+    assert [marks(federation.held_out_by(torch.tensor([client]))[0]) for client in (0, 1)] == [[3], [4]]
+    assert any("'extra'" in note for note in notes(federation))
+
+
+@pytest.mark.parametrize(
+    ("data", "clients", "noted"),
+    [
+        ({"north": part(1), "south": part(2)}, {"north": [1], "south": [2]}, "'south'"),
+        ([part(1), part(2), Stream()], {"0": [1], "1": [2], "2": [7]}, "one for each client"),
+        ({"train": [part(1), part(2)], "validation": part(3)}, {"0": [1], "1": [2]}, "20%"),
+    ],
+)
+def test_without_a_test_set_every_client_gives_a_share(data, clients, noted):
+    federation = federation_of(data)
+    assert of_clients(federation) == clients
+    assert marks(federation.dataset.test_x) == [mark for (mark,) in clients.values()]
+    assert any(noted in note for note in notes(federation))
+
+
+@pytest.mark.parametrize("data", [(part(1), part(2)), [part(1), part(2)], {"testset": part(2), "training": part(1)}])
+def test_a_pair_is_training_and_test_set(data):
+    federation = federation_of(data, clients=2, partition="iid")
+    assert (marks(federation.dataset.x), marks(federation.dataset.test_x)) == ([1], [2])
+
+
+def test_an_earlier_reading_takes_the_second_value_as_the_test_set():
+    federation = federation_of({"north": part(1), "south": part(2)}, {"name": given, "reading": 3}, clients=2)
+    assert marks(federation.dataset.test_x) == [2]
+
+
+def test_another_partition_pools_the_clients_with_a_note():
+    federation = federation_of({"train": [part(1), part(2)], "test": [part(3), part(4)]}, clients=3, partition="iid")
+    assert len(federation.shards) == 3
+    assert not federation.has_local_tests
+    assert any("pools" in note for note in notes(federation))
+
+
+@pytest.mark.parametrize(
+    ("data", "facts"),
+    [
+        ((part(1), part(2), part(3)), ["3 data sets", '"validation"']),
+        ({"north": part(1), "test": part(2)}, ["'north'", '"train"']),
+        ({"north_train": part(1), "south_train": part(2)}, ["'south_train'", '"train"']),
+        ({"north": {"train": part(1)}, "south": {"train": part(2)}}, ["'south'", '"train"']),
+        ({"x": torch.zeros(9, 2), "y": torch.zeros(9)}, ["'x'", '"train"']),
+        ((torch.zeros(9, 2), torch.zeros(9)), ["TensorDataset"]),
+        ({"train": {"north": part(1), "south": part(2, 0)}}, ["'south'", "no training samples"]),
+        ({"train": {"north": part(1)}, "test": {"nord": part(2)}}, ["'nord'"]),
+        ({"train": [DataLoader(part(1)), DataLoader(part(2))]}, ["DataLoader", "`dataset`"]),
+    ],
+)
+def test_unclear_roles_are_refused(data, facts):
+    with pytest.raises(SettingError) as refusal:
+        federation_of(data)
+    assert not missing(str(refusal.value), *facts)
+
+
+@pytest.fixture
+def tables(tmp_path):
+    """Two hospitals, of which one saves its table with decimal commas and another order of the columns."""
+    (home := tmp_path / "hospitals").mkdir()
+    (home / "basel.csv").write_text("dose,ill\n" + "".join(f"1.{row},{row % 2}\n" for row in range(10)))
+    (home / "bern.csv").write_text("ill;dose\n" + "".join(f"{row % 2};2,{row}\n" for row in range(10)))
+    (home / "test.csv").write_text("dose,ill\n3.5,0\n3.25,1\n")
+    (home / "notes.md").write_text("collected in March")
+    return home
+
+
+@pytest.mark.parametrize("form", ["folder", "list", "table"])
+def test_one_table_for_each_client(form, tables):
+    files = {name: str(tables / f"{name}.csv") for name in ("basel", "bern")}
+    path = {"folder": str(tables), "list": [*files.values()], "table": files}[form]
+    federation = federation_of(None, {"name": "table", "path": path, "test": str(tables / "test.csv")}, validation=0)
+    assert of_clients(federation) == {"basel": [1], "bern": [2]}
+    assert federation.dataset.x[federation.shards[1], 0].tolist() == pytest.approx([2 + row / 10 for row in range(10)])
+    assert marks(federation.dataset.test_x) == [3]
+    assert any("notes.md" in note for note in notes(federation)) == (form == "folder")
+
+
+def test_tables_of_clients_are_not_splits_and_have_the_same_columns(tables):
+    with pytest.raises(SettingError, match=r"'test'.*data\.dataset\.test"):
+        federation_of(None, {"name": "table", "path": str(tables)})
+    (tables / "test.csv").rename(tables / "chur.csv").write_text("dose,age,ill\n3.5,60,0\n3.25,70,1\n")
+    with pytest.raises(SettingError, match=r"no column 'age', which .*chur\.csv has"):
+        federation_of(None, {"name": "table", "path": str(tables)})
+
+
+@pytest.mark.parametrize("splits", [[""], ["train", "test"]])
+def test_one_image_folder_for_each_client(splits, tmp_path):
+    for mark, (client, labels) in enumerate({"north": ["cat", "dog"], "south": ["dog"]}.items()):
+        for folder in (tmp_path / client / split / label for split in splits for label in labels):
+            folder.mkdir(parents=True)
+            for number in range(5):
+                Image.fromarray(np.full((4, 4), 255 * mark, np.uint8)).save(folder / f"{number}.png")
+    federation = federation_of(None, {"name": "images", "path": [str(tmp_path / "north"), str(tmp_path / "south")]})
+    assert of_clients(federation) == {"north": [0], "south": [1]}
+    assert federation.dataset.classes == ("cat", "dog")
+    assert federation.dataset.y[federation.shards[1]].unique().tolist() == [1]
+    assert [*map(len, federation.client_tests)] == ([10, 5] if "test" in splits else [0, 0])
