@@ -8,7 +8,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -97,8 +97,9 @@ PLUGINS = {
     "table_intake": "fedgen.tables.table_intake:TableInputReader",
     "fingerprint": "fedgen.data.fingerprint:fingerprint",
     "module_snapshot": "fedgen.models.module_copy:snapshot",
+    "unshared_module": "fedgen.models.module_copy:unshared",
 }
-"""Name -> the object through which all other packages use a plug-in. It is imported on first use."""
+"""Name -> the object through which other packages use a plug-in, or code that needs torch. It is imported on first use."""
 
 LOOPS = {
     "own_server": dict.fromkeys(("star", "gossip"), "fedgen.flower.server.loop:AppLoop"),
@@ -364,8 +365,9 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)
     injected = {"pretrained": name, **injected}
+    make = partial(member, **params, **{key: value for key, value in injected.items() if key in wanted})
     try:
-        part = member(**params, **{key: value for key, value in injected.items() if key in wanted})
+        part = plugin("unshared_module")(make) if kind == "model" and ":" in name else make()
     except SettingError:
         raise
     except Exception as error:

@@ -56,9 +56,12 @@ class Held:
         vars(make)["__signature__"] = inspect.signature(value) if calls else inspect.Signature()
         return make
 
-    def __reduce__(self) -> tuple[Callable[[str], Held | None], tuple[str]]:
-        """Pickle only the reference, as `receive` gives a process the objects."""
-        return lookup, (self.reference,)
+    def __deepcopy__(self, memo: object) -> Held:
+        return self
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        """Pickle it as None, as `receive` gives a process the objects."""
+        return type(None), ()
 
 
 _HELD: WeakSet[Held] = WeakSet()
@@ -85,9 +88,9 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
         yield key, str(value)
 
 
-def prefer(objects: Iterable[Held | None]) -> None:
+def prefer(objects: Iterable[Held]) -> None:
     """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
-    for held in filter(None, objects):
+    for held in objects:
         held.last_use = next(_USES)
 
 

@@ -111,8 +111,10 @@ def vmap_fails(model: Model, x: Tensor, y: Tensor, precision: str = "float32") -
 def _lockstep_obstacle(model: Model) -> str:
     if model.layout.statistics:
         return "it has running statistics"
-    if getattr(model.skeleton, "mixes_samples", False) or getattr(model.loss, "weigh_batch", None):
+    if getattr(model.skeleton, "mixes_samples", False):
         return "the loss of a sample depends on the rest of its batch"
+    if getattr(model.loss, "weigh_batch", None):
+        return "its loss divides by the total weight of a batch, which model.class_weights does not"
     if model.remembers:
         return (
             f"training changes its attribute {model.remembers!r}, which is reset for each client; register a buffer "

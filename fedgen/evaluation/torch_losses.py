@@ -61,8 +61,9 @@ class TorchLoss:
             return self
         ignores = targets.kind != "classes" or 0 <= self._ignored < targets.outputs
         weighted = self.reduction == "mean" and (ignores or self.options.get("weight") is not None)
-        if self.function is functional.cross_entropy and self.reduction == "mean" and not weighted:
-            return WeighedCrossEntropy((1.0,) * targets.outputs, self.options.get("label_smoothing", 0.0))
+        is_plain = self.reduction == "mean" and not weighted and not self.options.get("label_smoothing")
+        if self.function is functional.cross_entropy and is_plain:
+            return WeighedCrossEntropy((1.0,))  # for any number of outputs
         return replace(self, classes_last=targets.kind == "tokens", weighted=weighted)
 
     @property

@@ -3,14 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
-from contextlib import suppress
 from functools import cache
 from typing import Any
-
-from torch import nn
-
-from fedgen.models.module_copy import independent_copy
 
 
 @cache
@@ -30,21 +24,10 @@ def factory_of(maker: Any) -> Any:
         __doc__ = maker.__doc__
 
         def __new__(cls, **parameters: object) -> Any:
-            return _unshared(lambda: maker(**parameters))
+            return maker(**parameters)
 
     Factory.__name__ = maker.__name__
     return Factory
-
-
-def _unshared(make: Callable[[], object]) -> object:
-    """Call `make`, and copy its module if that has parameters from before the call, which belong to the user."""
-    new = set[int]()
-    with nn.modules.module.register_module_parameter_registration_hook(lambda _, __, each: new.add(id(each))):
-        module = make()
-    if isinstance(module, nn.Module) and not new.issuperset(map(id, module.parameters())):
-        with suppress(Exception):  # not every module can be copied
-            return independent_copy(module).cpu()
-    return module
 
 
 def _is_storable(default: object) -> bool:

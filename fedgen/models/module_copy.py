@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import deepcopy
 from types import CellType, FunctionType
 from typing import Any
@@ -10,14 +11,18 @@ from torch import Tensor, nn
 
 from fedgen.basics.own_code import format_exception
 from fedgen.errors import SettingError
+from fedgen.machine.generator import own_global_generators
 
 
-def independent_copy(module: nn.Module) -> nn.Module:
-    """Copy a module like `deepcopy`, but also its computed tensors, and the closures that refer to its layers."""
+def _independent_copy(module: nn.Module) -> nn.Module:
+    """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers."""
     attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(False))]
     computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
     copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
     copy = deepcopy(module, copies)
+    for original, parameter in zip(module.parameters(), copy.parameters(), strict=True):
+        for hook in (original._backward_hooks or {}).values():
+            parameter.register_hook(hook)
     for part in copy.modules():
         for table in (vars(part), *(value for value in vars(part).values() if type(value).__module__ == "collections")):
             for key, value in table.items() if isinstance(table, dict) else ():
@@ -37,15 +42,31 @@ def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     return rebound
 
 
+def unshared(make: Callable[[], object]) -> object:
+    """Call `make`. If it returns a module with parameters that already existed, and so are the user's, copy that."""
+    new = set[int]()
+    with nn.modules.module.register_module_parameter_registration_hook(lambda _, __, each: new.add(id(each))):
+        module = make()
+    if not isinstance(module, nn.Module) or new.issuperset(map(id, module.parameters())):
+        return module
+    with own_global_generators():  # layers that were cloned are new without being registered
+        other = make()
+    is_shared = isinstance(other, nn.Module) and {*map(id, other.parameters())} & {*map(id, module.parameters())}
+    return _copy_to_host(module) if is_shared else module
+
+
 def snapshot(module: nn.Module) -> nn.Module:
     """Copy a module to the host, without gradients and in training mode. Raises SettingError."""
+    copy = _copy_to_host(module)
+    return copy if copy.training else copy.train()
+
+
+def _copy_to_host(module: nn.Module) -> nn.Module:
     try:
-        copy = independent_copy(module).cpu()
+        return _independent_copy(module).cpu()
     except Exception as error:
         name = type(module).__name__
         raise SettingError(
             f"the {name} in the experiment cannot be copied ({format_exception(error)}); pass a function that creates "
             f"one, such as lambda: {name}(...)"
         ) from error
-    copy.zero_grad()
-    return copy if copy.training else copy.train()

@@ -4,6 +4,7 @@ import copy
 import gc
 import os
 import pickle
+import runpy
 import subprocess
 import sys
 import threading
@@ -87,7 +88,15 @@ def test_a_module_trains_from_its_weights_as_in_plain_torch(tmp_path):
     torch.testing.assert_close(run(given, tmp_path).model().state_dict(), net.state_dict())
 
 
-@pytest.mark.parametrize("form", [lambda net: net, lambda net: lambda: nn.Sequential(net)], ids=["instance", "lambda"])
+def class_around(net):
+    class Around(nn.Sequential):
+        def __init__(self):
+            super().__init__(net)
+
+    return Around
+
+
+@pytest.mark.parametrize("form", [lambda net: net, lambda net: lambda: nn.Sequential(net), class_around])
 def test_the_users_objects_are_not_changed(form, tmp_path):
     net, data = nn.Sequential(nn.BatchNorm1d(4), network()).eval(), samples()
     net(data.tensors[0]).sum().backward()
@@ -102,6 +111,12 @@ def test_the_users_objects_are_not_changed(form, tmp_path):
 
 def test_a_closure_in_a_module_uses_the_layers_of_the_copy(tmp_path):
     assert run(experiment(WithClosure()), tmp_path / "a").sha256 == run(experiment(), tmp_path / "b").sha256
+
+
+def test_a_hook_on_a_gradient_is_copied(tmp_path):
+    net = network()
+    net[0].weight.register_hook(torch.zeros_like)
+    assert torch.equal(run(experiment(net), tmp_path).model()[0].weight, net[0].weight)
 
 
 def test_the_model_takes_raw_inputs(tmp_path):
@@ -230,7 +245,9 @@ def test_a_refusal_shows_the_line_to_write(tables, line):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("backend", [pytest.param("ray", marks=pytest.mark.ray), "processes"])
+@pytest.mark.parametrize(
+    "backend", [pytest.param("ray", marks=pytest.mark.ray), pytest.param("processes", marks=pytest.mark.slow)]
+)
 def test_objects_reach_workers(backend, tmp_path, monkeypatch):
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
     model = {"name": network(), "loss": nn.CrossEntropyLoss(torch.tensor([1.0, 2.0]))}
@@ -272,11 +289,9 @@ print(first)
 
 
 @pytest.mark.extra
-def test_the_identity_is_the_same_in_other_processes():
-    identities = {
-        subprocess.check_output(
-            [sys.executable, "-c", "\n" * seed + SCRIPT], env={**os.environ, "PYTHONHASHSEED": str(seed)}
-        )
-        for seed in (1, 2)
-    }
-    assert len(identities) == 1
+def test_the_identity_is_the_same_in_another_process(tmp_path, capsys):
+    (tmp_path / "script.py").write_text(SCRIPT)
+    with torch.random.fork_rng():
+        runpy.run_path(str(tmp_path / "script.py"), run_name="__main__")
+    other = subprocess.check_output([sys.executable, "-c", f"\n{SCRIPT}"], env={**os.environ, "PYTHONHASHSEED": "1"})
+    assert other.decode() == capsys.readouterr().out
