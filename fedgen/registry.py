@@ -99,7 +99,7 @@ PLUGINS = {
     "module_snapshot": "fedgen.models.module_copy:snapshot",
     "unshared_module": "fedgen.models.module_copy:unshared",
 }
-"""Name -> the object through which other packages use a plug-in, or code that needs torch. It is imported on first use."""
+"""Name -> the entry to a plug-in, or to code that needs torch. It is imported on first use."""
 
 LOOPS = {
     "own_server": dict.fromkeys(("star", "gossip"), "fedgen.flower.server.loop:AppLoop"),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import deepcopy
+from operator import is_
 from types import CellType, FunctionType
 from typing import Any
 
@@ -14,18 +15,25 @@ from fedgen.errors import SettingError
 from fedgen.machine.generator import own_global_generators
 
 
-def _independent_copy(module: nn.Module) -> nn.Module:
-    """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers."""
+def deep_copy(module: nn.Module, given: Mapping[int, Tensor] | None = None) -> nn.Module:
+    """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
+
+    `given` are the copies of some tensors, by the ids of the originals.
+    """
     attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(False))]
     computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
     copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
+    copies.update(given or {})
     copy = deepcopy(module, copies)
-    for original, parameter in zip(module.parameters(), copy.parameters(), strict=True):
-        for hook in (original._backward_hooks or {}).values():
-            parameter.register_hook(hook)
+    for original in module.parameters():
+        parameter = copies.get(id(original), original)
+        if original._backward_hooks and parameter.requires_grad and not parameter._backward_hooks:
+            for hook in original._backward_hooks.values():
+                parameter.register_hook(hook)
     for part in copy.modules():
-        for table in (vars(part), *(value for value in vars(part).values() if type(value).__module__ == "collections")):
-            for key, value in table.items() if isinstance(table, dict) else ():
+        tables: list[dict[Any, Any]] = [vars(part), part._forward_pre_hooks, part._forward_hooks]
+        for table in tables:
+            for key, value in table.items():
                 if isinstance(value, FunctionType) and value.__closure__:
                     table[key] = _rebound(value, copies)
     return copy
@@ -37,8 +45,11 @@ def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
         CellType(copies[id(cell.cell_contents)]) if cell != CellType() and id(cell.cell_contents) in copies else cell
         for cell in function.__closure__ or ()
     )
+    if all(map(is_, cells, function.__closure__ or ())):
+        return function
     rebound = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__, cells)
     rebound.__kwdefaults__ = function.__kwdefaults__
+    vars(rebound).update(vars(function))
     return rebound
 
 
@@ -63,7 +74,7 @@ def snapshot(module: nn.Module) -> nn.Module:
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
     try:
-        return _independent_copy(module).cpu()
+        return deep_copy(module).cpu()
     except Exception as error:
         name = type(module).__name__
         raise SettingError(

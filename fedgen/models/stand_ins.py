@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from copy import deepcopy
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
+from fedgen.models.module_copy import deep_copy
+
 
 def copy_module(module: nn.Module, stand_ins: Mapping[int, Tensor] | None = None) -> nn.Module:
     """Copy a module, sharing the read-only memory of frozen parameters. `stand_ins` replace parameters by id."""
     frozen = {id(weight): _alias(weight) for weight in module.parameters() if not weight.requires_grad}
-    copy = deepcopy(module, {**frozen, **(stand_ins or {})})
+    copy = deep_copy(module, {**frozen, **(stand_ins or {})})
     for part in filter(is_parametrized, copy.modules()):  # whose class changes when an adapter is taken away
         kind = type(part)
         members = {name: member for name, member in vars(kind).items() if name not in ("__dict__", "__weakref__")}

@@ -14,6 +14,19 @@ from fedgen.evaluation.torch_losses import FUNCTIONS, loss_of
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 CLASSES, NUMBERS, WEIGHT = torch.arange(24) % 3, X[:, :3].sigmoid(), torch.tensor([0.2, 0.0, 3.0])
+MASKS = (torch.arange(96) % 3).where(X.flatten() < 1, 255).view(24, 2, 2)
+
+
+def train(net, loss, data, folder, metrics=(), **training):
+    experiment = Experiment(
+        data={"train": data, "test": data, "clients": 1, "partition": "iid", "validation": 0.0},
+        model={"name": net, "loss": loss, "metrics": metrics},
+        training={"batch_size": 24, **training},
+        federation={"rounds": 1},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    return run(experiment, folder)
 
 
 @pytest.mark.parametrize(
@@ -31,15 +44,7 @@ CLASSES, NUMBERS, WEIGHT = torch.arange(24) % 3, X[:, :3].sigmoid(), torch.tenso
 )
 def test_a_step_and_the_test_loss_agree_with_torch(loss, y, training, tmp_path):
     net, data = nn.Linear(4, 3), TensorDataset(X, y)
-    experiment = Experiment(
-        data={"train": data, "test": data, "clients": 1, "partition": "iid", "validation": 0.0},
-        model={"name": net, "loss": loss, "metrics": []},
-        training={"batch_size": 24, **training},
-        federation={"rounds": 1},
-        runtime={"backend": "serial"},
-        tracking={"report": False},
-    )
-    result = run(experiment, tmp_path)
+    result = train(net, loss, data, tmp_path, **training)
     plain = nn.CrossEntropyLoss() if isinstance(loss, str) else loss
     plain(net(X), y).backward()
     torch.testing.assert_close(result.model().weight, net.weight - 0.1 * net.weight.grad)
@@ -65,3 +70,18 @@ def test_tokens_count_alike_and_a_batch_without_any_has_no_loss():
 def test_a_sum_is_refused():
     with pytest.raises(SettingError, match=r'model\.loss.*reduction="mean"'):
         Experiment(model={"loss": nn.MSELoss(reduction="sum")})
+
+
+@pytest.mark.parametrize(
+    ("loss", "net", "x", "y"),
+    [
+        (nn.BCEWithLogitsLoss(), nn.Linear(4, 1), X, (X[:, :1] > 0).float()),
+        (nn.CrossEntropyLoss(WEIGHT, ignore_index=255), nn.Conv2d(1, 3, 1), X.view(24, 1, 2, 2), MASKS),
+    ],
+    ids=["one logit", "masks"],
+)
+def test_other_outputs_have_the_loss_of_torch_and_an_accuracy(loss, net, x, y, tmp_path):
+    result = train(net, loss, TensorDataset(x, y), tmp_path, ["accuracy"])
+    loss(net(x), y).backward()
+    torch.testing.assert_close(result.model().weight, net.weight - 0.1 * net.weight.grad)
+    assert result.metrics["loss"] == pytest.approx(loss(result.model()(x), y).item(), rel=1e-5)

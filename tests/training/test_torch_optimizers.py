@@ -106,3 +106,22 @@ def test_clients_keep_their_own_state_also_after_a_resume(tmp_path):
 def test_what_cannot_be_right_is_refused(optimizer, training, words, tmp_path):
     with pytest.raises(SettingError, match=words):
         run(experiment(optimizer, **training), tmp_path)
+
+
+def test_a_gpu_gives_the_same_model(gpu, tmp_path):
+    given = experiment(optim.Adam, keep_optimizer=True).replace(model={"loss": nn.NLLLoss(torch.tensor([1.0, 2, 3]))})
+    there = run(given.replace(training={"device": "cuda"}), tmp_path / "gpu").model()
+    torch.testing.assert_close(there.state_dict(), run(given, tmp_path / "cpu").model().state_dict())
+
+
+def test_a_training_loop_may_use_a_closure(tmp_path):
+    def fit(model, loader, context):
+        def closure():
+            model.zero_grad()
+            loss = functional.cross_entropy(model(X), Y)
+            loss.backward()
+            return loss
+
+        context.optimizer(model).step(closure)
+
+    assert run(experiment(optim.LBFGS, rounds=1, fit=fit), tmp_path).metrics["accuracy"] > 0.7

@@ -176,9 +176,8 @@ def test_cells_that_are_no_module_are_left_out_and_the_last_definition_counts(mo
     assert main_code(["y"]) == "x = 1\ndef y(later):\n    return x + later\n"
 
 
-def test_a_part_without_a_name_of_its_own_is_refused() -> None:
-    with pytest.raises(SettingError, match=r"<lambda>.*imported.*name"):
-        Experiment(aggregation={"rule": lambda updates, f: updates[0]})
+def test_a_function_is_named_by_its_import_path_if_it_has_one() -> None:
+    assert Experiment(aggregation={"rule": lambda updates, f: updates[0]}).aggregation.rule.name.startswith("object:")
     assert Experiment(model={"loss": torch.nn.functional.mse_loss}).model.loss == "torch.nn.functional:mse_loss"
 
 

@@ -96,7 +96,9 @@ def class_around(net):
     return Around
 
 
-@pytest.mark.parametrize("form", [lambda net: net, lambda net: lambda: nn.Sequential(net), class_around])
+@pytest.mark.parametrize(
+    "form", [lambda net: net, lambda net: lambda: nn.Sequential(net), class_around], ids=["instance", "lambda", "class"]
+)
 def test_the_users_objects_are_not_changed(form, tmp_path):
     net, data = nn.Sequential(nn.BatchNorm1d(4), network()).eval(), samples()
     net(data.tensors[0]).sum().backward()
@@ -110,7 +112,8 @@ def test_the_users_objects_are_not_changed(form, tmp_path):
 
 
 def test_a_closure_in_a_module_uses_the_layers_of_the_copy(tmp_path):
-    assert run(experiment(WithClosure()), tmp_path / "a").sha256 == run(experiment(), tmp_path / "b").sha256
+    given = [experiment(each, training={"engine": "sequential"}) for each in (WithClosure(), network())]
+    assert run(given[0], tmp_path / "a").sha256 == run(given[1], tmp_path / "b").sha256
 
 
 def test_a_hook_on_a_gradient_is_copied(tmp_path):
