@@ -6,7 +6,6 @@ import hashlib
 import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from itertools import accumulate, groupby
 from typing import Any
 
@@ -70,22 +69,22 @@ class CustomSamples:
 
     def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
         self._reopen()
+        groups = groupby(numbers, lambda number: bisect_right(self._starts, number) - 1)
+        wanted = [(part, [number - self._starts[part] for number in group]) for part, group in groups]
+        generators = RandomStates.joined(self._generators_of(part) for part, _ in wanted)
         samples: list[Any] = []
-        for part, group in groupby(numbers, lambda number: bisect_right(self._starts, number) - 1):
-            data, places = self._sets[part], [number - self._starts[part] for number in group]
-            with self._seeded(part, seed + len(samples)):
-                at_once = getattr(data, "__getitems__", None)  # as a DataLoader uses it
+        with generators.borrow():
+            generators.seed(seed)
+            for part, places in wanted:
+                at_once = getattr(data := self._sets[part], "__getitems__", None)  # as a DataLoader uses it
                 samples += at_once(places) if at_once else [data[place] for place in places]
-            count_sample()
+        count_sample()
         return samples
 
-    @contextmanager
-    def _seeded(self, part: int, seed: int) -> Iterator[None]:
+    def _generators_of(self, part: int) -> RandomStates:
         if part not in self._generators:
             self._generators[part] = RandomStates(self._sets[part])
-        with self._generators[part].borrow():
-            self._generators[part].seed(seed)
-            yield
+        return self._generators[part]
 
 
 def _contents(value: Any, seen: dict[int, object]) -> Iterator[bytes]:

@@ -73,7 +73,7 @@ def packed_lists(shards: Sequence[Shard], owners: Sequence[str], places: Places 
     """Return the gzipped JSON file from which the partition "file" reproduces these shards and their owners."""
     lists = [(shard if places is None else places.numbers[shard]).tolist() for shard in shards]
     text = json.dumps(dict(zip(owners, lists, strict=True)) if owners else lists, separators=(",", ":"))
-    return gzip.compress(text.encode(), mtime=0)
+    return gzip.compress(text.encode(), compresslevel=3, mtime=0)
 
 
 def _read_indexed_lists(path: Path, total: int, places: Places | None) -> tuple[dict[str, Shard], Shard]:

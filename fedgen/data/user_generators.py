@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -28,7 +28,14 @@ class RandomStates:
     """The global generators of torch, NumPy and Python, and those that a data set or its transforms hold."""
 
     def __init__(self, data: object) -> None:
-        self._own = [*_generators_in(data)]
+        self._own = [] if data is None else [*_generators_in(data)]
+
+    @classmethod
+    def joined(cls, several: Iterable[RandomStates]) -> RandomStates:
+        """Return the generators of several data sets, without searching them again."""
+        states = cls(None)
+        states._own = [*{id(generator): generator for each in several for generator in each._own}.values()]
+        return states
 
     @contextmanager
     def borrow(self) -> Iterator[None]:

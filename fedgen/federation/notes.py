@@ -296,7 +296,8 @@ def _drawn_once(federation: Federation) -> str:
 
 def _duplicates_note(federation: Federation) -> str:
     dataset = federation.dataset
-    alike = 0 if federation.declared.traits.one_shot else count_duplicates(dataset.x, dataset.test_x)
+    is_compared = not federation.declared.traits.one_shot and dataset.kind != "custom"
+    alike = count_duplicates(dataset.x, dataset.test_x) if is_compared else 0
     if not alike:
         return ""
     return (

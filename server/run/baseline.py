@@ -48,7 +48,10 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     if remark := _compare_with_gaussian(metrics):
         return remark
     section = federation.experiment.model
-    if "loss" in metrics and section.class_weights is None and not section.label_smoothing:
+    is_changed = (
+        section.class_weights is not None or section.label_smoothing or federation.experiment.training.compute_loss
+    )
+    if "loss" in metrics and not is_changed:
         metrics.setdefault(section.loss, metrics["loss"])
     verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics)
     if verdict is None or verdict.holds:

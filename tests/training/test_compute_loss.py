@@ -113,6 +113,14 @@ def test_built_in_data_and_models_agree_with_the_standard_path(tiny, run_in):
         own.predict(torch.zeros(1, 1, 8, 8))
 
 
+def large_loss(model, batch):
+    return 100 + cross_entropy(model(batch[0]), batch[1])
+
+
+def test_a_custom_loss_is_not_compared_with_that_of_a_constant_prediction(tiny, run_in):
+    assert run_in(tiny(training={"compute_loss": large_loss})).message == ""
+
+
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "tables",
