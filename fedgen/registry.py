@@ -269,7 +269,7 @@ def _describe_search() -> str:
 def import_object(kind: str, path: str) -> Any:
     """Return the object behind "module:name" or a reference, or raise a SettingError that calls it `kind`."""
     if objects.is_reference(path):
-        return objects.get(path)
+        return held.value if (held := objects.lookup(path)) else objects.absent(path)
     module_name, _, attribute = path.partition(":")
     if not all(part.isidentifier() for part in (*module_name.split("."), attribute)):
         raise SettingError(f"{kind} {path!r}: a custom component is written 'module:Class', such as 'my_parts:MyClass'")
@@ -288,10 +288,7 @@ def import_object(kind: str, path: str) -> Any:
 
 
 def _import_custom(kind: str, path: str) -> Maker:
-    held = objects.lookup(path)
-    if held is None and objects.is_reference(path):
-        return objects.absent(path)
-    member = import_object(kind, path)
+    member, held = import_object(kind, path), objects.lookup(path)
     if held and kind in ("dataset", "model") and not _is_source(member):
         member = held.maker
     if kind in ADAPTED:

@@ -113,14 +113,14 @@ def get(reference: str) -> Any:
 def _raise_absent(reference: str) -> NoReturn:
     raise SettingError(
         f"{reference!r} is a Python object that was passed to Experiment, and run folders store no objects; use the "
-        "Python API in a script that creates the same Experiment, or load the weights with "
+        "Python API in a script that creates the same Experiment; for the global model alone, call "
         "Result.open(FOLDER).model(like=YOUR_MODULE)"
     )
 
 
 def absent(reference: str) -> type:
-    """Return a class in place of a missing object, with which settings can be read. Building it raises SettingError."""
-    members = {"accepts_any_parameter": True, "__init__": lambda self, **_: _raise_absent(reference)}
+    """Return a class in place of a missing object, with which settings can be read. Calling it raises SettingError."""
+    members = {"accepts_any_parameter": True, "__init__": lambda *_, **__: _raise_absent(reference)}
     return type("Absent", (), members)
 
 

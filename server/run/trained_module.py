@@ -42,7 +42,7 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
     """Load a model as `Result.model` describes."""
     if like is not None:
         return _loaded_into(snapshot(like), folder, client, best)
-    trained = trained_model(folder, client, best)
+    trained = trained_model(folder, client, best, predicts=False)
     if trained.preparation.scaling is not None or trained.preparation.unit_norm:
         trained.module.register_forward_pre_hook(Standardise(trained.preparation), prepend=True, with_kwargs=True)
     return trained.module

@@ -140,6 +140,33 @@ def test_the_model_of_a_client(tmp_path):
     torch.testing.assert_close(result.model(client=1)(x).softmax(1), expected)
 
 
+def test_the_model_of_a_custom_task_also_without_the_objects(tmp_path):
+    x, y = samples(1).tensors
+    given = Experiment(
+        data={
+            "train": {"north": samples(), "south": samples(2)},
+            "test": samples(1),
+            "collate": lambda s: [*zip(*s, strict=True)],
+        },
+        model=network(),
+        training={
+            "compute_loss": lambda model, b: functional.cross_entropy(model(torch.stack(b[0])), torch.stack(b[1])),
+            "method": "ditto",
+        },
+        federation={"rounds": 1, "cohort": 1.0},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    result = run(given, tmp_path)
+    assert functional.cross_entropy(result.model()(x), y).item() == pytest.approx(result.metrics["loss"], rel=1e-5)
+    common, own = result.model(), result.model(client="south")
+    assert not same_weights(own, common)
+    del given, result
+    gc.collect()
+    assert same_weights(Result.open(tmp_path).model(like=network(1)), common)
+    assert same_weights(Result.open(tmp_path).model(like=network(1), client="south"), own)
+
+
 def test_closures_work_as_every_kind_of_function(tmp_path):
     def fit(model, loader, context):
         optimizer = context.optimizer(model)
