@@ -299,7 +299,7 @@ def test_table_is_current(document: Path) -> None:
 
 def test_json_object_has_the_fields_of_a_result() -> None:
     (fence,) = fences((ROOT / "docs/reference/run-folder.md").read_text(), "json")
-    apart = {"folder", "records", "report"}
+    apart = {"folder", "objects", "records", "report"}
     assert set(json.loads(fence.text)) == {field.name for field in fields(Result)} - apart | {"run"}
 
 
