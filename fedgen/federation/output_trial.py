@@ -49,7 +49,8 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     if model.loss is mean_squared_error or model.loss is absolute_error:  # which pull an output towards 0 or 1
         is_imported = dataset.kind == "labels" and dataset.given_y is not None
         is_scored = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
-        return "probabilities" if is_scored and (form.binary or is_imported) else "logits"
+        if is_scored and (form.binary or is_imported):
+            return "probabilities"
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
@@ -61,9 +62,9 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     values = []
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
         with model.trial_module() as module, own_generator(), torch.no_grad():
-            for name, parameter in module.named_parameters():
-                if name in model.last_layer:
-                    parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
+            last = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
+            for parameter in last or module.parameters():  # adapters rename a layer's parameters
+                parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
             try:
                 values.append(module.train(training)(x).flatten())
             except Exception:  # a module may work in one mode only

@@ -226,8 +226,8 @@ TABLE: tuple[Combination, ...] = (
          f.FLOWER_APP, "the app has its own data, model and strategy"),
         (any_set(*IN_SECONDS, "federation.selection", "federation.over_selection", "federation.buffer",
                "byzantine.per_cohort"), f.FLOWER_APP, "the ServerApp chooses its clients and waits for them"),
-        (_RULES | _LIMITS | _NOISE | any_set("byzantine.attack", "federation.server_optimizer"), f.LOCAL,
-         "its clients send nothing"),
+        (_RULES | _LIMITS | _NOISE | _keys("byzantine", "attack per_cohort redraw")
+         | any_set("federation.server_optimizer"), f.LOCAL, "its clients send nothing"),
         (any_set("training.checkpoint_activations"), f.NO_GRADIENTS, "it computes no gradients"),
         (any_set("training.micro_batch_size"), f.NO_BATCHES, "it computes no gradients"),
         (any_set("data.client_test"), f.GIVEN_LOCAL_TESTS, "these are the local test sets"),

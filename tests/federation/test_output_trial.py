@@ -104,6 +104,7 @@ def experiment(tiny):
         ("float", {"outputs": 1, "end": "sigmoid", "loss": "binary_cross_entropy"}, "probabilities"),
         ("float", {"outputs": 1, "end": "flat sigmoid", "loss": f"{__name__}:bce"}, "probabilities"),
         ("float column", {"outputs": 1, "end": "sigmoid", "loss": f"{__name__}:bce"}, "probabilities"),
+        ("one-hot", {"outputs": 3, "end": "softmax", "loss": "mean_squared_error"}, "probabilities"),
         ("column", {"outputs": 3, "end": "softmax"}, "probabilities"),
         ("one-hot", {"outputs": 3, "end": "log_softmax"}, "log_probabilities"),
     ],
@@ -116,7 +117,9 @@ def test_a_classifier_learns_and_predicts_as_it_was_scored(which, model, kind, e
     probabilities = result.predict(X).probabilities
     assert result.metrics["accuracy"] == pytest.approx(metrics.accuracy_score(y, probabilities.argmax(1)))
     assert result.metrics["accuracy"] > 0.9
-    assert result.metrics["loss"] == pytest.approx(float(-np.log(probabilities[range(120), y]).mean()), rel=1e-4)
+    errors = np.square(probabilities - np.eye(probabilities.shape[1])[y])
+    loss = errors if model.get("loss") == "mean_squared_error" else -np.log(probabilities[range(120), y])
+    assert result.metrics["loss"] == pytest.approx(loss.mean(), rel=1e-4)
     assert result.message == ""
 
 
@@ -133,6 +136,7 @@ def test_a_softmax_changes_nothing_in_training(engine, experiment, run_in):
     ("which", "model"),
     [
         *(("two", {"name": "Small", "end": end}) for end in ("", "relu", "tanh")),
+        ("two", {"name": "Small", "end": "", "trained": {"name": "lora", "rank": 1}}),
         ("three", {"name": "SoftmaxInEvaluation", "outputs": 3}),
     ],
 )
