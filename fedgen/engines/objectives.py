@@ -65,6 +65,10 @@ def binary_cross_entropy(outputs: Array, targets: Array) -> tuple[Array, Array]:
     return _mean(values), (sigmoid - targets) / _size(outputs)
 
 
+def one_logit_cross_entropy(outputs: Array, targets: Array) -> tuple[Array, Array]:
+    return binary_cross_entropy(outputs, targets.reshape(outputs.shape).astype(np.float32))
+
+
 def _mean(values: Array) -> Array:
     means: Array = values.reshape(*values.shape[:2], -1).mean(-1)
     return means
@@ -80,6 +84,7 @@ OBJECTIVES: dict[PerSample, Objective] = {
     losses.absolute_error: absolute_error,
     losses.huber: huber,
     losses.binary_cross_entropy: binary_cross_entropy,
+    losses.one_logit_cross_entropy: one_logit_cross_entropy,
 }
 """Loss -> its stacked form; by identity, as a user's loss may have any name."""
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import IGNORED
 from fedgen.errors import SettingError
-from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, tokens_of
+from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy, tokens_of
 from fedgen.evaluation.measure import Adapted, Measure, declared_traits, is_mean
 
 PerSample = Callable[[Tensor, Tensor], Tensor]
@@ -33,6 +33,8 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
         measure = cross_entropy  # which is the same for two classes
     if form.is_plain and not always:
         return measure
+    if measure is cross_entropy and (kind, form.binary, form.scale) == ("classes", True, "logits"):
+        return one_logit_cross_entropy
     if kind != "masks" or not is_mean(measure):
         return _with_call(measure, lambda outputs, y: measure(form.logits(outputs), form.flat_targets(y)))
     per_pixel = partial(_mean_over_pixels, measure, form)

@@ -73,6 +73,12 @@ def binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none").mean(-1)
 
 
+@measure("classes", lower_is_better=True)
+def one_logit_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
+    """The cross-entropy of two classes, given the logit of the second one as outputs[b] or [b, 1]."""
+    return binary_cross_entropy(outputs.reshape(-1, 1), targets.reshape(-1, 1).to(outputs.dtype))
+
+
 def tokens_of(targets: Tensor) -> Tensor:
     """Count the scored tokens of each sample in targets[b, t]."""
     return (targets != IGNORED).sum(-1)

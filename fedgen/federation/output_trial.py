@@ -63,7 +63,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
         with model.trial_module() as module, own_generator(), torch.no_grad():
             last = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
-            for parameter in last or module.parameters():  # adapters rename a layer's parameters
+            for parameter in last or module.parameters():  # model.trained may have replaced them
                 parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
             try:
                 values.append(module.train(training)(x).flatten())

@@ -202,7 +202,7 @@ def test_what_is_wrong_with_the_division_is_told_beside_it(made: Callable[..., E
 def test_quantiles_refuse_classes_and_iid_takes_all(made: Callable[..., Experiment]) -> None:
     with pytest.raises(SettingError, match=r"'quantiles'.*numbers.*classes.*dirichlet"):
         Federation(made("classes", data={"partition": "quantiles"}))
-    for kind in KINDS:
+    for kind in ("classes", *FITTING):
         assert len(Federation(made(kind)).shards) == 4
 
 
@@ -383,7 +383,7 @@ def test_targets_of_another_sort_are_not(kind: Any, y: Tensor) -> None:
 
 
 def test_parts_that_name_no_kinds_take_those_that_they_were_made_for() -> None:
-    """A kind that is new is in no default: each part says that it takes it."""
+    """A new kind enters the default only by a deliberate change."""
     for part in (Method, Attack, Partition, Measure):
-        assert part.target_types == ("classes", "numbers", "labels", "tokens")
+        assert part.target_types == ("classes", "numbers", "labels", "tokens", "masks", "custom")
         assert part.target_types is not KINDS

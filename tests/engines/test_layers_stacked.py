@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from fedgen.engines.objectives import OBJECTIVES
-from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy
+from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy
 from fedgen.models.model import PerSample
 from fedgen.training.layers import LAYERS, Draws
 
@@ -94,10 +94,12 @@ def test_layer_is_torchs(
 @given(n=st.integers(1, 3), b=st.integers(1, 4), c=st.integers(1, 5), seed=st.integers(0, 99))
 def test_objective_is_the_loss_and_its_gradient(loss: PerSample, n: int, b: int, c: int, seed: int) -> None:
     torch.manual_seed(seed)
-    outputs = (3 * torch.randn(n, b, c)).requires_grad_()
+    outputs = (3 * torch.randn(n, b, 1 if loss is one_logit_cross_entropy else c)).requires_grad_()
     targets = torch.randint(c, (n, b)) if loss is cross_entropy else torch.randn(n, b, c)
     if loss is binary_cross_entropy:
         targets = (targets > 0).float()
+    if loss is one_logit_cross_entropy:
+        targets = torch.randint(2, (n, b))
     losses, slope = OBJECTIVES[loss](outputs.detach().numpy().copy(), targets.numpy())
     expected = loss(outputs.flatten(0, 1), targets.flatten(0, 1))
     torch.testing.assert_close(torch.from_numpy(losses).flatten(), expected.detach(), rtol=1e-4, atol=1e-5)

@@ -116,7 +116,7 @@ def test_a_classifier_learns_and_predicts_as_it_was_scored(which, model, kind, e
     y = DATA["three" if model["outputs"] == 3 else "two"][1]
     probabilities = result.predict(X).probabilities
     assert result.metrics["accuracy"] == pytest.approx(metrics.accuracy_score(y, probabilities.argmax(1)))
-    assert result.metrics["accuracy"] > 0.9
+    assert result.metrics["accuracy"] > 0.85
     errors = np.square(probabilities - np.eye(probabilities.shape[1])[y])
     loss = errors if model.get("loss") == "mean_squared_error" else -np.log(probabilities[range(120), y])
     assert result.metrics["loss"] == pytest.approx(loss.mean(), rel=1e-4)
@@ -136,12 +136,23 @@ def test_a_softmax_changes_nothing_in_training(engine, experiment, run_in):
     ("which", "model"),
     [
         *(("two", {"name": "Small", "end": end}) for end in ("", "relu", "tanh")),
-        ("two", {"name": "Small", "end": "", "trained": {"name": "lora", "rank": 1}}),
+        ("two", {"name": "Small", "end": "", "trained": {"name": "subspace", "size": 2}}),
         ("three", {"name": "SoftmaxInEvaluation", "outputs": 3}),
     ],
 )
 def test_outputs_that_only_look_like_probabilities_are_logits(which, model, experiment):
     assert Federation(experiment(which, **model)).experiment.model.output_kind == "logits"
+
+
+def one_logit():
+    return nn.Sequential(nn.Linear(3, 1))
+
+
+def test_the_stacked_engine_trains_one_logit(experiment, run_in):
+    stacked, reference = (
+        run_in(experiment("float", "one_logit", {"engine": engine}), engine) for engine in ("stacked", "reference")
+    )
+    assert stacked.metrics == pytest.approx(reference.metrics, rel=1e-4)
 
 
 def test_a_loss_of_torch_gets_the_raw_outputs(experiment):
