@@ -101,7 +101,7 @@ class Workspace:
 
     def slope(self, own: Collection[str]) -> Tensor:
         """Return the flat gradient [1, p], zero outside the parameters `own`. The next call overwrites it."""
-        gradients = {name: slope for name in own if (slope := self.parameters[name].grad) is not None}
+        gradients = {name: slope.to_dense() for name in own if (slope := self.parameters[name].grad) is not None}
         if others := [view for name, view in self._gradients.items() if name not in gradients]:
             torch._foreach_zero_(others)
         if self.model.device == HOST:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from fedgen import registry
 from fedgen.basics.lazy_samples import is_random
@@ -169,6 +170,11 @@ def _check_module(experiment: Experiment, model: Model) -> None:
         raise SettingError(f"model.name {section.name!r} cannot be made ({format_exception(error)})") from error
     if not isinstance(module, nn.Module):
         raise SettingError(f"model.name {section.name!r} must make a torch.nn.Module; it made {type(module).__name__}")
+    if lazy := [name for name, each in (*module.named_parameters(), *module.named_buffers()) if is_lazy(each)]:
+        raise SettingError(
+            f"model.name {section.name!r} has a lazy layer whose {lazy[0]!r} has no shape yet; call the module once, "
+            "as in model(inputs), before you pass or return it"
+        )
     if model.parameters.size == 0:
         raise SettingError(f"model.name {section.name!r} has no parameters to train")
     if section.frozen_dtype != "float32" and all(each.requires_grad or each.dim() < 2 for each in module.parameters()):

@@ -325,3 +325,27 @@ def test_the_identity_is_the_same_in_another_process(tmp_path, capsys):
         runpy.run_path(str(tmp_path / "script.py"), run_name="__main__")
     other = subprocess.check_output([sys.executable, "-c", f"\n{SCRIPT}"], env={**os.environ, "PYTHONHASHSEED": "1"})
     assert other.decode() == capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "training", [{}, {"compute_loss": lambda net, xy: functional.cross_entropy(net(xy[0]), xy[1])}]
+)
+def test_a_lazy_module_needs_one_pass_first(training, tmp_path):
+    net = nn.Sequential(nn.LazyLinear(2))
+    tables = {"training": training, "data": {"standardise": False}}
+    with pytest.raises(SettingError, match=r"lazy layer.*'0\.weight'.*model\(inputs\)"):
+        run(experiment(net, **tables), tmp_path / "lazy")
+    net(samples().tensors[0])
+    assert run(experiment(net, **tables), tmp_path / "initialised").state == "completed"
+
+
+@pytest.mark.parametrize("optimizer", ["adam", torch.optim.Adagrad])
+def test_sparse_gradients_train_like_dense_ones(optimizer, tmp_path):
+    ids = torch.arange(120).reshape(40, 3) % 11
+    training = {"compute_loss": lambda net, batch: net(batch).square().mean(), "optimizer": optimizer}
+    weights = []
+    for sparse in (False, True):
+        net = nn.Embedding.from_pretrained(torch.linspace(-1, 1, 24).reshape(12, 2), freeze=False, sparse=sparse)
+        embedding = experiment(net, {"train": ids}, training=training, data={"standardise": False})
+        weights.append(run(embedding, tmp_path / str(sparse)).model().weight)
+    torch.testing.assert_close(*weights)
