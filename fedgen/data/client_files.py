@@ -31,8 +31,9 @@ def client_paths(folder: Path, paths: Sequence[str] | Mapping[str, str]) -> dict
         stems = [Path(path).stem for path in paths]
         if split := next(filter(split_of, stems), None) if len({*stems}) == len(stems) else None:
             raise SettingError(
-                f"{KEY}: each path is one client, and {split!r} is named like a split; name the test set as "
-                'data.dataset.test, and the clients in a table, path = { north = "...", south = "..." }'
+                f"{KEY}: each path is one client, and {split!r} is named like a split; name a test table as "
+                "data.dataset.test, or the image folder that holds the splits as the path; name clients in a table, "
+                'path = { north = "...", south = "..." }'
             )
         names = stems if len({*stems}) == len(stems) else paths
         if len({*names}) < len(names):

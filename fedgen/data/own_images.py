@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -117,13 +117,14 @@ class OwnImages(Source):
         listed = [[image for own in split for image in own] for split in splits]
         owners = [torch.repeat_interleave(torch.tensor([*map(len, split)])) for split in splits]
         dataset = self._of_files(Path(os.path.commonpath([*listings])), listed, owners[0].numpy())
+        remarks = [remark for path, listing in listings.items() for remark in remarks_on_images(path, listing)]
         return replace(
             dataset,
             client=owners[0] if dataset.places is None else owners[0][dataset.places.numbers],
             clients=tuple(paths),
             is_per_client=True,
             test_client=owners[1] if len(owners) > 1 else None,
-            remarks=tuple(remark for path, listing in listings.items() for remark in remarks_on_images(path, listing)),
+            remarks=(*remarks, *_note_spellings(dataset.classes)),
         )
 
     def _of_files(self, path: Path, listed: Listing, *groups: Array) -> Dataset:
@@ -146,6 +147,14 @@ class OwnImages(Source):
         of_training, of_test = (torch.from_numpy(domain[part]) for part in (~test, test))
         known = tuple(map(str, names))
         return replace(dataset, places=places, domain=of_training, test_domain=of_test, domains=known)
+
+
+def _note_spellings(classes: Iterable[str]) -> Iterator[str]:
+    """Yield a note for each class whose name differs from an earlier one only in letter case."""
+    first: dict[str, str] = {}
+    for name in classes:
+        if (other := first.setdefault(name.casefold(), name)) != name:
+            yield f"the folders {other!r} and {name!r} are different classes; if they are one, give them the same name"
 
 
 def _match_dtypes(training: Array, test: Array) -> tuple[Array, Array]:

@@ -161,7 +161,8 @@ def _of_pair(where: str, data: Sequence[Any]) -> Splits:
 
 
 def _of_mapping(where: str, data: Mapping[Any, Any]) -> Splits:
-    keys = {role: key for role in ROLES if (key := _key_of(where, data, role)) is not None}
+    given = {key: each for key, each in data.items() if each is not None}
+    keys = {role: key for role in ROLES if (key := _key_of(where, given, role)) is not None}
     named = ", ".join(map(repr, [*data][:12])) + (", ..." if len(data) > 12 else "")
     if "train" in keys:
         splits = {ROLES[role]: _split(where, data[key]) for role, key in keys.items()}

@@ -237,18 +237,20 @@ def all_errors(
     except SettingError as error:
         if known.label is None:  # assume the last column, to find the errors of the others
             errors.add(error)
-            known = replace(known, label=[*table.columns][-1])
+            owner = matching_name(known.client or "client", table.columns)
+            known = replace(known, label=next((name for name in [*table.columns][::-1] if name != owner), owner))
     with errors.collecting():
         roles = roles_of(table, known)
+        test = np.zeros(len(table.places), np.bool_)  # test rows need no client
         with errors.collecting():
-            table, _ = parts(table, roles)
+            table, test = parts(table, roles)
         training = np.ones(len(table.places), np.bool_)
         with errors.collecting():
-            usable_rows(table, roles, ~training, settings.missing, settings.empty)
+            usable_rows(table, roles, test, settings.missing, settings.empty)
         missing: Missing = (
             "mean" if settings.missing == "refuse" else settings.missing
         )  # so that every cell is looked at
-        used_rows = usable_rows(table, roles, ~training, missing, settings.empty)
+        used_rows = usable_rows(table, roles, test, missing, settings.empty)
         table = table.select(used_rows) if len(used_rows) < len(training) else table
         training = training[used_rows]
         table = unify_categories(table, roles, ~training, missing, settings.empty)

@@ -136,6 +136,34 @@ def test_tables_of_clients_are_not_splits_and_have_the_same_columns(tables):
         federation_of(None, {"name": "table", "path": str(tables)})
 
 
+@pytest.mark.parametrize(
+    ("header", "row", "fact"), [("dose,ill", "abc,0", "'abc'"), ("ill,age", "0,60", "label is not set")]
+)
+def test_an_error_in_tables_of_clients_does_not_blame_the_added_column(header, row, fact, tables):
+    for name in ("basel", "bern", "test"):
+        rows = ["1,0", "0,1"] * 9 + [row] * (name == "bern")
+        (tables / f"{name}.csv").write_text("\n".join([header, *rows]))
+    with pytest.raises(SettingError) as refusal:
+        federation_of(None, {"name": "table", "path": str(tables), "test": str(tables / "test.csv")})
+    assert fact in str(refusal.value)
+    assert "'client'" not in str(refusal.value)
+
+
+def test_a_split_that_is_none_is_absent():
+    federation = federation_of({"train": [part(1), part(2)], "validation": None, "test": part(3)})
+    assert marks(federation.dataset.test_x) == [3]
+    assert any("'validation'" in note for note in notes(federation))
+
+
+def test_a_class_that_clients_spell_differently_gets_a_note(tmp_path):
+    for folder in (tmp_path / name for name in ("north/cat", "north/dog", "south/Cat", "south/dog")):
+        folder.mkdir(parents=True)
+        for number in range(5):
+            Image.fromarray(np.full((4, 4), number, np.uint8)).save(folder / f"{number}.png")
+    federation = federation_of(None, {"name": "images", "path": [str(tmp_path / "north"), str(tmp_path / "south")]})
+    assert any("'Cat' and 'cat'" in note for note in notes(federation))
+
+
 @pytest.mark.parametrize("splits", [[""], ["train", "test"]])
 def test_one_image_folder_for_each_client(splits, tmp_path):
     for mark, (client, labels) in enumerate({"north": ["cat", "dog"], "south": ["dog"]}.items()):
