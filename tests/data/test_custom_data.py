@@ -20,6 +20,7 @@ from PIL import Image
 from fedgen import Experiment
 from fedgen.contracts.targets import IGNORED
 from fedgen.errors import SettingError
+from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import resume, run
 
@@ -507,8 +508,8 @@ def test_hugging_faces_data_sets_give_their_names(tmp_path: Path, user_module: C
 def test_a_file_as_a_data_set_is_refused_with_what_reads_it() -> None:
     with pytest.raises(SettingError, match=r'write \{ name = "table", path = "own/visits\.csv" \}'):
         Experiment(data={"dataset": "own/visits.csv"})
-    with pytest.raises(SettingError, match=r"got array\(\[\[0.*\.\.\. \(of type ndarray\)") as refused:
-        Experiment(data={"dataset": np.zeros((100, 9))})
+    with pytest.raises(SettingError, match=r"gives ndarray; expected samples \(x, y\).*compute_loss") as refused:
+        Federation(Experiment(data={"dataset": np.zeros((100, 9))}))
     assert "\n" not in str(refused.value)
 
 
