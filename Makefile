@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run lint test extras extratest flowertest oldesttest newesttest reference docs clean
+.PHONY: help setup run lint test extras extratest flowertest oldesttest newesttest costs reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -12,8 +12,8 @@ STAMP := .venv/.fedgen-installed
 IS_PYTHON := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null
 PYTHON ?= $(shell for p in python3.11 python3 python3.14 python3.13 python3.12; do $$p $(IS_PYTHON) && echo $$p && break; done)
 
-# Compiles on all cores, where pip would use one, and skips the packages' own test suites.
-COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/.*/tests/'
+# Compiles on all cores, where pip would use one, and skips test suites and Ray's unused libraries.
+COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/(data|rllib|serve|train|tune))/'
 
 PIP_LOG := .venv/pip.log
 EVERY := 10
@@ -53,7 +53,8 @@ lint: setup ## check style, format and types
 
 FOLDERS = $(if $(DATA),FEDGEN_DATA_DIR="$$(cd '$(DATA)' && pwd)" && export FEDGEN_DATA_DIR &&) \
   $(if $(KUBERAY),FEDGEN_KUBERAY_DIR="$$(cd '$(KUBERAY)' && pwd)" && export FEDGEN_KUBERAY_DIR &&)
-PYTEST := -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 30
+COST_LOG := .venv/costs.jsonl
+PYTEST := -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 30 --cost-log=$(COST_LOG)
 
 test: lint ## lint, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 add more (CONTRIBUTING.md)
 	$(FOLDERS) $(BIN)/python $(PYTEST) $(if $(SLOW),-m '')
@@ -117,6 +118,9 @@ oldesttest: setup ## run the quick tests with Python 3.11 and the lowest version
 
 newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)
+
+costs: setup ## update tests/costs.json, which decides the cases that CI runs, from the last test runs
+	$(BIN)/python tests/helpers/costs.py $(COST_LOG)
 
 reference: setup ## regenerate the tables of docs/reference and the texts of `fedgen init` and `fedgen list`
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import json
 import os
 import resource
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, nullcontext
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import costs
 import networks
 import pretended
 import pytest
@@ -25,6 +29,7 @@ from fedgen import registry
 from fedgen.federation import Federation
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.process import prepare_process
+from fedgen.server.run import recorded
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
@@ -35,11 +40,14 @@ settings.register_profile("slow", settings.get_profile("fedgen"), derandomize=Fa
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
+    parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make costs`")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis tries a few fixed examples, and more and random ones when all slow tests run."""
     settings.load_profile("fedgen" if "not slow" in config.option.markexpr or config.option.short else "slow")
+    if config.option.cost_log:
+        config.pluginmanager.register(costs.CostLog(config.option.cost_log.resolve()))
 
 
 def is_in_short_form(item: pytest.Item) -> bool:
@@ -71,35 +79,28 @@ def check_short_markers(items: list[pytest.Item]) -> None:
         raise pytest.UsageError(f"the marker short names no case: {'; '.join(unknown)}")
 
 
-def mark_extra_cases(items: list[pytest.Item]) -> None:
-    """Mark all quick cases but the first as `extra`, in each test function with the marker `extra_cases`."""
-    seen = set()
-    for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "extra_cases" in markers and markers.isdisjoint(("extra", "slow", "cluster")):
-            if (function := item.nodeid.partition("[")[0]) in seen:
-                item.add_marker("extra")
-            seen.add(function)
-
-
 def group_of(item: pytest.Item) -> str:
     """Name the tests that run in one process with this one: all that share a Ray, or else those of its file."""
     return "ray" if item.get_closest_marker("ray") else item.nodeid.partition("::")[0]
 
 
-def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Start with the groups that run clusters and sites, so that none of them runs alone at the end."""
+def long_groups_first(items: list[pytest.Item], table: costs.Costs) -> list[pytest.Item]:
+    """Start with the groups that run clusters and sites, then the costliest, so that none runs alone at the end."""
     long = {group_of(item) for item in items if any(map(item.get_closest_marker, ("cluster", "participants", "ray")))}
-    return sorted(items, key=lambda item: group_of(item) not in long)
+    seconds: defaultdict[str, float] = defaultdict(float)
+    for item in items:
+        seconds[group_of(item)] += costs.recorded_cost(item, table)
+    return sorted(items, key=lambda item: (group_of(item) not in long, -seconds[group_of(item)]))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """Apply --short and `extra_cases`, and group the tests for --dist loadgroup."""
+    """Apply the recorded costs and --short, and group the tests for --dist loadgroup."""
+    table = json.loads(costs.TABLE.read_text())
+    costs.assign_cases(items, table)
     if config.option.short:
         check_short_markers(items)
         items[:] = filter(is_in_short_form, items)
-    mark_extra_cases(items)
     for item in items:
         if "cluster" in getattr(item, "fixturenames", ()):
             item.add_marker("ray")
@@ -107,7 +108,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group(group_of(item)))
     yield
     if getattr(config.option, "loadgroup", False):
-        items[:] = long_groups_first(items)
+        items[:] = long_groups_first(items, table)
         for item in items:  # xdist 3.8 appends the group to an attribute that pytest 9.2 no longer reads
             if item.nodeid != (grouped := getattr(item, "_nodeid", item.nodeid)):
                 item._id = item._id.parse(grouped)
@@ -166,6 +167,13 @@ def evaluation_in_process() -> Iterator[None]:
 def no_waiting_for_the_disk() -> Iterator[None]:
     """Replace fsync, whose effect only a power failure shows, by a check of the file descriptor."""
     with patch.object(os, "fsync", os.fstat):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def one_git_status() -> Iterator[None]:
+    """Ask git for the commit once, instead of for 30 ms in every run. test_environment.py covers the function."""
+    with patch.object(recorded, "checkout", cache(recorded.checkout)):
         yield
 
 

@@ -330,6 +330,7 @@ REASONS = {
 }
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", GARBAGE, ids=lambda attack: attack["kind"])
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
@@ -348,6 +349,7 @@ def test_every_kind_of_garbage_is_turned_away_with_its_reason(
         assert torch.equal(rows, honest[others]), "encoding and decoding change no bit of who is honest"
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", members("rule"))
 def test_no_rule_sees_any_garbage(

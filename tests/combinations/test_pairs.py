@@ -240,6 +240,7 @@ def sample() -> Iterator[Names]:
                 yield pair
 
 
+@pytest.mark.ci_budget(30)
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("names", [*sample()], ids="+".join)
 def test_a_sample_of_pairs(names: Names) -> None:

@@ -104,6 +104,7 @@ REFUSING = [name for name in registry.members("method") if not registry.declared
 METHODS = [name for name in (*registry.members("method"), *registry.members("wrapper")) if name not in REFUSING]
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("method", METHODS)
 def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):

@@ -243,6 +243,7 @@ def names(paths: list[Path]) -> list[str]:
 WITH_PYTHON = [path for path in DOCUMENTS if path != TUTORIAL and fences(path.read_text(), "python")]
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize(
     "name", [name if name in SHORT else pytest.param(name, marks=pytest.mark.extra) for name in names(WITH_PYTHON)]
@@ -252,6 +253,7 @@ def test_python_blocks_run(name: str, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.all_cases
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
 def test_document_is_true(document: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(MODULE_EXAMPLE.parent)  # as if the experiments were files there
@@ -303,6 +305,7 @@ def test_json_object_has_the_fields_of_a_result() -> None:
     assert set(json.loads(fence.text)) == {field.name for field in fields(Result)} - apart | {"run"}
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("example", EXAMPLES, ids=names(EXAMPLES))
 def test_example_experiment_is_valid(example: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -104,6 +104,7 @@ GAPS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(("reason", "tables"), GAPS)
 def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, tables: Any, private: Tiny) -> None:

@@ -50,6 +50,7 @@ def of(method: str) -> dict[str, Any]:
     return {"model": model, "training": training}
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("method", QUICK)
 def test_no_method_passes_the_noise_by(
@@ -64,6 +65,7 @@ def test_no_method_passes_the_noise_by(
     assert len(hashes) == 3, "without noise both are the same"
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("unit", ["participant", "sample"])
 @pytest.mark.parametrize("method", QUICK)

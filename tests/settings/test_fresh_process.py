@@ -32,6 +32,7 @@ def test_an_example_with_parts_within_parts_has_no_mistake_before_they_are_impor
     assert done.stdout == "no mistake\n", done.stderr
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("purpose", ["fedsyn", "spsa", "gossip", "robust"])
 def test_every_starter_passes_the_check(purpose: str, tmp_path: Path) -> None:

@@ -282,6 +282,7 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
     )
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", [name for name in registry.members("engine") if name != "reference"])
 @pytest.mark.parametrize("name", ZOO)

@@ -15,7 +15,7 @@ from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.store.checkpoint import load_newest
 
-QUICK = {("ditto", "serial"), ("gossip, corrected", "serial")}
+QUICK = {("ditto", "serial"), ("gossip, corrected", "serial"), ("mean under none", "ray")}
 """The cases that `make test` runs."""
 
 
@@ -51,6 +51,7 @@ def interrupt(folder, rounds):
     return run_state
 
 
+@pytest.mark.all_cases
 @pytest.mark.parametrize(("name", "backend"), list(parameters()))
 def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
     expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"

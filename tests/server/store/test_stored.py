@@ -37,6 +37,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stored_run_goes_on_as_it_would_have_done(name: str, tmp_path: Path) -> None:

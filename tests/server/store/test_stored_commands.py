@@ -70,6 +70,7 @@ def new_samples(name: str, folder: Path) -> Path:
     return data / "new.npy"
 
 
+@pytest.mark.ci_budget(50)
 @pytest.mark.extra
 @pytest.mark.parametrize("name", [*RUNS, *KINDS])
 def test_every_command_opens_a_stored_run(
@@ -98,6 +99,7 @@ def test_every_command_opens_a_stored_run(
     assert command("runs", tmp_path)[0] == 0
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "name", [name for name in KINDS if name.split("/")[-1] not in ("marginals", "question", "sites")]
@@ -121,6 +123,7 @@ def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_p
         assert command(word, Study.open(folder).runs[0].folder) == (0, ""), word
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("commit", WITH_SITES)
 def test_every_command_opens_the_stored_folder_of_a_site(commit: str, command: Command, tmp_path: Path) -> None:

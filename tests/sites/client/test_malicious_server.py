@@ -71,6 +71,7 @@ def refusal(answer: Answer) -> str:
 # Secure aggregation.
 
 
+@pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("count", [3, 6, 9])
 def test_two_lists_unmask_nobody(count: int, tmp_path: Path) -> None:
