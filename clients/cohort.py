@@ -18,6 +18,7 @@ from fedgen.basics.own_code import check_return_type, format_exception
 from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.clients.compressing import upload
 from fedgen.contracts import AttackContext, Block, Broadcast, Context, Rows, Update
+from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
@@ -119,6 +120,7 @@ class BlockReport:
         failed: Client -> the reason why it sent none.
         noisy_steps: The number of DP-SGD steps that each client took.
         sizes: Client -> the bytes of its message, admitted or not; empty without compression.
+        extras: Client -> its `Update.extras`, admitted or not.
     """
 
     clients: Tensor
@@ -129,6 +131,7 @@ class BlockReport:
     metrics: Tensors
     noisy_steps: int = 0
     sizes: dict[int, int] = field(default_factory=dict)
+    extras: dict[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -170,6 +173,7 @@ class SentUpdates:
     metrics: Tensors
     noisy_steps: int = 0
     sizes: dict[int, int] = field(default_factory=dict)
+    extras: dict[int, bytes] = field(default_factory=dict)
 
 
 def train_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock:
@@ -210,16 +214,17 @@ def compute_updates(federation: Federation, training: ExchangeInputs, members: B
     block = federation.block(members.clients, start, members.client_state, training.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
     sent, weights = sent_by(federation, training, reply_layout, block, update, broadcast.reference)
+    state, sizes = update.client_state, {}
     if channel := federation.channel(reply_layout, broadcast.local, broadcast.phase):
         weights = weights.clone()
         got = upload(federation, channel, block, sent, weights)
-        state = update.client_state | got.state
-        return SentUpdates(
-            block.clients, got.rows, weights, got.malformed, failed, state, update.metrics, noisy_steps, got.sizes
+        sent, malformed, state, sizes = got.rows, got.malformed, state | got.state, got.sizes
+    else:
+        sent, weights, malformed = decode_arrivals(
+            federation, reply_layout, training.round, block.clients, sent, weights
         )
-    sent, weights, malformed = decode_arrivals(federation, reply_layout, training.round, block.clients, sent, weights)
     return SentUpdates(
-        block.clients, sent, weights, malformed, failed, update.client_state, update.metrics, noisy_steps
+        block.clients, sent, weights, malformed, failed, state, update.metrics, noisy_steps, sizes, update.extras
     )
 
 
@@ -252,6 +257,7 @@ def admit_block(components: Components, training: ExchangeInputs, sent: SentUpda
         metrics={name: of_admitted(value) for name, value in sent.metrics.items()},
         noisy_steps=sent.noisy_steps,
         sizes=sent.sizes,
+        extras=sent.extras,
     )
     data = of_admitted(rows.data)
 
@@ -409,10 +415,19 @@ def _part(block: Block, positions: Tensor) -> Block:
 
 
 def _join_updates(updates: Sequence[Update]) -> Update:
-    metrics = [name for name in updates[0].metrics if all(name in update.metrics for update in updates)]
     return Update(
         torch.cat([update.rows for update in updates]),
         torch.cat([update.weights for update in updates]),
-        {name: torch.cat([update.client_state[name] for update in updates]) for name in updates[0].client_state},
-        {name: torch.cat([update.metrics[name] for update in updates]) for name in metrics},
+        _join_named([update.client_state for update in updates], 0),
+        _join_named([update.metrics for update in updates], NOT_REPORTED),
+        {client: data for update in updates for client, data in update.extras.items()},
     )
+
+
+def _join_named(parts: Sequence[Tensors], missing: float) -> Tensors:
+    """Concatenate the {name: [1, ...]} of single clients, which need not have the same names."""
+    examples = {name: value for part in parts for name, value in part.items()}
+    return {
+        name: torch.cat([part[name] if name in part else torch.full_like(like, missing) for part in parts])
+        for name, like in examples.items()
+    }

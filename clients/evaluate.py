@@ -22,6 +22,7 @@ from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
+from fedgen.training.personal_model import HAS_PERSONAL
 from fedgen.training.schedules import Constant
 
 DECODED_NUMBERS = 1 << 25
@@ -148,7 +149,7 @@ def measure_clients(federation: Federation, measuring: Measuring, members: Block
     x, y, counts = federation.held_out_by(members.clients)
     if members.state is not None:
         measuring = replace(measuring, state=measuring.state | members.state)
-    if has_own_models(federation):
+    if has_own_models(federation) or HAS_PERSONAL in members.client_state:
         per_sample = _one_by_one(federation, measuring, members, x.split(counts), y.split(counts))
     else:
         per_sample = _of_consecutive_clients(federation, measuring.state, x, y, counts)

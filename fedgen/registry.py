@@ -357,7 +357,7 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
         for_targets = getattr(member, "for_targets", None) if "targets" in injected else None
         return for_targets(injected["targets"]) if for_targets else of_function(kind, member)
     if ":" in name:
-        params = {key: _argument(value) for key, value in params.items()}
+        params = {key: argument_of(value) for key, value in params.items()}
     if missing := sorted(getattr(member, "__abstractmethods__", ())):
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)
@@ -376,7 +376,7 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
     return conformity.conforming(kind, name, part)
 
 
-def _argument(value: Any) -> object:
+def argument_of(value: Any) -> object:
     """Replace a reference by its object, and a module by a copy of its own."""
     value = objects.get(value) if objects.is_reference(value) else value
     return plugin("module_snapshot")(value) if objects.is_module(value) else value

@@ -1,18 +1,21 @@
-"""Stores the nested dictionaries that custom code keeps between rounds as named tensors, with a row per client."""
+"""Stores the nested dictionaries of custom code without pickle: as tensors with a row per client, or as bytes."""
 
 from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
 import numpy as np
 import torch
+from safetensors.torch import load, save
 from torch import Tensor
 
 from fedgen.errors import FedgenError
+from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
 
 PREFIX = "custom."
@@ -26,24 +29,8 @@ def read_tree(client_state: Tensors, row: int) -> dict[Any, Any]:
     """Return a copy of the state of one client of a block; it is empty before the client's first round."""
     if STRUCTURE not in client_state or not (stored := client_state[STRUCTURE][row].cpu()).any():
         return {}
-
-    def rebuild(node: Any) -> Any:
-        match node:
-            case {"tensor": name}:
-                return client_state[name][row].clone()
-            case {"array": tensor}:
-                return rebuild(tensor).cpu().numpy()
-            case {"dict": items}:
-                return {key: rebuild(value) for key, value in items}
-            case {"list": values}:
-                return [*map(rebuild, values)]
-            case {"tuple": values}:
-                return tuple(map(rebuild, values))
-            case {"bytes": text}:
-                return bytes.fromhex(text)
-        return node
-
-    tree: dict[Any, Any] = rebuild(json.loads(zlib.decompressobj().decompress(stored.numpy().tobytes())))
+    structure = json.loads(zlib.decompressobj().decompress(stored.numpy().tobytes()))
+    tree: dict[Any, Any] = _rebuild(structure, lambda name: client_state[name][row].clone())
     return tree
 
 
@@ -54,40 +41,108 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
     state = {name: torch.zeros_like(value) for name, value in before.items() if name.startswith(PREFIX)}
     state[STRUCTURE] = torch.zeros(len(trees), STRUCTURE_BYTES, dtype=torch.uint8, device=device)
 
-    def describe(node: Any, path: tuple[str, ...], row: int) -> Any:
-        where = "state" + "".join(f"[{key}]" for key in path)
-        match node:
-            case Tensor():
-                name = PREFIX + sha256(where.encode()).hexdigest()[:16]  # keys may be long, and hold any character
-                rows = state.setdefault(name, node.new_zeros(len(trees), *node.shape, device=device))
-                if (rows.shape[1:], rows.dtype) != (node.shape, node.dtype):
-                    raise FedgenError(
-                        f"{where} is {node.dtype}{[*node.shape]}, and was {rows.dtype}{[*rows.shape[1:]]}; a stored "
-                        "tensor must have one shape and dtype for all clients and rounds"
-                    )
-                rows[row] = node.detach()
-                return {"tensor": name}
-            case np.ndarray() if node.dtype.kind in "biuf":
-                return {"array": describe(torch.from_numpy(node.copy()), path, row)}
-            case np.number() | np.bool_():
-                return describe(node.item(), path, row)
-            case Mapping() if all(isinstance(key, str | int) for key in node):
-                return {"dict": [(key, describe(value, (*path, repr(key)), row)) for key, value in node.items()]}
-            case list() | tuple():
-                values = [describe(value, (*path, str(index)), row) for index, value in enumerate(node)]
-                return {"list" if isinstance(node, list) else "tuple": values}
-            case bytes():
-                return {"bytes": node.hex()}
-            case str() | int() | float() | None:
-                return node
-        raise FedgenError(
-            f"{where} is a {type(node).__name__}, which cannot be stored; keep tensors, numbers and strings in "
-            "dictionaries and lists, such as a module's state_dict()"
-        )
+    def keep(row: int, tensor: Tensor, where: str) -> str:
+        name = PREFIX + sha256(where.encode()).hexdigest()[:16]  # keys may be long, and hold any character
+        rows = state.setdefault(name, tensor.new_zeros(len(trees), *tensor.shape, device=device))
+        if (rows.shape[1:], rows.dtype) != (tensor.shape, tensor.dtype):
+            raise FedgenError(
+                f"{where} is {tensor.dtype}{[*tensor.shape]}, and was {rows.dtype}{[*rows.shape[1:]]}; a stored "
+                "tensor must have one shape and dtype for all clients and rounds"
+            )
+        rows[row] = tensor.detach()
+        return name
 
     for row, tree in enumerate(trees):
-        packed = zlib.compress(json.dumps(describe(tree, (), row)).encode())
+        packed = zlib.compress(json.dumps(_describe(tree, "state", partial(keep, row))).encode())
         if len(packed) > STRUCTURE_BYTES:
             raise FedgenError(f"the state has over {STRUCTURE_BYTES:,} bytes beside its tensors; keep data in tensors")
-        state[STRUCTURE][row, : len(packed)] = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
+        state[STRUCTURE][row, : len(packed)] = as_tensor(packed)
     return state
+
+
+def encode_tree(tree: object, where: str) -> bytes:
+    """Encode a dictionary in the safetensors format, or an empty one as b"". `where` names it in errors.
+
+    >>> decode_tree(encode_tree({"sums": {3: torch.ones(2)}, "count": 2}, "context.send"))
+    {'sums': {3: tensor([1., 1.])}, 'count': 2}
+    """
+    if not isinstance(tree, Mapping):
+        raise FedgenError(f"{where} must be a dictionary, and is a {type(tree).__name__}")
+    if not tree:
+        return b""
+    tensors: Tensors = {}
+
+    def keep(tensor: Tensor, where: str) -> str:
+        name = str(len(tensors))
+        tensors[name] = tensor.detach().to(HOST, copy=True, memory_format=torch.contiguous_format)
+        return name
+
+    structure = json.dumps(_describe(tree, where, keep), separators=(",", ":"))
+    return save({**tensors, STRUCTURE: as_tensor(structure.encode())})
+
+
+def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
+    """Return a new copy of what `encode_tree` was given, with its tensors on the device."""
+    if not data:
+        return {}
+    tensors = load(data)
+    tree: dict[Any, Any] = _rebuild(json.loads(as_bytes(tensors[STRUCTURE])), lambda name: tensors[name].to(device))
+    return tree
+
+
+def as_tensor(data: bytes) -> Tensor:
+    return torch.from_numpy(np.frombuffer(data, np.uint8).copy())
+
+
+def as_bytes(tensor: Tensor) -> bytes:
+    return tensor.cpu().numpy().tobytes()
+
+
+def _describe(node: Any, where: str, keep: Callable[[Tensor, str], str]) -> Any:
+    """Return the JSON of a tree, in which each tensor is replaced by the name that keep(tensor, its place) gives it."""
+    match node:
+        case Tensor() if node.layout == torch.strided:
+            return {"tensor": keep(node, where)}
+        case Tensor():
+            raise FedgenError(f"{where} is a sparse tensor; store its indices and values, or call to_dense()")
+        case np.ndarray() if node.dtype.kind in "biuf":
+            return {"array": _describe(torch.from_numpy(node.copy()), where, keep)}
+        case np.number() | np.bool_():
+            return _describe(node.item(), where, keep)
+        case Mapping():
+            items = ((_key(key, where), value) for key, value in node.items())
+            return {"dict": [(key, _describe(value, f"{where}[{key!r}]", keep)) for key, value in items]}
+        case list() | tuple():
+            values = [_describe(value, f"{where}[{index}]", keep) for index, value in enumerate(node)]
+            return {"list" if isinstance(node, list) else "tuple": values}
+        case bytes():
+            return {"bytes": node.hex()}
+        case str() | int() | float() | None:
+            return node
+    raise FedgenError(
+        f"{where} is a {type(node).__name__}, which cannot be stored; keep tensors, numbers and strings in "
+        "dictionaries and lists, such as a module's state_dict()"
+    )
+
+
+def _key(key: object, where: str) -> str | int:
+    if not isinstance(key, str | int | np.integer):
+        raise FedgenError(f"{where} has a {type(key).__name__} as a key; use strings or integers, such as int(label)")
+    return int(key) if isinstance(key, np.integer) else key
+
+
+def _rebuild(node: Any, tensor_of: Callable[[str], Tensor]) -> Any:
+    match node:
+        case {"tensor": name}:
+            return tensor_of(name)
+        case {"array": tensor}:
+            return _rebuild(tensor, tensor_of).cpu().numpy()
+        case {"dict": items}:
+            return {key: _rebuild(value, tensor_of) for key, value in items}
+        case {"list": values}:
+            return [_rebuild(value, tensor_of) for value in values]
+        case {"tuple": values}:
+            return tuple(_rebuild(value, tensor_of) for value in values)
+        case {"bytes": text}:
+            return bytes.fromhex(text)
+    return node

@@ -17,6 +17,9 @@ from fedgen.streams import Streams
 
 Reduce = Literal["aggregate", "derive", "sum", "gather"]
 
+NOT_REPORTED = torch.finfo(torch.float32).min
+"""The value in `Update.metrics` of a client that did not report a metric. NaN would mean that training has diverged."""
+
 
 @with_old_members
 @dataclass(frozen=True)
@@ -40,6 +43,7 @@ class Broadcast:
             rule, such an exchange is refused otherwise.
         local: The names in `reply_layout` that stay with each client. They are neither compressed nor counted as
             traffic.
+        keeps_rows: Whether the server reads `Inbox.updates` besides the aggregate, so that workers must not add them.
     """
 
     start: Tensor
@@ -54,6 +58,7 @@ class Broadcast:
     shared: int | None = None
     screened: bool = False
     local: frozenset[str] = frozenset()
+    keeps_rows: bool = False
 
     @property
     def changes(self) -> bool:
@@ -92,6 +97,7 @@ class Block:
         round: The round number.
         streams: The random streams of the experiment.
         server_state: The server's whole state, when `Method.personalised_models` is asked for evaluation or prediction.
+            In training, the part of it that `training.fit` receives.
     """
 
     clients: Tensor
@@ -173,13 +179,16 @@ class Update:
         rows: [n, reply_layout.size], on the block's device.
         weights: float64[n], the aggregation weights.
         client_state: {name: [n, ...]}. It is committed with the round, and only for admitted clients.
-        metrics: {name: [n]}, such as the training loss.
+        metrics: {name: [n]}, such as the training loss. `NOT_REPORTED` marks a client without a value.
+        extras: Client -> the bytes that it sends to a server besides its row, for all clients or none. They count as
+            traffic, and bypass attacks, compression, rules and privacy mechanisms.
     """
 
     rows: Tensor
     weights: Tensor
     client_state: Tensors = field(default_factory=dict)
     metrics: Tensors = field(default_factory=dict)
+    extras: dict[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

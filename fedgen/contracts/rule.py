@@ -406,6 +406,8 @@ class Inbox:
         on_gpu: on_gpu(function, tensors) runs function(learner, tensors) on a worker's GPU and returns the result on
             the host. It is given if the server has no GPU but its clients do. The function is pickled, so it must not
             be a closure.
+        extras: Client -> its `Update.extras`, for the admitted clients.
+        metrics: Training metrics of the round, to which `Method.server_update` may add.
     """
 
     clients: Tensor
@@ -417,6 +419,8 @@ class Inbox:
     root: Tensor | None = None
     expected: float | None = None
     on_gpu: Callable[[Callable[..., Tensor], Tensors], Tensor] | None = None
+    extras: Mapping[int, bytes] = field(default_factory=dict)
+    metrics: dict[str, float] = field(default_factory=dict)
 
     def share(self, weights: Tensor) -> float:
         """Compute the fraction of the total weight that the aggregated clients have.

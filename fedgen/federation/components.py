@@ -17,7 +17,7 @@ from fedgen.aggregation.delta_sum import with_delta
 from fedgen.basics.lazy import lazy_property
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
-from fedgen.contracts import Attack, Context, Method, Rule, RunInfo
+from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import with_learner
 from fedgen.contracts.table import TableSchema
@@ -28,6 +28,7 @@ from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.blocks import ClientCost
+from fedgen.federation.custom_training import with_functions
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
@@ -98,7 +99,7 @@ class Components:
     ) -> None:
         self.streams = Streams(experiment.experiment.seed)
         # 1. The model, and how it is trained.
-        self.declared = registry.declared_class("method", experiment.training.method.name)
+        self.declared = registry.declared_class("method", experiment.training.effective_method.name)
         model = build_model(experiment, example_data, self.streams, probe)
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
             model = model.but(metrics={})
@@ -153,12 +154,13 @@ class Components:
         supplied = {"facts": self.facts}
         aggregation = experiment.aggregation
         attack = experiment.byzantine.attack
-        self.method = _method_of(experiment, self.facts, self.learner)
-        self.rule: Rule = _build_wrapped("rule", "rule_wrapper", aggregation.rule, aggregation.wrappers, supplied)
+        self.method = _method_of(experiment, self.facts, self.learner, counts)
+        rule = registry.build("rule", aggregation.rule.name, aggregation.rule.params, **supplied)
+        self.rule: Rule = _wrapped(rule, "rule_wrapper", aggregation.wrappers, supplied)
         self.privacy_mechanism = release_of(experiment, self.facts, self.method, self.learner, self.participants)
         if isinstance(self.privacy_mechanism, PerSample):  # the method has declared how many steps share the noise
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
-            self.method = _method_of(experiment, with_learner(self.facts, self.learner), self.learner)
+            self.method = _method_of(experiment, with_learner(self.facts, self.learner), self.learner, counts)
         attackers_facts = with_learner(replace(facts, byzantine=self.byzantine), self.learner)
         self.attack: Attack = registry.build("attack", attack.name, attack.params, facts=attackers_facts)
         compression = experiment.training.compression
@@ -172,6 +174,11 @@ class Components:
             return None
         feedback = self.experiment.federation.mode == "gossip" or self.compressor.error_feedback
         return Channel(self.compressor, sent, self.method.layout, self.streams, feedback, local)
+
+    def sums_rows(self, broadcast: Broadcast) -> bool:
+        """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
+        linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and self.rule.linear)
+        return linear and not (broadcast.keeps_rows or self.attack.omniscient)
 
     def context(
         self,
@@ -309,10 +316,11 @@ def _token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], Toke
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
 
 
-def _method_of(experiment: Experiment, facts: RunInfo, learner: Learner) -> Method:
-    training = experiment.training
-    supplied = {"facts": facts, "learner": learner}
-    method: Method = _build_wrapped("method", "wrapper", training.method, training.wrappers, supplied)
+def _method_of(experiment: Experiment, facts: RunInfo, learner: Learner, counts: Tensor) -> Method:
+    chosen, supplied = experiment.training.effective_method, {"facts": facts, "learner": learner}
+    inner = registry.build("method", chosen.name, chosen.params, **supplied)
+    inner = with_functions(experiment, inner, facts, learner, counts)
+    method: Method = _wrapped(inner, "wrapper", experiment.training.wrappers, supplied)
     return method
 
 
@@ -333,11 +341,8 @@ def _is_robust(experiment: Experiment) -> bool:
     return aggregation.scope == "all" and not (registry.declared_class("rule", aggregation.rule.name).linear and merges)
 
 
-def _build_wrapped(
-    kind: str, wrapper_kind: str, choice: Choice, wrappers: tuple[Choice, ...], supplied: Mapping[str, object]
-) -> Any:
-    """Build the chosen component inside its wrappers, the first wrapper innermost."""
-    part = registry.build(kind, choice.name, choice.params, **supplied)
+def _wrapped(part: Any, kind: str, wrappers: tuple[Choice, ...], supplied: Mapping[str, object]) -> Any:
+    """Build the wrappers around a component, the first one innermost."""
     for wrapper in wrappers:
-        part = registry.build(wrapper_kind, wrapper.name, wrapper.params, **supplied, inner=part)
+        part = registry.build(kind, wrapper.name, wrapper.params, **supplied, inner=part)
     return part

@@ -2,30 +2,99 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from inspect import signature
+from collections.abc import Callable, Mapping
+from functools import partial
+from inspect import Signature, signature
 from typing import Any
 
+from torch import Tensor
+
 from fedgen import registry
-from fedgen.errors import SettingError
+from fedgen.contracts import Method, RunInfo
+from fedgen.errors import SettingError, suggest
+from fedgen.methods.algorithm import WithPersonalModels, WithServerFunction
+from fedgen.settings.choice import Choice, format_value
 from fedgen.settings.experiment import Experiment
 from fedgen.training.fit import Fit
+from fedgen.training.learner import Learner
+
+CHECKED_TYPES = {"float": (int, float), "int": (int,), "bool": (bool,), "str": (str,)}
+"""Annotation of a parameter -> the types of the settings that it accepts. Other annotations accept any."""
+
+SECURE = "secure aggregation reveals only the sum of the updates; leave privacy.sums out"
 
 
-def function_of(key: str, path: str | None, *arguments: str) -> Callable[..., Any] | None:
-    """Import the function that a setting names, if any. Raises SettingError unless it takes these arguments."""
-    if path is None:
+def function_of(key: str, setting: str | Choice | None, *arguments: str) -> Callable[..., Any] | None:
+    """Import the function that a setting names, if any, and bind its parameters.
+
+    Raises SettingError unless it takes these positional arguments and those parameters.
+    """
+    if setting is None:
         return None
-    function: Callable[..., Any] = registry.import_object(key, path)
+    chosen = Choice.model_validate(setting)
+    function: Callable[..., Any] = registry.import_object(key, chosen.name)
     try:
-        with suppress(ValueError):  # built-in functions may lack a signature
-            signature(function).bind(*arguments)
+        accepted = signature(function)
+        _check_parameters(key, accepted, len(arguments), chosen.params)
+        accepted.bind(*arguments, **chosen.params)
     except TypeError as error:
-        raise SettingError(f"{key} {path!r} must be a function of ({', '.join(arguments)}): {error}") from None
-    return function
+        raise SettingError(f"{key} {chosen.name!r} must be a function of ({', '.join(arguments)}): {error}") from None
+    except SettingError:
+        raise
+    except ValueError:  # built-in functions may lack a signature
+        pass
+    return partial(function, **{name: registry.argument_of(value) for name, value in chosen.params.items()})
+
+
+def _check_parameters(key: str, accepted: Signature, positional: int, given: Mapping[str, object]) -> None:
+    known = dict([*accepted.parameters.items()][positional:])
+    takes_any = any(each.kind == each.VAR_KEYWORD for each in accepted.parameters.values())
+    for name, value in given.items():
+        if name not in known and not takes_any:
+            advice = suggest(name, known) if known else "add it as a keyword parameter"
+            raise SettingError(f"{key}.{name}: the function has no such parameter; {advice}")
+        annotation = known[name].annotation if name in known else None
+        expected = str(getattr(annotation, "__name__", annotation))
+        if value is not None and expected in CHECKED_TYPES and type(value) not in CHECKED_TYPES[expected]:
+            raise SettingError(f"{key}.{name} = {format_value(value)}: the function declares it as {expected}")
 
 
 def fit_of(experiment: Experiment) -> Fit | None:
     function = function_of("training.fit", experiment.training.fit, "model", "loader", "context")
-    return None if function is None else Fit(function, experiment.data.augment_dataset)
+    if function is None:
+        return None
+    unread = "" if experiment.training.server else "nothing reads it; name a function as training.server"
+    return Fit(function, experiment.data.augment_dataset, _guarantee_against_extras(experiment) or unread)
+
+
+def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learner: Learner, counts: Tensor) -> Method:
+    """Wrap a method for `training.fit` and `training.server`, if they are set. counts[N] are the clients' samples."""
+    training = experiment.training
+    function = function_of("training.server", training.server, "model", "replies", "context")
+    if function is None:
+        return WithPersonalModels(inner=inner, facts=facts, learner=learner) if training.fit else inner
+    return WithServerFunction(
+        inner=inner,
+        facts=facts,
+        learner=learner,
+        function=function,
+        counts=counts,
+        sends_weights=training.send_weights,
+        hidden=_guarantee_against_replies(experiment),
+    )
+
+
+def _guarantee_against_extras(experiment: Experiment) -> str:
+    """Return why clients may send nothing besides their updates, or ""."""
+    privacy = experiment.privacy
+    if privacy.epsilon is not None or privacy.release.name != "none":
+        return "the noise of differential privacy covers only the weights; send nothing else, or remove [privacy]"
+    return SECURE if privacy.sums == "secure" else ""
+
+
+def _guarantee_against_replies(experiment: Experiment) -> str:
+    """Return why the server may see only the aggregate, or ""."""
+    privacy = experiment.privacy
+    if privacy.epsilon is not None or registry.declared_class("release", privacy.release.name).linear:
+        return "differential privacy does not cover them; use only `model`, or remove [privacy]"
+    return SECURE if privacy.sums == "secure" else ""

@@ -90,7 +90,7 @@ def _with_metrics(
             outputs = of_training  # whose autograd graph tells a sigmoid from small logits
         traits = [declared_traits(registry.find("metric", name)) for name in names]
         kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
-        scale = None if section.output_kind in ("auto", "legacy") else section.output_kind
+        scale = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
         interprets = any(each.target_types != KINDS for each in traits)
         form = find_outputs(outputs, targets, kinds, scale) if interprets else None
         for name in names:

@@ -21,7 +21,8 @@ from fedgen.contracts.method import Traits
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.methods.sgd import LocalSgd
 from fedgen.registry import register
-from fedgen.training.fit import module_at, tensors_of
+from fedgen.training.fit import module_at
+from fedgen.training.personal_model import tensors_of
 
 
 def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -42,8 +42,8 @@ class Local(LocalSgd):
 
     def notes(self) -> Sequence[str]:
         return [
-            "training.method 'local' has no global model: test and validation metrics are means over the models of all "
-            "clients, including any that federation.cohort has not sampled yet"
+            "no weights are sent, so there is no global model: test and validation metrics are means over the "
+            "models of all clients, including any that federation.cohort has not sampled yet"
         ]
 
     def personalised_models(self, block: Block) -> Tensor:
@@ -57,7 +57,7 @@ class Local(LocalSgd):
         state = {**trained.client_state, **OWN.keeping(trained.rows)}
         # 0, or NaN for a model that has diverged, which admission then rejects like any such update.
         done = 0 * trained.rows.sum(1, keepdim=True)
-        return Update(done, block.counts.double(), state, trained.metrics)
+        return Update(done, block.counts.double(), state, trained.metrics, trained.extras)
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         return state

@@ -43,7 +43,8 @@ class LocalSgd(Method):
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         trained = self.learner.trainer.train(block)
-        return Update(trained.rows.sub_(block.start), block.counts.double(), trained.client_state, trained.metrics)
+        rows = trained.rows.sub_(block.start)
+        return Update(rows, block.counts.double(), trained.client_state, trained.metrics, trained.extras)
 
     def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
         if type(self) is not LocalSgd:  # others send other rows

@@ -17,6 +17,7 @@ from pydantic import (
     ValidationError,
     ValidationInfo,
     ValidatorFunctionWrapHandler,
+    WrapValidator,
     model_serializer,
     model_validator,
 )
@@ -63,6 +64,17 @@ class Choice(Section):
         own = {key: getattr(self, key) for key in type(self).model_fields if key != "params"}
         return {"name": own.pop("name"), **self.params, **own}
 
+
+def _function_form(value: object, handler: ValidatorFunctionWrapHandler) -> object:
+    """Validate a custom function. One without parameters is its name, however it was written."""
+    if value is None:
+        return None
+    choice = Choice.model_validate(value)
+    return handler(choice if choice.params else choice.name)
+
+
+CustomFunction = Annotated[str | Choice | None, WrapValidator(_function_form)]
+"""A user's function: `"mine:fit"`, or with keyword arguments `{ name = "mine:fit", weight = 0.5 }`."""
 
 PARTS = "parts"
 """The key in a validation context of a function (kind, name) -> parameter model, which replaces the import."""

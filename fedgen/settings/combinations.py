@@ -161,6 +161,9 @@ TABLE: tuple[Combination, ...] = (
         (f.EPSILON, f.RELEASE, "epsilon chooses the noise, and the release has its own", "leave one of them out"),
         (any_set("byzantine.per_cohort"), any_set("byzantine.clients"), f.CLIENT_LEVEL,
          "it fixes the composition of the cohort, and the guarantee needs Poisson sampling", "leave one of them out"),
+        (f.SERVER_FUNCTION | f.NO_WEIGHTS, f.GOSSIP, "it needs a server", f"{_STAR}, or leave {{them}} out"),
+        (f.SERVER_FUNCTION | f.NO_WEIGHTS, f.NOT_SGD, "the method decides what is sent, and what the server does",
+         'set training.method = "sgd"'),
         # Tasks that fedgen does not interpret.
         (_keys("data", "standardise augment feature_skew") | _SYNTHETIC, f.CUSTOM_SAMPLES,
          "it works on input tensors, and fedgen does not look into these samples",
@@ -227,7 +230,7 @@ TABLE: tuple[Combination, ...] = (
         (any_set(*IN_SECONDS, "federation.selection", "federation.over_selection", "federation.buffer",
                "byzantine.per_cohort"), f.FLOWER_APP, "the ServerApp chooses its clients and waits for them"),
         (_RULES | _LIMITS | _NOISE | _keys("byzantine", "attack per_cohort redraw")
-         | any_set("federation.server_optimizer"), f.LOCAL, "its clients send nothing"),
+         | any_set("federation.server_optimizer"), f.LOCAL, "clients send no weights"),
         (any_set("training.checkpoint_activations"), f.NO_GRADIENTS, "it computes no gradients"),
         (any_set("training.micro_batch_size"), f.NO_BATCHES, "it computes no gradients"),
         (any_set("data.client_test"), f.GIVEN_LOCAL_TESTS, "these are the local test sets"),
@@ -272,7 +275,7 @@ TABLE: tuple[Combination, ...] = (
         (feature("`model.label_smoothing` or `model.class_weights`",
                  lambda s: s["model.label_smoothing"] or s["model.class_weights"] is not None), f.OTHER_LOSS,
          "they apply only to the loss cross_entropy", "leave them out"),
-        (any_set("training.wrappers") | f.SECURE, f.LOCAL, "its clients send nothing", _OTHER),
+        (any_set("training.wrappers") | f.SECURE, f.LOCAL, "clients send no weights", _OTHER),
         # SPSA.
         (_spsa("`audit_every`", lambda params: params["audit_every"]),
          feature("fewer than 3 clients", lambda s: s["data.clients"] < 3, "data.clients"),
@@ -460,6 +463,9 @@ TABLE: tuple[Combination, ...] = (
     ),
     *_rows(
         "note", Stage.NEW_RUN,
+        (f.SERVER_FUNCTION, f.NONLINEAR | f.ROBUST,
+         "the rule protects only the aggregate, and the function gets `sent` and `model` of every admitted reply",
+         "check them there, as Byzantine clients are among them"),
         (_SPARSE, part_is("aggregation.rule", "median", "bulyan", "fldetector", "robust_lr",
                          holds=lambda params: params.get("base") != "mean"), f.STAR, *_STALLS),
         (_SPARSE, part_is("aggregation.rule", "trimmed_mean", "meamed", "phocas"), any_set("aggregation.f"), f.STAR,

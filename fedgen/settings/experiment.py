@@ -88,6 +88,8 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "federation.server_optimizer.nesterov": (False,),
     "model.save_trained_only": (True, False),
     **dict.fromkeys(("training.fit", "training.compute_loss", "data.collate", "data.label"), (None,)),
+    "training.server": (None,),
+    "training.send_weights": (True,),
     "training.compression": ({"name": "none"},),
     "gossip.consensus_step": (0.2,),
     "training.micro_batch_size": (None,),

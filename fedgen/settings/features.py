@@ -252,7 +252,12 @@ NO_BATCHES = feature(
 )
 REPLICATED = _trait("a method that sends all messages to all clients (`spsa`)", "replicated")
 MERGES_MODELS = _trait("a method that merges models", "replicated", False)
-LOCAL = _trait("a method whose clients train alone (`local`)", "local")
+ALONE = _trait("a method whose clients train alone (`local`)", "local")
+NO_WEIGHTS = feature(
+    "`training.send_weights = false`", lambda s: not s["training.send_weights"], "training.send_weights"
+)
+LOCAL = ALONE | NO_WEIGHTS
+SERVER_FUNCTION = any_set("training.server")
 ONCE = _trait("a method that ends in the setup phase", "one_shot")
 LACKS_MODE = _of_wrapped_method("a method whose `modes` lack the mode", _lacks_mode)
 SETUP = _of_wrapped_method("a setup exchange", lambda s: s.built("method").setup_rounds)

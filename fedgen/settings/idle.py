@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.old_names import declared_member, warn
-from fedgen.settings.choice import Choice, PartKind, format_value
+from fedgen.settings.choice import Choice, PartKind, format_value, name_of
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class SettingValues:
         value = self[name]
         if value is None:
             return f"{name} is not given"
-        if isinstance(value, Choice) and not (value.params and value.name == self.default(name).name):
+        if isinstance(value, Choice) and not (value.params and value.name == name_of(self.default(name))):
             value = value.name
         if isinstance(value, tuple):
             value = [each.name if isinstance(each, Choice) else each for each in value]

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
 from fedgen.basics.idle import NoEffect
-from fedgen.settings.choice import Choice, Count, Named, PartKind, Section, Share, conflict
+from fedgen.settings.choice import Choice, Count, CustomFunction, Named, PartKind, Section, Share, conflict
 from fedgen.settings.idle import SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
 
@@ -221,8 +221,18 @@ class TrainingSection(Section):
     wrappers: Annotated[tuple[Annotated[Choice, PartKind("wrapper")], ...], Field(strict=False)] = Field(
         (), description="method wrappers, innermost first"
     )
-    fit: str | None = Field(
-        None, description="custom training loop as 'module:function', called with (model, loader, context)"
+    fit: CustomFunction = Field(
+        None,
+        description="custom training loop as 'module:function', called with (model, loader, context) and the other "
+        "keys of its table",
+    )
+    server: CustomFunction = Field(
+        None,
+        description="custom step after aggregation, called with (model, replies, context) and the other keys of its "
+        "table",
+    )
+    send_weights: bool = Field(
+        True, description="false: each client keeps its own model, and only `context.send` is exchanged"
     )
     compute_loss: str | None = Field(
         None,
@@ -279,6 +289,11 @@ class TrainingSection(Section):
         if self.epochs and self.steps:
             raise PydanticCustomError("length", "epochs and steps are both given; keep one of them")
         return self
+
+    @property
+    def effective_method(self) -> Choice:
+        """The method that is built: without `send_weights`, that of clients which train alone."""
+        return self.method if self.send_weights else Choice(name="local")
 
 
 class StopSection(Section):

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import starmap
-from typing import Any
+from itertools import chain, starmap
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import is_random, read_ahead
-from fedgen.basics.state_tree import read_tree, write_trees
+from fedgen.basics.state_tree import as_bytes, decode_tree, encode_tree, read_tree, write_trees
 from fedgen.contracts import Block
+from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.errors import FedgenError
 from fedgen.machine.device import computing_in, gpu_errors
 from fedgen.machine.generator import own_global_generators, seed_global_generators
@@ -24,11 +25,27 @@ from fedgen.training.augment import Augmenter
 from fedgen.training.batches import batches_per_epoch
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import client_batches
+from fedgen.training.personal_model import PersonalModels, read_personal, tensors_of
 from fedgen.training.trainer import Trained, Trainer
 
+RECEIVED = "server_sent"
+"""The name in the server's state and in `Block.server_state` of the encoded `context.send` of `training.server`."""
 
-@dataclass(frozen=True)
-class FitContext:
+
+class FunctionContext:
+    """The base class of a custom function's context. It refuses assignments that would be lost."""
+
+    assignable: ClassVar[tuple[str, ...]] = ("state", "send")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        is_initialised = name in vars(self) or name not in type(self).__annotations__
+        if is_initialised and name not in self.assignable:
+            raise AttributeError(f"context.{name} cannot be assigned; only {', '.join(self.assignable)} can")
+        vars(self)[name] = value
+
+
+@dataclass
+class FitContext(FunctionContext):
     """The third argument of a `training.fit` function.
 
     Attributes:
@@ -39,7 +56,10 @@ class FitContext:
         device: The device of the model and the batches.
         state: A dictionary that the client keeps between rounds, and that checkpoints include. It may hold tensors,
             arrays, numbers and strings in nested dictionaries and lists. A tensor must keep its shape, for all clients.
+        send: A dictionary of such values, of any shapes, that `training.server` gets as `reply.sent`.
     """
+
+    assignable: ClassVar[tuple[str, ...]] = ("state", "send", "personal_model")
 
     round: int
     client: int
@@ -47,13 +67,27 @@ class FitContext:
     lr: float
     device: torch.device
     state: dict[str, Any]
+    send: dict[str, Any]
     _trainer: Trainer = field(repr=False)
-    _start: Tensor = field(repr=False)
+    _block: Block = field(repr=False)
+    _row: int = field(repr=False)
+
+    @lazy_property
+    def received(self) -> dict[str, Any]:
+        """The client's copy of what `training.server` sent after the last round; empty in the first one."""
+        sent = self._block.server_state.get(RECEIVED)
+        return {} if sent is None else decode_tree(as_bytes(sent), self.device)
 
     @lazy_property
     def global_model(self) -> nn.Module:
         """A frozen copy of the model that the round began with, in evaluation mode. In gossip it is the peer's own."""
-        return module_at(self._trainer.model, self._start).eval().requires_grad_(False)
+        return frozen_module_at(self._trainer.model, self._block.start[self._row])
+
+    @lazy_property
+    def personal_model(self) -> nn.Module | None:
+        """The module that the client assigned here in an earlier round, or None. It is evaluated and exported."""
+        stored = read_personal(self._block.client_state, self._row)
+        return None if stored is None else module_at(self._trainer.model, *stored)
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Create the optimiser that `training.optimizer` and `training.schedule` specify.
@@ -111,36 +145,49 @@ class ClientDataset(torch.utils.data.Dataset[Any]):
 
 @dataclass(frozen=True)
 class Fit:
-    """Trains the clients of a block one after another with function(model, loader, context)."""
+    """Trains the clients of a block one after another with function(model, loader, context).
+
+    `cannot_send` is the reason why `context.send` must stay empty, if there is one.
+    """
 
     function: Callable[[nn.Module, ClientLoader, FitContext], object]
     augments_dataset: bool = True
+    cannot_send: str = ""
 
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
         buffers = {name: value.clone() for name, value in trainer.buffers_of(block).items()}
-        rows, states, losses = [], [], []
+        personal = PersonalModels(model.layout, buffers, block)
+        epochs, lr = trainer.epochs or 1, trainer.optimizer_of(block.round).lr
+        rows, states, scalars, extras = [], [], [], {}
         for row, client in enumerate(block.clients.tolist()):
             module = module_at(model, block.start[row], {name: value[row] for name, value in buffers.items()})
             loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset)
-            lr = trainer.optimizer_of(block.round).lr
             state = read_tree(block.client_state, row)
-            epochs = trainer.epochs or 1
-            context = FitContext(block.round, client, epochs, lr, model.device, state, trainer, block.start[row])
+            context = FitContext(block.round, client, epochs, lr, model.device, state, {}, trainer, block, row)
             guard = model.guard_frozen("training.fit", module)
             with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(block.streams.seed_for("fit", client, block.round))
-                losses.append(self.function(module, loader, context))
+                scalars.append(scalars_of(self.function(module, loader, context), "training.fit"))
             tensors = tensors_of(module)
             rows.append(model.layout.flatten(tensors))
             for name, value in buffers.items():
                 value[row] = tensors[name]
-            states.append(state)
-        metrics = loss_metric(losses, model.device)
-        client_state = as_client_state(buffers) | write_trees(states, block.client_state, model.device)
-        steps = steps_of(trainer, block)
+            states.append(context.state)
+            if "personal_model" in vars(context):  # it was read or assigned
+                personal.keep(row, context.personal_model, like=module)
+            if not self.cannot_send:
+                extras[client] = encode_tree(context.send, "context.send")
+            elif context.send:
+                raise FedgenError(f"training.fit fills context.send, but {self.cannot_send}")
+        client_state = as_client_state(buffers) | write_trees(states, block.client_state, model.device) | personal.state
+        metrics = {
+            name: torch.tensor([each.get(name, NOT_REPORTED) for each in scalars], device=model.device)
+            for name in dict.fromkeys(chain.from_iterable(scalars))
+        }
+        no_losses = block.start.new_zeros(len(rows), 0)
         return Trained(
-            torch.stack(rows), block.start.new_zeros(len(rows), 0), {}, steps, buffers, client_state, metrics
+            torch.stack(rows), no_losses, {}, steps_of(trainer, block), buffers, client_state, metrics, extras
         )
 
 
@@ -159,10 +206,6 @@ def one_client(block: Block, row: int) -> Block:
     return Block(block.clients[here], block.start[here], samples, block.counts[here], {}, block.round, block.streams)
 
 
-def tensors_of(module: nn.Module) -> Tensors:
-    return {name: tensor.detach() for name, tensor in (*module.named_parameters(), *module.named_buffers())}
-
-
 def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.Module:
     """Return a new module in training mode with the weights row[d], and optionally a client's own buffers."""
     module = model.fresh()
@@ -172,14 +215,22 @@ def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.M
     return module
 
 
-def loss_metric(losses: Sequence[Any], device: torch.device) -> Tensors:
-    """Return the metric `train_loss` from one number per client, or no metric if a client reported None."""
-    if any(loss is None for loss in losses):
-        return {}
-    try:
-        values = [float(loss.detach() if isinstance(loss, Tensor) else loss) for loss in losses]
-    except (TypeError, ValueError, RuntimeError):
-        raise FedgenError(
-            f"training.fit returned a {type(losses[0]).__name__}; train the model in place, and return None or the loss"
-        ) from None
-    return {"train_loss": torch.tensor(values, device=device)}
+def frozen_module_at(model: Model, row: Tensor) -> nn.Module:
+    return module_at(model, row).eval().requires_grad_(False)
+
+
+def scalars_of(returned: object, key: str, prefix: str = "train_") -> dict[str, float]:
+    """Return {metric: value} for what the function under `key` returned: None, the loss, or named numbers."""
+    scalars = {}
+    for name, value in returned.items() if isinstance(returned, Mapping) else [("loss", returned)]:
+        try:
+            if value is not None:
+                metric = prefix + str(name).removeprefix(prefix)
+                scalars[metric] = float(value.detach() if isinstance(value, Tensor) else value)
+        except (TypeError, ValueError, RuntimeError):
+            what = f"a {type(value).__name__}" + (f" as {name!r}" if isinstance(returned, Mapping) else "")
+            raise FedgenError(
+                f"{key} returned {what}; train the model in place, and return None, the loss, or a dictionary of "
+                "single numbers"
+            ) from None
+    return scalars

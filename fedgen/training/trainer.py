@@ -144,6 +144,7 @@ class Trained:
         buffers: {name: [n, ...]}, the buffers that training has changed.
         client_state: What clients keep until they train again. The trainer sets it, not the engine.
         metrics: {name: [n]}, such as the training loss. The trainer sets them.
+        extras: As in `Update`.
     """
 
     rows: Tensor
@@ -153,6 +154,7 @@ class Trained:
     buffers: Tensors = field(default_factory=dict)
     client_state: Tensors = field(default_factory=dict)
     metrics: Tensors = field(default_factory=dict)
+    extras: dict[int, bytes] = field(default_factory=dict)
 
 
 def join_results(parts: Sequence[Trained]) -> Trained:

@@ -267,7 +267,9 @@ def _metrics_of(run: Path, client: str, result: Result) -> tuple[dict[str, Json]
             "data. On the common test set, or on other clients' data, the model may be much worse."
         )
         return {name: float(cell) for name, cell in line.items() if name not in NO_METRICS and cell}, where
-    may_be_personal = registry.declared_class("method", experiment.training.method.name).personal is not Method.personal
+    may_be_personal = experiment.federation.mode == "star" or (
+        registry.declared_class("method", experiment.training.method.name).personal is not Method.personal
+    )
     if may_be_personal or not result.records:
         return {}, ""
     names = StoredRun(run).contents(PARTITION).get("owners", [])

@@ -22,6 +22,7 @@ from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.measures import Metrics, honest
 from fedgen.server.store.file_names import CLIENTS
 from fedgen.server.words import members_of, metric_label, upper_first
+from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
 
 MOST_POINTS = 200
 """The maximum number of clients on a curve, evenly spaced."""
@@ -32,7 +33,8 @@ def evaluate_clients(
 ) -> Metrics:
     """Evaluate the uncommitted state on each local test set, log the values, and summarise the honest clients."""
     federation, round = session.federation, session.run_state.round
-    blocks = _blocks(federation, session.held_out)
+    assigned = HAS_PERSONAL in session.run_state.clients.names or any(HAS_PERSONAL in each.state for each in kept)
+    blocks = _blocks(federation, session.held_out, assigned or has_own_models(federation))
     if not blocks:
         return {}
     values = evaluate_blocks(session, state, kept, blocks)
@@ -49,7 +51,7 @@ def evaluate_clients(
 def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingState], blocks: list[Tensor]) -> Tensors:
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
-    names = None if needs_state(federation) else ()
+    names = None if needs_state(federation) else (PERSONAL, HAS_PERSONAL)
 
     def members(clients: Tensor) -> BlockClients:
         return BlockClients(clients, state_after(session, clients, kept, names), session.own_state(state, clients))
@@ -65,9 +67,9 @@ def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingStat
     return values
 
 
-def _blocks(federation: Federation, counts: Tensor) -> list[Tensor]:
+def _blocks(federation: Federation, counts: Tensor, differ: bool) -> list[Tensor]:
     """Group the clients with a local test set: as in training if their models differ, else by counts[N]."""
-    if has_own_models(federation):
+    if differ:
         blocks = [clients[counts[clients] > 0] for clients in federation.cohort(0, everyone=True)]
         return [clients for clients in blocks if len(clients)]
     measured = counts.nonzero().flatten()

@@ -23,7 +23,7 @@ from fedgen.settings.conflicts import why_no_losses
 from fedgen.tracking.record import RoundRecord
 
 NOW, UPLOAD, MEMORY = "now", "upload_bytes", "selection."
-"""Names in the run's schedule: the clock, the mean size of the last compressed messages, and the selection's memory."""
+"""Names in the run's schedule: the clock, the mean size of the last variable messages, and the selection's memory."""
 
 ARRIVES, LOST, LATE = range(3)
 """The outcomes of a client's work: its update arrives, it drops out, or it misses the deadline."""
@@ -39,6 +39,12 @@ def row_bytes(broadcast: Broadcast, model: Layout) -> int:
     withheld = 0 if broadcast.shared is None else max(0, of_model - broadcast.shared)
     bits = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
     return -(-(sum(sizes.values()) - withheld) * bits // 8)
+
+
+def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
+    """Return client -> the bytes that it sent, or {} if each sent `row_bytes`."""
+    sizes, row = outcome.sizes, row_bytes(broadcast, model)
+    return sizes | {client: sizes.get(client, row) + len(data) for client, data in outcome.extras.items()}
 
 
 def static_bytes(broadcast: Broadcast, round: int) -> int:
@@ -129,7 +135,7 @@ class ScheduledRound(Round):
         self.blocks = self._setup() if broadcast.everyone else self.gather()
 
     def _upload_bytes(self) -> float:
-        """Return the expected size of an update. It is exact unless a custom compressor varies the length."""
+        """Return the expected size of an update. It is exact unless custom code varies the length."""
         if UPLOAD in self.session.run_state.schedule:
             return float(self.session.run_state.schedule[UPLOAD])
         channel = self.federation.channel(self.broadcast.reply_layout, self.broadcast.local, self.broadcast.phase)
@@ -262,7 +268,7 @@ class ScheduledRound(Round):
     def schedule(self, outcome: Outcome) -> Tensors:
         arrived, schedule = self._arrived, {}
         ends = arrived.ends
-        if sizes := outcome.sizes:
+        if sizes := message_sizes(outcome, self.broadcast, self.federation.method.layout):
             real = np.array([sizes.get(client, self.up) for client in arrived.clients.tolist()])
             ends = np.minimum(ends + (real - self.up) * self.devices.up_s[arrived.clients], self.now + self.deadline_s)
             schedule[UPLOAD] = scalar(sum(sizes.values()) / len(sizes))

@@ -71,6 +71,11 @@ class Outcome:
         return {client: size for report in self.reports for client, size in report.sizes.items()} | self.crafted
 
     @property
+    def extras(self) -> dict[int, bytes]:
+        """Client -> what it sent besides its row, admitted or not."""
+        return {client: data for report in self.reports for client, data in report.extras.items()}
+
+    @property
     def counts(self) -> dict[str, int]:
         return {
             "admitted": len(self.inbox.clients),
@@ -132,8 +137,7 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
             'which bypasses aggregation.rule; use reduce = "aggregate", declare screened = True if the method bounds '
             'each row itself, or accept the risk with aggregation.scope = "update"'
         )
-    averaged = broadcast.reduce == "aggregate" and federation.rule.linear
-    summed = not federation.attack.omniscient and (averaged or broadcast.reduce == "sum")
+    summed = federation.sums_rows(broadcast)
     training = ExchangeInputs(session.run_state.round, broadcast, summed)
     answers = collect_results(session, training, blocks)
     if federation.privacy_mechanism.fixed_divisor is not None and not len(answers.clients):
@@ -141,7 +145,11 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
         nobody = Quorum(0, 0, 0, len(answers.rejected), 0)
         memory = session.run_state.attack_memory
         return Outcome(inbox, answers.reports, answers.rejected, answers.failed, memory, None, 0, 0, nobody)
-    return _summed_outcome(session, training, answers) if summed else _rows_outcome(session, training, answers)
+    outcome = _summed_outcome(session, training, answers) if summed else _rows_outcome(session, training, answers)
+    if not (extras := outcome.extras):
+        return outcome
+    admitted = {client: extras[client] for client in outcome.inbox.clients.tolist()}
+    return replace(outcome, inbox=replace(outcome.inbox, extras=admitted))
 
 
 def _summed_outcome(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> Outcome:

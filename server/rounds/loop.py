@@ -33,6 +33,7 @@ from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.model_file import write_model
 from fedgen.server.words import members_of, round_name
+from fedgen.settings.choice import name_of
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.tracking.record import RoundRecord
@@ -113,6 +114,7 @@ class Session:
         """A suffix for error messages that names the custom components; empty if there are none."""
         model, training = self.federation.experiment.model, self.federation.experiment.training
         named = (
+            ("training.fit", str(name_of(training.fit))),
             ("model.name", model.name),
             ("model.loss", model.loss),
             ("training.compute_loss", training.compute_loss or ""),

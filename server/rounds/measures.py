@@ -24,6 +24,7 @@ from fedgen.clients.evaluate import (
 from fedgen.clients.merging import trust_in
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Aggregation, Columns, Diagnostics
+from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.contracts.method import CLIENT
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
@@ -80,9 +81,10 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
         clients = torch.cat([report.clients for report in measured])
         values = torch.cat([report.metrics[name] for report in measured]).double()
         weights = torch.cat([report.weights for report in measured])
+        counted = values != NOT_REPORTED
         if experiment.byzantine.clients:
-            are_honest = honest(session.federation, clients, session.run_state.round)
-            clients, values, weights = clients[are_honest], values[are_honest], weights[are_honest]
+            counted &= honest(session.federation, clients, session.run_state.round)
+        clients, values, weights = clients[counted], values[counted], weights[counted]
         if len(values) == 0:
             means[name] = None
             continue

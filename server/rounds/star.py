@@ -18,7 +18,7 @@ from fedgen.parameters import Tensors, canonical
 from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.derived import TooFewRows
-from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, row_bytes, static_bytes
+from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, message_sizes, row_bytes, static_bytes
 from fedgen.server.rounds.exchange import NOBODY, Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
@@ -73,7 +73,7 @@ class StarLoop(Loop):
         state = self.after_update(session, state)
         clock.lap("aggregate")
         # 5. The new state is evaluated and committed.
-        client_metrics = self.training_metrics(session, outcome.reports)
+        client_metrics = self.training_metrics(session, outcome.reports) | outcome.inbox.metrics
 
         def measure() -> tuple[Metrics, Tensors]:
             return self.evaluate_state(session, state, [] if skipped else outcome.kept, client_metrics), {}
@@ -192,6 +192,7 @@ def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Ou
     """Count a row up per client, the broadcast (for replicas, the `logged` bytes) down, and static tensors once."""
     federation, clients = session.federation, session.federation.facts.clients
     senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
-    up = sum(outcome.sizes.values()) if outcome.sizes else row_bytes(broadcast, federation.method.layout) * senders
+    sizes = message_sizes(outcome, broadcast, federation.method.layout)
+    up = sum(sizes.values()) if sizes else row_bytes(broadcast, federation.method.layout) * senders
     down = logged * clients if federation.declared.traits.replicated else broadcast_bytes(broadcast) * receivers
     return Traffic(up, down + static_bytes(broadcast, session.run_state.round) * clients)

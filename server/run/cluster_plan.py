@@ -158,9 +158,8 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
     waiting = experiment.concurrency * (row + client_state) if versions else 0
     stored = data + (1 + versions) * down
     arriving = down + bool(versions) * away * share * cohort * row
-    linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and federation.rule.linear)
     # Without a server optimiser the nodes make the next model from the aggregate, and the coordinator sends less.
-    if linear and not federation.attack.omniscient:
+    if federation.sums_rows(broadcast):
         dtype = sum_dtype(federation, broadcast, torch.float64)
         total = broadcast.reply_layout.size * dtype.itemsize * (2 if experiment.byzantine.clients else 1)
         groups = min(ceil(cohort / block), GROUPS_PER_WORKER * sum(node.workers for node in nodes))

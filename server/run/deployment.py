@@ -43,7 +43,7 @@ class Deployment:
     """A simulation, whose coordinator holds all samples. Cross-silo runs override what differs for real sites."""
 
     def loop(self, experiment: Experiment) -> Loop:
-        mode, traits = experiment.federation.mode, traits_of(experiment.training.method)
+        mode, traits = experiment.federation.mode, traits_of(experiment.training.effective_method)
         if traits is not None and (own := registry.loop_for(traits, mode)):
             loop: Loop = own()
             return loop

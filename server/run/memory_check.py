@@ -46,10 +46,10 @@ def _model_memory(federation: Federation) -> ModelMemory | None:
         if "model" in federation.common_state:
             return None
         return ModelMemory("data.clients", experiment.data.clients, model_bytes, copies=2, usual=7)
-    if federation.rule.linear and not federation.attack.omniscient:
+    if federation.rule.linear and not (federation.attack.omniscient or experiment.training.server):
         return None
     broadcast = method.broadcast(method.initial_state(0), 0)
     row_bytes = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
-    if broadcast.reduce != "aggregate" or experiment.federation.rounds == 0:
+    if broadcast.reduce != "aggregate" or federation.sums_rows(broadcast) or experiment.federation.rounds == 0:
         return None
     return ModelMemory("federation.cohort", experiment.cohort_size, row_bytes, copies=1, usual=3)

@@ -45,6 +45,7 @@ from fedgen.server.store.run_folder import read_object
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.predictions import BETWEEN, Predictions
+from fedgen.training.personal_model import HAS_PERSONAL
 
 WITH_THEM = "the models of participants stay with them; each writes its own: `fedgen site model FILE --out FOLDER`"
 ONE_BEST = "only the global model of the best round is kept; leave the client or the best round out"
@@ -100,7 +101,7 @@ class StoredModels:
     def _own_row(self, client: str | int) -> Tensor:
         components, run_state = self.components, self.run_state
         gossip = components.experiment.federation.mode == "gossip"
-        if not (gossip or components.method.personal):
+        if not (gossip or components.method.personal or HAS_PERSONAL in run_state.clients.names):
             raise SettingError(
                 f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
                 "one model; leave the client out"
@@ -271,10 +272,10 @@ def trained_model(
     preparation = preparation_of(recorded, experiment)
     if client is not None and best:
         raise SettingError(ONE_BEST)
-    if client is None and registry.declared_class("method", experiment.training.method.name).traits.local:
+    if client is None and registry.declared_class("method", experiment.training.effective_method.name).traits.local:
         raise SettingError(
-            f"{folder}: training.method = {experiment.training.method.name!r} trains no global model; choose a "
-            "client's own one, such as --client 0"
+            f"{folder} has no global model, as its clients send no weights; choose a client's own one, such as "
+            "--client 0"
         )
     if best and experiment.aggregation.unlearning_samples:
         raise SettingError(

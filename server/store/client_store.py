@@ -253,6 +253,10 @@ class ClientStore:
         return [node for held in self._held.values() for node in held.table(clients.tolist()).nodes if node]
 
     @property
+    def names(self) -> Collection[str]:
+        return self._empty.keys()
+
+    @property
     def row_bytes(self) -> int:
         return sum(map(_size, self._empty.values()))
 

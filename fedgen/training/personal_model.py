@@ -1,0 +1,71 @@
+"""Stores `context.personal_model` of `training.fit` as client state."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.contracts import Block
+from fedgen.errors import FedgenError
+from fedgen.parameters import Layout, Tensors
+
+PERSONAL, HAS_PERSONAL = "personal_model", "has_personal_model"
+"""The names of the models' rows [n, d], and of bool[n], which marks the clients that have one."""
+
+BUFFER = "personal_buffer."
+"""The prefix of buffers that training changes and that are no part of a row, such as BatchNorm's counters."""
+
+
+def read_personal(client_state: Tensors, row: int) -> tuple[Tensor, Tensors] | None:
+    """Return the weights [d] and the buffers of one client's personal model, if it has one."""
+    if HAS_PERSONAL not in client_state or not client_state[HAS_PERSONAL][row]:
+        return None
+    buffers = {name.removeprefix(BUFFER): value[row] for name, value in client_state.items() if name.startswith(BUFFER)}
+    return client_state[PERSONAL][row], buffers
+
+
+class PersonalModels:
+    """The personal models of a block. Their client `state` is empty until a client uses one."""
+
+    def __init__(self, layout: Layout, buffers: Tensors, block: Block) -> None:
+        self._layout, self._buffers, self._block = layout, buffers, block
+        self.state: Tensors = {}
+
+    def keep(self, row: int, personal: object, like: nn.Module) -> None:
+        """Store a client's module, or None. Raises FedgenError unless it is of the same kind as `like`."""
+        if personal is None and read_personal(self._block.client_state, row) is None:
+            return
+        if not self.state:
+            start = self._block.start
+            examples = {PERSONAL: start, HAS_PERSONAL: start.new_zeros(len(start), dtype=torch.bool)}
+            examples |= {BUFFER + name: value for name, value in self._buffers.items()}
+            self.state = {name: self._block.stored(name, value).clone() for name, value in examples.items()}
+        self.state[HAS_PERSONAL][row] = personal is not None
+        if personal is not None:
+            tensors = self._checked_tensors(personal, like)
+            self.state[PERSONAL][row] = self._layout.flatten(tensors)
+            for name in self._buffers:
+                self.state[BUFFER + name][row] = tensors[name]
+
+    def _checked_tensors(self, personal: object, like: nn.Module) -> Tensors:
+        expected = tensors_of(like)
+        tensors = tensors_of(personal) if isinstance(personal, nn.Module) else {}
+        same_shapes = {name: each.shape for name, each in tensors.items()} == {
+            name: each.shape for name, each in expected.items()
+        }
+        if type(personal).__name__ != type(like).__name__ or not same_shapes:
+            raise FedgenError(
+                f"context.personal_model must be a {type(like).__name__} with the same layers as `model`, such as "
+                "copy.deepcopy(model); keep the state_dict() of any other module in context.state"
+            )
+        for name, _ in like.named_parameters():
+            if name not in self._layout.shapes and not torch.equal(tensors[name].to(expected[name]), expected[name]):
+                raise FedgenError(
+                    f"context.personal_model differs from `model` in the frozen parameter {name!r}, which is not "
+                    "stored; start from copy.deepcopy(model), and train only what model.trained names"
+                )
+        return tensors
+
+
+def tensors_of(module: nn.Module) -> Tensors:
+    return {name: tensor.detach() for name, tensor in (*module.named_parameters(), *module.named_buffers())}
