@@ -69,6 +69,8 @@ def _function_form(value: object, handler: ValidatorFunctionWrapHandler) -> obje
     """Validate a custom function. One without parameters is its name, however it was written."""
     if value is None:
         return None
+    if not isinstance(name_of(value), str):
+        raise conflict('expected "module:function", or { name = "module:function" } with its parameters')
     choice = Choice.model_validate(value)
     return handler(choice if choice.params else choice.name)
 

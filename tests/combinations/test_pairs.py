@@ -79,7 +79,7 @@ def run(names: Names, rounds: int = ROUNDS, resume: bool = False) -> Outcome:
 
 def check_saved_model(experiment: Experiment, result: Result) -> None:
     """The run, its export and the card agree on the accuracy, and the run says so if its headline is another."""
-    if "accuracy" not in result.metrics or experiment.training.method.name == "local":  # which saves no model
+    if "accuracy" not in result.metrics or experiment.training.effective_method.name == "local":  # which saves no model
         return
 
     def program_if_needed(module: Any, x: Any) -> Any:
@@ -141,7 +141,16 @@ def check_resume(names: Names, outcome: Outcome) -> None:
 
 
 CHANGE_THE_MODEL = ("method.", "compression.", "release.", "augmentation.", "server_optimizer.", "wrapper.ggeur")
-CHANGE_THE_MODEL += ("optimizer.", "subset.", "fit", "bf16", "label_smoothing", "client_level", "unlearning")
+CHANGE_THE_MODEL += (
+    "optimizer.",
+    "subset.",
+    "fit",
+    "server_function",
+    "bf16",
+    "label_smoothing",
+    "client_level",
+    "unlearning",
+)
 
 
 def check_effect(names: Names, outcome: Outcome) -> None:
@@ -161,7 +170,7 @@ def check_bytes(names: Names, outcome: Outcome) -> None:
 
     experiment = outcome.plan.experiment
     if experiment.federation.mode == "star":
-        assert all(per_sender(outcome.result)) != (experiment.training.method.name == "local")
+        assert all(per_sender(outcome.result)) != (experiment.training.effective_method.name == "local")
         if experiment.compresses:
             (other,) = (name for name in names if not name.startswith("compression."))
             assert max(per_sender(outcome.result), default=0) < min(per_sender(run_alone(other)), default=1)

@@ -301,6 +301,8 @@ SHARED_DIRECTIONS = {
 }
 
 FIT = {"training": {"fit": "random_user_code:noisy_fit"}}
+SERVER = {"name": "random_user_code:noisy_server"}
+ALGORITHM = {"training": {"fit": "random_user_code:sending_fit", "server": SERVER}, "data": {"client_test": 0.2}}
 FLOWER = {"name": "flower", "app": "random_user_code:noisy_app"}
 APP = {"training": {"method": FLOWER, "steps": DEFAULT, "batch_size": DEFAULT}}
 TASK = {
@@ -311,6 +313,12 @@ TASK = {
 USER_CODE = {
     "own fit": case(FIT, in_ci="processes"),
     "own fit in gossip": case(FIT, federation={"mode": "gossip"}),
+    "own algorithm": case(ALGORITHM, in_ci="processes ray collective"),
+    "own algorithm under attack": case(ALGORITHM, rule("median"), attacked("alie"), in_ci=""),
+    "own algorithm with a buffer": timed(ALGORITHM, federation={"buffer": 3, "concurrency": 6}, in_ci=""),
+    "own algorithm without weights": case(
+        ALGORITHM, training={"server": {**SERVER, "moves": False}, "send_weights": False}, in_ci="collective"
+    ),
     "own transform": case(
         data={"augment": [{"name": "crop", "padding": 1}, "flip", "random_user_code:noisy_image"]}, in_ci="processes"
     ),

@@ -28,6 +28,12 @@ def fit(model: Any, loader: Any, context: Any) -> Any:
     return loss
 
 
+def server(model: Any, replies: Any, context: Any) -> None:
+    """A custom server step that decays the aggregate."""
+    for parameter in model.parameters():
+        parameter.detach().mul_(0.99)
+
+
 def compute_loss(model: Any, batch: Any) -> Any:
     """A custom task whose loss differs from the built-in one."""
     outputs = model(batch[0])
@@ -168,6 +174,8 @@ SETTINGS: dict[str, Feature] = {
     "finetune": Feature({"data.client_test": 0.2, "federation.finetune_steps": 1}),
     "compute_loss": Feature({"training.compute_loss": f"{__name__}:compute_loss"}),
     "fit": Feature({"training.fit": f"{__name__}:fit"}),
+    "server_function": Feature({"training.server": f"{__name__}:server"}),
+    "no_weights": Feature({"training.send_weights": False}, learns=False),
     "proximal": Feature({"training.proximal": 0.1}),
     "clip_norm": Feature({"training.clip_norm": 0.5}),
     "keep_optimizer": Feature({"training.keep_optimizer": True}),

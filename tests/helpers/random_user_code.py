@@ -52,3 +52,23 @@ def train(message, context):
     arrays = {name: value + step for name, value in message.content["arrays"].to_torch_state_dict().items()}
     reply = {"arrays": ArrayRecord(arrays), "metrics": MetricRecord({"num-examples": 1})}
     return Message(RecordDict(reply), reply_to=message)
+
+
+def sending_fit(model, loader, context):
+    """Trains on what it received, sends values of varying shapes, and keeps a personal model from its second round."""
+    noisy_fit(model, [(x + context.received.get("shift", 0), y) for x, y in loader], context)
+    context.send["values"] = torch.rand(1 + context.client + context.round).to(context.device)
+    if context.state["rounds"] > 1:
+        context.personal_model = context.personal_model or model
+    return {"rounds": context.state["rounds"]}
+
+
+def noisy_server(model, replies, context, moves: bool = True):
+    """Draws from three generators, has a growing state, and moves the model towards that of a client."""
+    shift = sum(reply.sent["values"].mean() * place for place, reply in enumerate(replies)) * random.random() / 100
+    context.state.setdefault("shifts", []).append(shift * np.random.rand())
+    context.send["shift"] = sum(context.state["shifts"])
+    with torch.no_grad():
+        if moves:
+            next(model.parameters()).lerp_(next(replies[0].model.parameters()), float(torch.rand(())))
+    return shift
