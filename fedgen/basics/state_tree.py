@@ -7,11 +7,11 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
+from math import prod
 from typing import Any
 
 import numpy as np
 import torch
-from safetensors.torch import load, save
 from torch import Tensor
 
 from fedgen.errors import FedgenError
@@ -61,7 +61,9 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
 
 
 def encode_tree(tree: object, where: str) -> bytes:
-    """Encode a dictionary in the safetensors format, or an empty one as b"". `where` names it in errors.
+    """Encode a dictionary as a line of JSON and the bytes of its tensors, or as b"" if it is empty.
+
+    `where` names it in errors.
 
     >>> decode_tree(encode_tree({"sums": {3: torch.ones(2)}, "count": 2}, "context.send"))
     {'sums': {3: tensor([1., 1.])}, 'count': 2}
@@ -70,23 +72,32 @@ def encode_tree(tree: object, where: str) -> bytes:
         raise FedgenError(f"{where} must be a dictionary, and is a {type(tree).__name__}")
     if not tree:
         return b""
-    tensors: Tensors = {}
+    payload = bytearray()
 
-    def keep(tensor: Tensor, where: str) -> str:
-        name = str(len(tensors))
-        tensors[name] = tensor.detach().to(HOST, copy=True, memory_format=torch.contiguous_format)
-        return name
+    def keep(tensor: Tensor, where: str) -> list[object]:
+        first = len(payload)
+        payload.extend(
+            as_bytes(tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8))
+        )
+        return [str(tensor.dtype).removeprefix("torch."), first, *tensor.shape]
 
-    structure = json.dumps(_describe(tree, where, keep), separators=(",", ":"))
-    return save({**tensors, STRUCTURE: as_tensor(structure.encode())})
+    return json.dumps(_describe(tree, where, keep), separators=(",", ":")).encode() + b"\n" + payload
 
 
 def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
     """Return a new copy of what `encode_tree` was given, with its tensors on the device."""
     if not data:
         return {}
-    tensors = load(data)
-    tree: dict[Any, Any] = _rebuild(json.loads(as_bytes(tensors[STRUCTURE])), lambda name: tensors[name].to(device))
+    structure, _, payload = data.partition(b"\n")
+
+    def tensor_of(place: list[Any]) -> Tensor:
+        name, first, *shape = place
+        dtype = getattr(torch, name)
+        if not (size := prod(shape) * dtype.itemsize):
+            return torch.empty(shape, dtype=dtype, device=device)
+        return as_tensor(payload[first : first + size]).view(dtype).view(shape).to(device)
+
+    tree: dict[Any, Any] = _rebuild(json.loads(structure), tensor_of)
     return tree
 
 
@@ -98,8 +109,8 @@ def as_bytes(tensor: Tensor) -> bytes:
     return tensor.cpu().numpy().tobytes()
 
 
-def _describe(node: Any, where: str, keep: Callable[[Tensor, str], str]) -> Any:
-    """Return the JSON of a tree, in which each tensor is replaced by the name that keep(tensor, its place) gives it."""
+def _describe(node: Any, where: str, keep: Callable[[Tensor, str], object]) -> Any:
+    """Return the JSON of a tree, in which each tensor is replaced by what keep(tensor, its path) returns."""
     match node:
         case Tensor() if node.layout == torch.strided:
             return {"tensor": keep(node, where)}
@@ -131,7 +142,7 @@ def _key(key: object, where: str) -> str | int:
     return int(key) if isinstance(key, np.integer) else key
 
 
-def _rebuild(node: Any, tensor_of: Callable[[str], Tensor]) -> Any:
+def _rebuild(node: Any, tensor_of: Callable[[Any], Tensor]) -> Any:
     match node:
         case {"tensor": name}:
             return tensor_of(name)

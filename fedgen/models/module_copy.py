@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from operator import is_
@@ -23,6 +24,8 @@ def deep_copy(module: nn.Module, given: Mapping[int, Tensor] | None = None) -> n
     attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(False))]
     computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
     copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
+    # Each layer has a dozen empty tables of hooks, on which `deepcopy` would spend most of its time.
+    copies |= {id(value): type(value)() for value in attributes if type(value) in (OrderedDict, set) and not value}
     copies.update(given or {})
     copy = deepcopy(module, copies)
     for original in module.parameters():

@@ -162,7 +162,9 @@ def _trait(title: str, name: str, value: bool = True) -> Feature:
 
 def _of_wrapped_method(title: str, holds: Callable[[ExperimentSetup], object]) -> Feature:
     def find(s: ExperimentSetup) -> Match | None:
-        return Match(f"training.method {within(s['training.method'], s['training.wrappers'])}") if holds(s) else None
+        if not holds(s):
+            return None
+        return NO_WEIGHTS.find(s) or Match(f"training.method {within(s['training.method'], s['training.wrappers'])}")
 
     return Feature(title, find)
 

@@ -79,7 +79,8 @@ def run(names: Names, rounds: int = ROUNDS, resume: bool = False) -> Outcome:
 
 def check_saved_model(experiment: Experiment, result: Result) -> None:
     """The run, its export and the card agree on the accuracy, and the run says so if its headline is another."""
-    if "accuracy" not in result.metrics or experiment.training.effective_method.name == "local":  # which saves no model
+    has_no_export = experiment.training.effective_method.name == "local" or experiment.training.compute_loss
+    if "accuracy" not in result.metrics or has_no_export:
         return
 
     def program_if_needed(module: Any, x: Any) -> Any:
