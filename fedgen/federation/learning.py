@@ -98,10 +98,20 @@ def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
     model = as_task_model(experiment, dataset, _without_measures(experiment.model, dataset, streams, probe))
     if probe is None:
         _check_module(experiment, model)
+        _check_float32(experiment.model, model.skeleton)
         model = probe_task(model, experiment.model, dataset)
     else:
         model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
+
+
+def _check_float32(section: ModelSection, module: nn.Module) -> None:
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad and parameter.dtype != torch.float32:
+            raise SettingError(
+                f"model.name {section.name!r} trains {name!r} in {parameter.dtype}, and trained weights are always "
+                'float32; call .float() on the model and its inputs, or set training.precision = "bf16"'
+            )
 
 
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:

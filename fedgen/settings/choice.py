@@ -70,7 +70,7 @@ def _function_form(value: object, handler: ValidatorFunctionWrapHandler) -> obje
     if value is None:
         return None
     if not isinstance(name_of(value), str):
-        raise conflict('expected "module:function", or { name = "module:function" } with its parameters')
+        raise PydanticCustomError("function", 'expected "module:function", or a table with that as its name')
     choice = Choice.model_validate(value)
     return handler(choice if choice.params else choice.name)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import chain, starmap
+from itertools import chain, count, starmap
 from typing import Any, ClassVar
 
 import torch
@@ -22,14 +22,17 @@ from fedgen.models.model import Model
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
 from fedgen.training.augment import Augmenter
-from fedgen.training.batches import batches_per_epoch
+from fedgen.training.batches import Batches, batches_per_epoch
 from fedgen.training.kept_buffers import as_client_state
-from fedgen.training.loader import client_batches
+from fedgen.training.loader import Batch, client_batches
 from fedgen.training.personal_model import PersonalModels, read_personal, tensors_of
 from fedgen.training.trainer import Trained, Trainer
 
 RECEIVED = "server_sent"
 """The name in the server's state and in `Block.server_state` of the encoded `context.send` of `training.server`."""
+
+SHARED_PASSES = 16
+"""The number of passes whose batches are kept for all clients of a block."""
 
 
 class FunctionContext:
@@ -102,25 +105,41 @@ class FitContext(FunctionContext):
         return self._trainer.optimizer_of(self.round).reference(trained)
 
 
+class Passes:
+    """Draws the batches of the clients of a block, pass by pass."""
+
+    def __init__(self, trainer: Trainer, block: Block) -> None:
+        self.trainer, self.block = replace(trainer, epochs=None if trainer.steps else 1), block
+        self._of_all: dict[int, Batches] = {}
+
+    def batches(self, row: int, number: int) -> Iterator[Batch]:
+        """Yield one client's batches. The first passes are drawn for all clients at once, which is faster."""
+        if number >= SHARED_PASSES or self.trainer.augmenter is not None:
+            alone = one_client(self.block, row)
+            return client_batches(alone.samples, self._draw(alone, number), 0)
+        if number not in self._of_all:
+            self._of_all[number] = self._draw(self.block, number)
+        return client_batches(self.block.samples, self._of_all[number], row)
+
+    def _draw(self, block: Block, number: int) -> Batches:
+        streams = Streams(block.streams.seed_for("fit_pass", number)) if number else block.streams
+        return self.trainer.batches(replace(block, streams=streams))
+
+
 class ClientLoader:
     """Iterates over a client's batches like a `DataLoader`. Every pass is shuffled and augmented again."""
 
-    def __init__(self, trainer: Trainer, block: Block, augments_dataset: bool = True) -> None:
+    def __init__(self, passes: Passes, row: int, augments_dataset: bool = True) -> None:
+        trainer, block = passes.trainer, one_client(passes.block, row)
         self.batch_size = trainer.batch_size
         self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None, trainer.model)
-        self._trainer = replace(trainer, epochs=None if trainer.steps else 1)
-        self._block = block
-        self._passes = 0
+        self._passes, self._row, self._numbers = passes, row, count()
 
     def __len__(self) -> int:
-        return int(steps_of(self._trainer, self._block)[0])
+        return int(steps_of(self._passes.trainer, self._passes.block)[self._row])
 
     def __iter__(self) -> Iterator[Any]:
-        block = self._block
-        if self._passes:
-            block = replace(block, streams=Streams(block.streams.seed_for("fit_pass", self._passes)))
-        self._passes += 1
-        return starmap(self._trainer.model.batch_of, client_batches(block.samples, self._trainer.batches(block), 0))
+        return starmap(self._passes.trainer.model.batch_of, self._passes.batches(self._row, next(self._numbers)))
 
 
 class ClientDataset(torch.utils.data.Dataset[Any]):
@@ -157,12 +176,12 @@ class Fit:
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
         buffers = {name: value.clone() for name, value in trainer.buffers_of(block).items()}
-        personal = PersonalModels(model.layout, buffers, block)
+        passes, personal = Passes(trainer, block), PersonalModels(model.layout, buffers, block)
         epochs, lr = trainer.epochs or 1, trainer.optimizer_of(block.round).lr
         rows, states, scalars, extras = [], [], [], {}
         for row, client in enumerate(block.clients.tolist()):
             module = module_at(model, block.start[row], {name: value[row] for name, value in buffers.items()})
-            loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset)
+            loader = ClientLoader(passes, row, self.augments_dataset)
             state = read_tree(block.client_state, row)
             context = FitContext(block.round, client, epochs, lr, model.device, state, {}, trainer, block, row)
             guard = model.guard_frozen("training.fit", module)

@@ -209,14 +209,14 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table], schedule: Schedu
         federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
     reasons = {}
     for name, table in tables.items():
-        attacked = experiment.replace(byzantine={"attack": table})
-        attack = attacked.byzantine.attack
         try:
+            attacked = experiment.replace(byzantine={"attack": table})
+            attack = attacked.byzantine.attack
             check_targets(attacked, federation.facts.targets)
             check_combinations(attacked)
             built = registry.build("attack", attack.name, attack.params, facts=federation.facts)
         except SettingError as error:
-            reasons[name] = str(error).removeprefix(f"byzantine.attack {attack.name!r}").lstrip(": ")
+            reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue
         if name not in SUITE and not experiment.merges_models and (fault := undeclared_omniscience(federation, built)):
             reasons[name] = f"it {fault}"

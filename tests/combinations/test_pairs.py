@@ -112,7 +112,7 @@ SYNONYMS = {
     "norm": "running",
     "name": "running|norm",
     "dataset": "samples of|classes",
-    "networks": "model.output",
+    "networks": "model.output|fedsyn",
 }
 """Key -> how else a message may refer to it."""
 

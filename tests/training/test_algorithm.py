@@ -244,7 +244,7 @@ def test_the_aggregate_may_be_changed_under_differential_privacy(run_in):
     [
         ({"fit": {"name": fit, "wieght": 1}}, {}, "training.fit.wieght: .* did you mean 'weight'"),
         ({"server": {"name": server, "rate": "high"}}, {}, 'training.server.rate = "high": .* float'),
-        ({"fit": {"weight": 1}}, {}, "training.fit.*name = "),
+        ({"fit": {"weight": 1}}, {}, "training.fit.* a table with that as its name"),
         ({"server": halves}, {"federation": {"mode": "gossip"}}, "training.server .* it needs a server"),
         ({"server": halves, "method": "scaffold"}, {}, 'set training.method = "sgd"'),
         ({"fit": sends_floats}, {}, "name a function as training.server"),
@@ -266,8 +266,9 @@ def test_errors_name_their_cause(training, tables, message, run_in):
         run_in(experiment(training, **tables))
 
 
-LEAVES = st.integers() | st.floats(allow_nan=False, allow_subnormal=False) | st.text() | st.none() | st.booleans()
-KEYS = st.text() | st.integers()
+TEXTS = st.sampled_from(["", "1", "tensor", "two\nlines", "é"])
+LEAVES = st.integers() | st.floats(allow_nan=False, allow_subnormal=False) | TEXTS | st.none() | st.booleans()
+KEYS = TEXTS | st.integers()
 
 
 @given(

@@ -271,3 +271,17 @@ class ReadsSamples(LocalSgd):
 def test_a_broken_contract_fails_the_run(training, fact, run_in):
     with pytest.raises(fedgen.RunFailed, match=fact):
         run_in(task(training=training))
+
+
+def test_a_model_in_double_precision_is_refused_before_training(run_in):
+    with pytest.raises(SettingError, match=r"torch.float64.* call .float\(\)"):
+        run_in(task(model={"name": own_task.Net().double()}))
+
+
+@pytest.mark.extra
+def test_stress_runs_attacks_on_updates_and_refuses_those_on_samples(tmp_path):
+    experiment = task(byzantine={"clients": 1})
+    result = fedgen.stress(experiment, out=tmp_path / "stress", rules=["median"], attacks=["sign_flip"], quick=True)
+    assert "sign_flip" in str(result)
+    with pytest.raises(SettingError, match="label_flip does not apply"):
+        fedgen.stress(experiment, out=tmp_path / "refused", attacks=["label_flip"])

@@ -153,8 +153,20 @@ def test_the_state_holds_bfloat16_and_numpy_values(tiny, run_in):
     assert {*SEEN} == {"{}", "{'half': tensor([1.], dtype=torch.bfloat16), 'array': array([2, 1, 0]), 'number': 0.5}"}
 
 
-def test_batches_are_drawn_once_per_pass(tiny, run_in, monkeypatch):
+@pytest.mark.parametrize("steps", [None, 7])
+def test_batches_that_are_drawn_for_a_block_equal_those_of_single_clients(steps, tiny, run_in, monkeypatch):
+    data = {"partition": {"name": "dirichlet", "alpha": 0.1}}
+    experiment = tiny(data=data, training={"fit": watching, "steps": steps, "batch_size": 100, "block": 4})
+    SEEN.clear()
+    run_in(experiment, "shared")
+    monkeypatch.setattr("fedgen.training.fit.SHARED_PASSES", 0)
+    run_in(experiment, "alone")
+    passes = [[each.tolist() for each in seen[3]] for seen in SEEN]
+    assert passes[:8] == passes[8:]
+
+
+def test_batches_are_drawn_once_per_pass_and_block(tiny, run_in, monkeypatch):
     draw = Mock(wraps=draw_batches)
     monkeypatch.setattr("fedgen.training.trainer.draw_batches", draw)
-    run_in(tiny(training={"fit": plain}))
-    assert draw.call_count == 2 * 4
+    run_in(tiny(training={"fit": plain, "block": 2}))
+    assert draw.call_count == 2 * 2
