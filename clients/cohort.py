@@ -15,18 +15,20 @@ from torch import Tensor
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, HonestMean, admission_of, admit, as_sent, check_update
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.own_code import check_return_type, format_exception
+from fedgen.basics.used_settings import mark_used, used_settings
 from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.clients.compressing import upload
-from fedgen.contracts import AttackContext, Block, Broadcast, Context, Rows, Update
+from fedgen.contracts import Attack, AttackContext, Block, Broadcast, Context, Rows, Update
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
+from fedgen.federation.poisoning import poison_mixes_clients
 from fedgen.machine.device import HOST, gpu_errors, on_host
 from fedgen.machine.faults import check_machine
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.fixed_point import on_grid
-from fedgen.privacy.release import PrivacyMechanism
+from fedgen.privacy.release import PrivacyMechanism, apply_to_sent
 from fedgen.rows import AddedRows, LocalRows, columns_of
 
 FLOAT32_COLUMNS = 1 << 20
@@ -63,6 +65,8 @@ def apply_attack(components: Components, updates: Rows, view: AttackContext) -> 
             f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(sent)} values"
         )
     updates, weights, memory = sent
+    if type(attack).corrupt is not Attack.corrupt:
+        mark_used("byzantine.attack")
     if weights is not view.weights and not components.experiment.weighs_samples:
         # Receivers ignore reported weights, but admission still rejects a message with an invalid one.
         weights = torch.where((weights > 0) & (weights <= WEIGHT_LIMIT), view.weights, weights)
@@ -121,6 +125,7 @@ class BlockReport:
         noisy_steps: The number of DP-SGD steps that each client took.
         sizes: Client -> the bytes of its message, admitted or not; empty without compression.
         extras: Client -> its `Update.extras`, admitted or not.
+        used: The settings that have taken effect in the worker.
     """
 
     clients: Tensor
@@ -132,6 +137,7 @@ class BlockReport:
     noisy_steps: int = 0
     sizes: dict[int, int] = field(default_factory=dict)
     extras: dict[int, bytes] = field(default_factory=dict)
+    used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
 @dataclass(frozen=True)
@@ -356,7 +362,10 @@ def train_survivors(
     failed: dict[int, str] = {}
     try:
         with gpu_errors():
-            update = _update(federation, broadcast, block)
+            if poison_mixes_clients(federation, block, _part):
+                update, block, failed = _one_by_one(federation, broadcast, block)
+            else:
+                update = _update(federation, broadcast, block)
     except FedgenError:
         raise
     except Exception:
@@ -396,7 +405,7 @@ def _update(federation: Federation, broadcast: Broadcast, block: Block) -> Updat
     mechanism_context = federation.mechanism_context(
         block.clients, weights, broadcast.reply_layout, block.round, broadcast.everyone, broadcast.reduce
     )
-    update = replace(update, rows=federation.privacy_mechanism.sent(update.rows, mechanism_context))
+    update = replace(update, rows=apply_to_sent(federation.privacy_mechanism, update.rows, mechanism_context))
     if block.start.device == HOST:
         return update
     metrics = {name: on_host(value) for name, value in update.metrics.items()}

@@ -159,7 +159,7 @@ def measure_clients(federation: Federation, measuring: Measuring, members: Block
 
 def _of_consecutive_clients(federation: Federation, state: Tensors, x: Tensor, y: Tensor, counts: list[int]) -> Tensors:
     """Return {metric: float64[s, ...]} of one state. No evaluation batch has samples of two clients."""
-    if federation.learner.model.evaluation_batch == 1:
+    if federation.evaluates_clients_together:
         return values_of(federation.method, state, x, y, counts)
     parts = [values_of(federation.method, state, *own) for own in zip(x.split(counts), y.split(counts), strict=True)]
     return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
@@ -172,7 +172,7 @@ def training_losses(federation: Federation, state: Tensors, item: tuple[int, Ten
     if (byzantine := federation.byzantine_among(clients, round)).any():
         block = federation.attack.poison(block, byzantine.to(block.start.device))
     x, y = block.samples.take(block.samples.index[block.mask])
-    sizes = BLOCK if federation.learner.model.evaluation_batch == 1 else block.counts.tolist()
+    sizes = BLOCK if federation.evaluates_clients_together else block.counts.tolist()
     parts = [
         federation.method.evaluate(state, *part)["loss"] for part in zip(x.split(sizes), y.split(sizes), strict=True)
     ]
@@ -221,7 +221,8 @@ def _models(federation: Federation, measuring: Measuring, members: BlockClients)
         return models
     # The schedule is of the federation's rounds, and may have come to a rate of 0.
     trainer = replace(federation.learner.trainer, epochs=None, steps=steps, keep_optimizer=False, schedule=Constant())
-    return trainer.train(method.prepare_samples(broadcast, replace(block, start=models))).rows
+    with federation.seeded("method", "finetune", block):
+        return trainer.train(method.prepare_samples(broadcast, replace(block, start=models))).rows
 
 
 def _by_client(measure: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:

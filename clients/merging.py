@@ -15,6 +15,8 @@ from torch import Tensor
 from fedgen.aggregation.admission import WEIGHT_LIMIT, admission_of, apart_in_inboxes, as_sent, decide
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.running_statistics import mixed_inboxes
+from fedgen.basics.custom import has_custom_hook
+from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used, used_settings
 from fedgen.clients.cohort import apply_attack, attack_context_of
 from fedgen.clients.compressing import PUBLIC, for_one_receiver, public_or
 from fedgen.clients.peers import LENGTH, SOUND, Mail, Messages, observe
@@ -107,6 +109,7 @@ class MergeReport:
         stacked, memories: As in `Delivery`, for the next round.
         diagnostics: For all k inboxes, with NaN where an inbox has no value.
         lowered: Receiver -> the f that its rule tolerates, if rejections made it smaller than configured.
+        used: The settings that have taken effect in the worker.
     """
 
     receivers: Tensor
@@ -117,6 +120,7 @@ class MergeReport:
     memories: Memories
     diagnostics: Diagnostics
     lowered: dict[int, int]
+    used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
 @dataclass(frozen=True)
@@ -168,15 +172,32 @@ def merge_block(components: Components, merge: Merge, delivery: Delivery) -> Mer
     mechanism_context = components.mechanism_context(clients, equal, merge.layout, merge.round)
 
     def combine() -> Aggregation:
+        mark_used(*RULE, *CENTRAL_NOISE)
         change = merged.models.sub_(own_models)[:, :size]
         if merge.public is not None:
             change = change * components.experiment.gossip.consensus_step
         return Aggregation(components.privacy_mechanism.combined(change, mechanism_context))
 
     inbox = Inbox(clients, equal, None, combine)
-    state = components.method.server_update({**merge.others, "model": private[:, :size]}, inbox, merge.round)
+    state = _update_peers(components, {**merge.others, "model": private[:, :size]}, inbox, merge.round)
     memories = Memories(merged.memories, peers.memories.attack)
     return MergeReport(clients, state, refused, merged.alone, merged.stacked, memories, diagnostics, merged.lowered)
+
+
+def _update_peers(components: Components, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+    """Run `server_update` on the states {name: [k, ...]}. Custom code gets one peer at a time."""
+    method = components.method
+    if not (has_custom_hook(method, "server_update") or "federation.server_optimizer" in components.custom):
+        return method.server_update(state, inbox, round)
+
+    def update(own: slice) -> Tensors:
+        alone = Inbox(
+            inbox.clients[own], inbox.weights[own], None, lambda: Aggregation(canonical(inbox.aggregate[own]))
+        )
+        return method.server_update({name: canonical(value[own]) for name, value in state.items()}, alone, round)
+
+    states = [update(slice(peer, peer + 1)) for peer in range(len(inbox.clients))]
+    return {name: torch.cat([each[name] for each in states]) for name in states[0]}
 
 
 def attacked_inboxes(components: Components, merge: Merge, peers: Receivers) -> Receivers:
@@ -243,7 +264,8 @@ def _merge_all(components: Components, merge: Merge, peers: Receivers, admitted:
         own_seen=peers.seen,
         memory=peers.stacked,
     )
-    mixed = mixed_inboxes(components.rule, inboxes)
+    with components.seeded("rule", merge.round, peers):
+        mixed = mixed_inboxes(components.rule, inboxes)
     return Merged(mixed.models, [], mixed.memory, {}, mixed.diagnostics)
 
 

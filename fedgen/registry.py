@@ -21,6 +21,7 @@ from pydantic import BaseModel, ConfigDict, create_model
 
 from fedgen import conformity
 from fedgen.basics import objects
+from fedgen.basics.custom import is_custom
 from fedgen.basics.own_code import format_exception
 from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
@@ -97,6 +98,7 @@ PLUGINS = {
     "table_intake": "fedgen.tables.table_intake:TableInputReader",
     "fingerprint": "fedgen.data.fingerprint:fingerprint",
     "module_snapshot": "fedgen.models.module_copy:snapshot",
+    "build_seeded": "fedgen.machine.seeding:build_seeded",
     "unshared_module": "fedgen.models.module_copy:unshared",
 }
 """Name -> the entry to a plug-in, or to code that needs torch. It is imported on first use."""
@@ -353,6 +355,11 @@ def _default(each: dataclasses.Field[object]) -> object:
 def build(kind: str, name: str, params: Mapping[str, object], **injected: object) -> Any:
     """Instantiate and check a component, passing those of `injected` and `pretrained` (its name) that it asks for."""
     member = find(kind, name)
+    make = partial(_build, kind, name, member, params, injected)
+    return plugin("build_seeded")(kind, make, injected.get("facts")) if is_custom(member) else make()
+
+
+def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], injected: Mapping[str, object]) -> Any:
     if not inspect.isclass(member):
         for_targets = getattr(member, "for_targets", None) if "targets" in injected else None
         return for_targets(injected["targets"]) if for_targets else of_function(kind, member)

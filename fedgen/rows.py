@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import ChunkFunction, Columns
 from fedgen.machine.device import HOST, on_host
+from fedgen.machine.seeding import seed_chunks
 from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import canonical
 
@@ -106,7 +107,7 @@ class LocalRows:
         return self.data.shape[1]
 
     def map(self, function: ChunkFunction) -> LocalRows:
-        return LocalRows(self.data, self.slice, (*self.functions, function))
+        return LocalRows(self.data, self.slice, (*self.functions, seed_chunks(function)))
 
     def chunks(self) -> Iterator[Tensor]:
         for each in columns_of(self.size, self.slice):

@@ -9,6 +9,7 @@ from typing import Any
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.words import after_rounds, finite, format_count, human_metric, in_round, round_name
+from fedgen.tracking.record import RoundRecord
 
 Directions = Mapping[str, bool]
 """{reported metric: whether a lower value is better}, of metrics that declare it."""
@@ -93,9 +94,14 @@ class Lead:
         return replace(self, round=round, value=value)
 
 
+REJECTED_ROUNDS, REJECTED_UPDATES = 5, 20
+"""A run ends after so many rounds in a row without an admitted update. A small cohort, in which that may happen at
+random, needs so many rejected updates too."""
+
+
 @dataclass(frozen=True)
 class Stopping:
-    """Early stopping, `federation.stop`; without a lead the run completes all its rounds.
+    """Early stopping: by `federation.stop` if there is a lead, and `on_rejections` if all updates are rejected.
 
     Looks at every `every`-th round only: the last round of a shorter plan is evaluated too, and must decide nothing, so
     that a run which is resumed with more rounds ends like one that had them from the start.
@@ -105,6 +111,28 @@ class Stopping:
     patience: int = 1
     every: int = 1
     waited: int = 0
+    on_rejections: bool = False
+    rejected_rounds: int = 0
+    rejected_updates: int = 0
+
+    def after_record(self, record: RoundRecord) -> Stopping:
+        """Count a finished round, with its metrics and its rejected updates."""
+        after = self.after(record.round, record.metrics)
+        if self.on_rejections and record.all_rejected and record.round >= 0:
+            updates = self.rejected_updates + (record.honest_rejected or 0)
+            return replace(after, rejected_rounds=self.rejected_rounds + 1, rejected_updates=updates)
+        has_admitted = record.clients.admitted if record.messages is None else record.messages
+        return replace(after, rejected_rounds=0, rejected_updates=0) if has_admitted and self.rejected_rounds else after
+
+    @property
+    def may_give_up(self) -> bool:
+        """Whether rejections may end the run after the next round, which must therefore be evaluated."""
+        return self.rejected_rounds + 1 >= REJECTED_ROUNDS
+
+    @property
+    def gives_up(self) -> bool:
+        """Whether the run ends because all updates are rejected."""
+        return self.rejected_rounds >= REJECTED_ROUNDS and self.rejected_updates >= REJECTED_UPDATES
 
     def after(self, round: int, metrics: Mapping[str, float | None]) -> Stopping:
         if self.lead is None or (round + 1) % self.every:
@@ -115,6 +143,8 @@ class Stopping:
     @property
     def reason(self) -> str:
         """The reason why the run ends here; empty while it continues."""
+        if self.gives_up:
+            return f"ended early, as all updates were rejected in {self.rejected_rounds} rounds in a row"
         if self.lead is None or self.waited < self.patience:
             return ""
         name = in_words(self.lead.by)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.used_settings import mark_used
 from fedgen.exhibits import Table
 from fedgen.old_names import OLD, warn
 from fedgen.parameters import Layout, Tensors
@@ -324,6 +325,7 @@ def trainer_of(facts: object) -> object:
 
 
 def server_of(facts: object) -> object:
+    mark_used("federation.server_optimizer")
     return _old_learner(facts).optimizer
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.used_settings import mark_used
 from fedgen.errors import FedgenError
 
 Making = Callable[[Tensor, Tensor], Tensor]
@@ -82,6 +83,7 @@ class Samples:
         originals = places % len(pool)
         samples = _gather_samples(pool, originals) if read is None else read
         if change is not None:
+            mark_used("byzantine.attack")
             samples[chosen] = change(samples[chosen], originals[chosen])
         return samples
 

@@ -37,11 +37,13 @@ def fingerprint(value: object, of_data: bool = False) -> tuple[str, frozenset[st
     >>> fingerprint(lambda x: 2 * x)[0] == fingerprint(lambda x: 2 * x)[0] != fingerprint(lambda x: 3 * x)[0]
     True
     """
-    hasher = _Hasher(of_data)
+    hasher = Hasher(of_data)
     return hasher.digest(value).hex(), frozenset(hasher.modules - {"__main__"})
 
 
-class _Hasher:
+class Hasher:
+    """Hashes objects, and collects the `modules` whose code counts by its name."""
+
     def __init__(self, in_data: bool) -> None:
         self.modules = set[str]()
         self._in_data = in_data
@@ -100,15 +102,22 @@ class _Hasher:
             return self._of_data_set(value)
         try:
             reduced = value.__reduce_ex__(4)
-        except Exception:  # such as a lock or an open file
-            return [type(value)]
+        except Exception:
+            return self._of_opaque(value)
         return [reduced] if isinstance(reduced, str) else [[*x] if isinstance(x, Iterator) else x for x in reduced]
 
+    def _of_opaque(self, value: object) -> Iterable[object]:
+        """Describe an object whose contents are unknown, such as a lock or an open file."""
+        return [type(value)]
+
+    def _counts_by_name(self, definition: type | FunctionType) -> bool:
+        module = definition.__module__ or ""
+        is_own = is_user_code(getattr(sys.modules.get(module), "__file__", None) or "<none>")
+        return module != "__main__" and (is_importable(definition) or (isinstance(definition, type) and not is_own))
+
     def _of_definition(self, value: type | FunctionType) -> Iterable[object]:
-        module = value.__module__ or ""
-        file = getattr(sys.modules.get(module), "__file__", None)
-        is_own = module == "__main__" or is_user_code(file or "<none>")
-        if module != "__main__" and (is_importable(value) or (isinstance(value, type) and not is_own)):
+        if self._counts_by_name(value):
+            module = value.__module__ or ""
             self.modules.add(module)
             return module, value.__qualname__
         if isinstance(value, type):  # Python and its libraries add members such as __slotnames__ and _abc_impl
@@ -116,10 +125,20 @@ class _Hasher:
             own = {name: member for name, member in members if isroutine(member) or not name.endswith(("__", "_impl"))}
             return value.__name__, value.__bases__, own
         cells = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
-        names = dict.fromkeys(_globals_read_by(value.__code__))
-        is_library = value.__globals__.get("__name__") != "__main__" and not is_user_code(value.__code__.co_filename)
-        read = {} if is_library else {name: value.__globals__[name] for name in names if name in value.__globals__}
-        return value.__code__, value.__defaults__, value.__kwdefaults__, cells, read
+        return value.__code__, value.__defaults__, value.__kwdefaults__, cells, self._variables_of(value)
+
+    def _variables_of(self, function: FunctionType) -> object:
+        """Return the variables, other than its closure, that count as parts of a function."""
+        return self._globals_of(function)
+
+    @staticmethod
+    def _globals_of(function: FunctionType) -> dict[str, object]:
+        """Return the globals that a function reads; none for a function of a library."""
+        known = function.__globals__
+        if known.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
+            return {}
+        names = (name for code in code_within(function.__code__) for name in globals_in(code))
+        return {name: known[name] for name in names if name in known}
 
     def _of_array(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
         if isinstance(value, Tensor):
@@ -164,8 +183,14 @@ def _of_module(module: nn.Module) -> Iterator[object]:
     yield dict(module.named_parameters())  # which shows tied weights, and those of TorchScript
 
 
-def _globals_read_by(code: CodeType) -> Iterator[str]:
-    yield from (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+def globals_in(code: CodeType) -> Iterator[str]:
+    """Yield the global and built-in names that a code object reads."""
+    return (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+
+
+def code_within(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of a function, and that of the functions and classes which it defines."""
+    yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _globals_read_by(constant)
+            yield from code_within(constant)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 import torch
@@ -43,6 +44,24 @@ class LockstepStep:
         mask: Array = np.arange(self.y.shape[1]) < self.sizes[:, None]
         return mask
 
+    def without_padding(self) -> Iterator[LockstepStep]:
+        """Split the step into steps of consecutive clients whose batches have one size."""
+        ends = (np.flatnonzero(np.diff(self.sizes)) + 1).tolist()
+        for first, last in pairwise([0, *ends, len(self.sizes)]):
+            own = slice(first, last)
+            real = own, slice(int(self.sizes[first]))
+            yield LockstepStep(
+                rows=self.rows[own],
+                gradients=self.gradients[own],
+                x=self.x[real],
+                y=self.y[real],
+                sizes=self.sizes[own],
+                counts=self.counts[own],
+                common=self.common,
+                drawn=self.drawn[real],
+                generators=self.generators[own],
+            )
+
 
 def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     """Run all steps, with one gradient function per turn. Clients with fewer steps leave the stack early."""
@@ -81,7 +100,7 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
             added = None if control is None else control[:active, optimizer_step.objective.columns]
             task.adjustment.apply(step.gradients, trained, start[:active, optimizer_step.objective.columns], added)
             moments = {name: value[:active] for name, value in optimizer_step.own(state).items()}
-            optimizer_step.optimizer.step(trained, step.gradients, moments)
+            optimizer_step.apply(trained, step.gradients, moments)
 
     losses = total / beside(np.maximum(sizes.sum(1), 1), total)[:, None]
     if order is None:

@@ -103,7 +103,7 @@ class StackedNetwork:
             inputs, (x, kept) = x, layer.forward(parameters, x, draws)
             saved.append(kept)
             if term and place == self.last:
-                extra, added[place - 1], added[place] = _differentiate(term, inputs, x, step.y, weights)
+                extra, added[place - 1], added[place] = _differentiate(term, inputs, x, step, weights)
         losses, dy = self.objective(x, step.y.numpy())
         dy *= weights.reshape(*weights.shape, *[1] * (dy.ndim - 2))
         for place in reversed(range(self.first, len(self.layers))):
@@ -128,11 +128,16 @@ class StackedNetwork:
         return {name: array[:, part].reshape(len(array), *shape) for name, (part, shape) in self.columns.items()}
 
 
-def _differentiate(term: LossTerm, features: Array, outputs: Array, y: Tensor, weights: Array) -> list[Array]:
-    """Return a term's values [n, b], and the gradients of their weighted sum in the features and the outputs."""
+def _differentiate(term: LossTerm, features: Array, outputs: Array, step: LockstepStep, weights: Array) -> list[Array]:
+    """Return a term's values [n, b], and the gradients of their weighted sum in the features and the outputs.
+
+    The term may use statistics of its batch, so it gets the samples of one client at a time, without padding.
+    """
     inputs = [torch.tensor(each, requires_grad=True) for each in (features, outputs)]
     with torch.enable_grad():
-        values = term(inputs[0].flatten(0, 1), inputs[1].flatten(0, 1), y.flatten(0, 1)).view(weights.shape)
+        batches = zip(step.sizes.tolist(), *inputs, step.y, strict=True)
+        terms = [term(*(part[:size] for part in batch)).flatten().expand(size) for size, *batch in batches]
+        values = torch.stack([nn.functional.pad(each, (0, weights.shape[1] - len(each))) for each in terms])
         total = (values * torch.from_numpy(weights)).sum()
     return [each.detach().numpy() for each in (values, *torch.autograd.grad(total, inputs, materialize_grads=True))]
 

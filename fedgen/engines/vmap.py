@@ -13,6 +13,7 @@ from torch.func import grad_and_value, vmap
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.vmap_on_gpu import Recordings, convolving_on
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.seeding import is_seeded
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
@@ -38,7 +39,8 @@ class Vmap:
 
     def train(self, task: Task) -> Trained:
         with own_generator():
-            seed_generator(0)  # for a module that has drawn nothing in its trial, and does now
+            if not is_seeded():
+                seed_generator(0)  # for a module that has drawn nothing in its trial, and does now
             return in_lockstep(
                 task,
                 [
@@ -68,6 +70,8 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
     known = recordings or Recordings()
 
     def write(step: LockstepStep) -> Tensor:
+        if objective.term and not step.real.all():  # padding would enter the term's statistics of the batch
+            return torch.cat([write(part) for part in step.without_padding()])
         rows = step.rows[:1] if step.common else step.rows
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
         name = (model, objective.name, step.common)

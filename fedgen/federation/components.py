@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -14,7 +15,9 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.aggregation.admission import Limits, Quorum, quorum
 from fedgen.aggregation.delta_sum import with_delta
+from fedgen.basics.custom import has_custom_hook
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.used_settings import forget_used
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
 from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
@@ -28,6 +31,7 @@ from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.blocks import ClientCost
+from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.output_trial import with_output_kind
@@ -35,6 +39,7 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
+from fedgen.machine.seeding import seed_hooks, seeded
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
 from fedgen.privacy.release import MechanismContext
@@ -46,6 +51,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.learner import Learner
+from fedgen.training.watched import watch_learner
 
 
 class Components:
@@ -66,6 +72,7 @@ class Components:
         facts: The `RunInfo` that components receive.
         method, rule, privacy_mechanism, attack, compressor, selection: The components, inside their wrappers.
         declared: The class of the innermost method, which declares the traits.
+        custom: {setting: name} of the custom components that run in a round.
         alternates: Whether the model trains in alternating updates, as a GAN does.
         answers: Whether the samples are prompts with answers.
         classifies_images: Whether the samples are images with class labels.
@@ -84,6 +91,8 @@ class Components:
             check_combinations(experiment)
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
+        self.custom = custom_parts(experiment)
+        forget_used()  # of an earlier run in this process
         with reporting_conflicts(experiment, self):
             self._build(experiment, example_data, counts, class_counts, probe, on_host)
         check_combinations(experiment, self)
@@ -110,7 +119,8 @@ class Components:
         self.engine, self.engine_reason = self.probe.engine, self.probe.engine_reason
         samples = float(counts.double().mean())
         learner = with_augmenter(experiment, example_data, learner_of(experiment, model, self.engine, on_host))
-        self.learner = with_dp_sgd(experiment, learner, samples)
+        learner = with_dp_sgd(experiment, learner, samples)
+        self.learner = watch_learner(learner) if self.custom else learner
         self.experiment = resolve_auto(
             with_output_kind(experiment, model.form),
             ClientCost.of(experiment, model, self.engine, example_data, samples),
@@ -167,6 +177,18 @@ class Components:
         self.compressor: Compressor = registry.build("compression", compression.name, compression.params, **supplied)
         selection = experiment.federation.selection
         self.selection: Selection = registry.build("selection", selection.name, selection.params, **supplied)
+        if self.custom:  # a built-in method calls custom optimisers, losses and the like
+            seed_hooks("method", self.method, self.facts)
+
+    def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
+        """Return a context that seeds the global generators for custom code that runs outside the hooks."""
+        return seeded(kind, self.streams, *key) if self.custom else nullcontext()
+
+    @lazy_property
+    def evaluates_clients_together(self) -> bool:
+        """Whether one evaluation batch may hold the samples of several clients."""
+        is_custom = self.custom.keys() & {"model.loss", "model.metrics"} or has_custom_hook(self.method, "evaluate")
+        return self.learner.model.evaluation_batch == 1 and not is_custom
 
     def channel(self, sent: Layout, local: frozenset[str] = frozenset(), phase: str = "train") -> Channel | None:
         """Return the channel that compresses rows of this layout, or None if they are sent as they are."""

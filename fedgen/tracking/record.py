@@ -66,6 +66,8 @@ class RoundRecord:
         worker_seconds: The round's time split into "computing", "transfer" and "waiting", as means over the workers;
             empty without workers.
         simulated_s: The simulated seconds from the start of the run to the end of this round; None without a clock.
+        honest_rejected: The number of clients that are not Byzantine and whose update was rejected; None for 0.
+        all_rejected: True if there are such clients, and no update was admitted; otherwise None.
     """
 
     round: int
@@ -86,6 +88,8 @@ class RoundRecord:
     merged: int | None = None
     worker_seconds: Mapping[str, float | None] = field(default_factory=dict)
     simulated_s: float | None = None
+    honest_rejected: int | None = None
+    all_rejected: bool | None = None
 
     def to_json(self) -> dict[str, Json]:
         """Convert the record to its line of metrics.jsonl.
@@ -137,6 +141,8 @@ class RoundRecord:
             merged=_count("merged", fields.get("merged")),
             worker_seconds=_numbers("worker_seconds", fields.get("worker_seconds", {})),
             simulated_s=_number("simulated_s", fields.get("simulated_s")),
+            honest_rejected=_count("honest_rejected", fields.get("honest_rejected")),
+            all_rejected=_truth("all_rejected", fields.get("all_rejected", False)) or None,
         )
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.custom import is_custom
 from fedgen.basics.own_code import format_exception
 from fedgen.basics.scaling import Scaling, channel_axis
 from fedgen.contracts.dataset import Dataset
@@ -72,12 +73,16 @@ class Augmenter:
             return x
         samples = x.reshape(-1, *self.shape)
         images = _channels_first(samples if self.scaling is None else self.scaling.restored(samples))
+        batch_size = on_host.shape[-2]
         on_host, on_device = on_host.reshape(len(samples), -1), on_device.reshape(len(samples), -1)
         first = SEED_WIDTH
         for part, width in zip(self.parts, self.widths, strict=True):
             own = slice(first, first + width)
             if isinstance(part, ImageFunction):
                 images = part.with_seeds(images, seeds_of(on_host[:, own]).tolist())
+            elif is_custom(part):
+                sizes = np.count_nonzero(on_host[:, 0].reshape(-1, batch_size), axis=1).tolist()
+                images = _apply_by_client(part, images, on_device[:, own], sizes)
             else:
                 images = part.apply(images, on_device[:, own])
             first += width
@@ -104,6 +109,15 @@ class SampleDraws:
 
     def augmented(self, x: Tensor) -> Tensor:
         return self.augmenter.apply(x, self.on_host, self.on_device)
+
+
+def _apply_by_client(part: Augmentation, images: Tensor, uniforms: Tensor, sizes: Sequence[int]) -> Tensor:
+    """Augment the first sizes[i] images of each client's batch by themselves, as the code may mix its samples."""
+    images = images.clone()
+    for batch, own, size in zip(images.chunk(len(sizes)), uniforms.chunk(len(sizes)), sizes, strict=True):
+        if size:
+            batch[:size] = part.apply(batch[:size].clone(), own[:size])
+    return images
 
 
 def _channels_first(x: Tensor) -> Tensor:

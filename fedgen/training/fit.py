@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import is_random, read_ahead
 from fedgen.basics.state_tree import as_bytes, decode_tree, encode_tree, read_tree, write_trees
+from fedgen.basics.used_settings import OPTIMIZER, MarksReads
 from fedgen.contracts import Block
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.errors import FedgenError
@@ -48,7 +49,7 @@ class FunctionContext:
 
 
 @dataclass
-class FitContext(FunctionContext):
+class FitContext(FunctionContext, MarksReads):
     """The third argument of a `training.fit` function.
 
     Attributes:
@@ -63,6 +64,11 @@ class FitContext(FunctionContext):
     """
 
     assignable: ClassVar[tuple[str, ...]] = ("state", "send", "personal_model")
+    read_settings: ClassVar[Mapping[str, tuple[str, ...]]] = {
+        "epochs": ("training.epochs",),
+        "lr": OPTIMIZER,
+        "optimizer": OPTIMIZER,
+    }
 
     round: int
     client: int
@@ -126,8 +132,13 @@ class Passes:
         return self.trainer.batches(replace(block, streams=streams))
 
 
-class ClientLoader:
+class ClientLoader(MarksReads):
     """Iterates over a client's batches like a `DataLoader`. Every pass is shuffled and augmented again."""
+
+    read_settings: ClassVar[Mapping[str, tuple[str, ...]]] = {
+        "batch_size": ("training.batch_size",),
+        "dataset": ("data.augment",),
+    }
 
     def __init__(self, passes: Passes, row: int, augments_dataset: bool = True) -> None:
         trainer, block = passes.trainer, one_client(passes.block, row)

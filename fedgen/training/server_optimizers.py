@@ -11,6 +11,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.idle import NoEffect
+from fedgen.basics.used_settings import mark_used
 from fedgen.old_names import old_functions
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
@@ -38,6 +39,7 @@ def initial_server_state(optimizer: ServerOptimizer, model: Tensor, layout: Layo
 
 def apply_server_optimizer(optimizer: ServerOptimizer, state: Tensors, update: Tensor, layout: Layout) -> Tensors:
     """Step the parameters by update[..., d]. Running statistics get model + update, with variances clamped at 0."""
+    mark_used("federation.server_optimizer")
     model = state["model"]
     trained = layout.parameters
     measured = layout.statistics_slice

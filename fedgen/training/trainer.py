@@ -9,6 +9,7 @@ from typing import Protocol, cast, runtime_checkable
 import torch
 from torch import Tensor
 
+from fedgen.basics.custom import is_custom
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
@@ -52,6 +53,15 @@ class OptimizerStep:
         """Extract this step's part of a task's optimiser state, under the optimiser's own names."""
         prefix = self.objective.prefix
         return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
+
+    def apply(self, rows: Tensor, gradients: Tensor, state: Tensors) -> None:
+        """Step rows[k, p] and state {name: [k, ...]} in place. A custom optimiser gets one client at a time."""
+        if not is_custom(self.optimizer):
+            self.optimizer.step(rows, gradients, state)
+            return
+        for client in range(len(rows)):
+            own = slice(client, client + 1)
+            self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
 
 
 def optimizer_steps_of(
@@ -270,7 +280,7 @@ class Trainer:
                 `keep_optimizer`, and the buffers that training changes.
             control: [n, d], added to every gradient.
             objectives: The names of the objectives to train. Default: all of the model's.
-            extra_loss: A term that is added to the loss of each sample. It must not mix the samples of a batch.
+            extra_loss: A term that is added to the loss of each sample. It gets one client's batch, without padding.
         """
         if extra_loss and (self.fit or self.model.alternates):
             raise SettingError("extra_loss needs fedgen's own training of one loss, not training.fit or a GAN")

@@ -60,7 +60,7 @@ class Row:
 
     @property
     def remark(self) -> str:
-        """The numbers of runs that are missing, degraded or not finite, with the metrics' stored names."""
+        """The numbers of runs that are missing, degraded or not finite, and of rejected honest updates."""
         return self._remark(str)
 
     @property
@@ -72,6 +72,8 @@ class Row:
         parts = [states_of(run.state for run in self.runs if run.state != "completed")]
         counting = sum(run.counts for run in self.runs)
         parts.append(f"{self.missed} missed the target" if self.missed else "")
+        if rejected := sum(run.honest_rejected for run in self.runs):
+            parts.append(f"{format_count(rejected, 'honest update')} rejected")
         without = {metric: counting - len(estimate.values) for metric, estimate in self.estimates.items()}
         return ", ".join(
             [*filter(None, parts), *(f"{count} without {called(metric)}" for metric, count in without.items() if count)]
@@ -183,6 +185,7 @@ def remarks(table: RunTable) -> list[str]:
         *(table.choice.sentences if table.choice else ()),
         *cost_of_choice(table),
         *outnumbered_notes(table),
+        *rejection_notes(table),
         *with_other_samples(table),
         *missing(table),
     ]
@@ -233,6 +236,12 @@ def outnumbered_notes(table: RunTable) -> list[str]:
         f"In {_which(table, rows)} more {who} were Byzantine than aggregation.f, up to {worst.most} where "
         f"f = {worst.f}, in at most {often} of a run: the rule gives no guarantee there."
     ]
+
+
+def rejection_notes(table: RunTable) -> list[str]:
+    """Name the rows in which updates of honest clients were rejected, for formats without a column of remarks too."""
+    rows = [row for row in table.rows if any(run.honest_rejected for run in row.runs)]
+    return [f"In {_which(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
 
 
 def _which(table: RunTable, rows: list[Row]) -> str:

@@ -14,6 +14,7 @@ from fedgen.clients.placing import upload
 from fedgen.contracts import ChunkFunction, Columns
 from fedgen.federation.components import Components
 from fedgen.machine.device import rows_at
+from fedgen.machine.seeding import seed_chunks
 from fedgen.rows import apply, chunk_gram, chunk_squares, columns_of
 from fedgen.server.pools.placement import round_robin
 from fedgen.server.pools.pool import Placed, Pool, results_of
@@ -70,7 +71,7 @@ class SlicedRows:
         return self.stripe
 
     def map(self, function: ChunkFunction) -> Self:
-        return replace(self, functions=(*self.functions, function))
+        return replace(self, functions=(*self.functions, seed_chunks(function)))
 
     def gram(self) -> Tensor:
         return torch.stack(list(self.each(chunk_gram))).sum(0)

@@ -34,7 +34,7 @@ from fedgen.settings.in_words import method_in_words, part_in_words
 STATE_WORDS = {
     "completed": "Completed: no round was skipped and no {member} failed.",
     "degraded": "Degraded: the run ended, but a round was skipped, a {member} or block failed, a number was not "
-    "finite, a checkpoint fell back, or the model learned next to nothing.",
+    "finite, a checkpoint fell back, all updates were rejected, or the model learned next to nothing.",
     "failed": "Failed: the run ended before its last round.",
     "stopped": "Stopped: the user or the system ended the run; it can be resumed.",
     "killed": "Killed: there is no result, and no process on this machine is executing the run; it can be resumed.",
@@ -43,8 +43,10 @@ STATE_WORDS = {
 
 
 def state_words(run: RunFolder) -> str:
-    """The state of the run, and a warning if a round had more Byzantine clients than the rule tolerates."""
+    """The state of the run, with warnings of rejected honest updates and of more attackers than the rule tolerates."""
     words = STATE_WORDS.get(run.state, run.state).replace("{member}", run.members[:-1])
+    if count := run.honest_rejected:
+        words += f" Admission rejected {format_count(count, 'update')} of {run.members} that were not set to attack."
     broken = [event for event in run.events if event.get("event") == "bound_broken"]
     if not broken:
         return words

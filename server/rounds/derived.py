@@ -12,11 +12,12 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, decide
 from fedgen.aggregation.filtering import with_all_rows
+from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
 from fedgen.clients.cohort import honest_among
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
-from fedgen.privacy.release import MechanismContext, PrivacyMechanism
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, apply_to_sent
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.loop import Session
 
@@ -53,6 +54,7 @@ class RowDerivation:
 
     def __call__(self, derived: Derived) -> Aggregation:
         """Aggregate the derived rows. Raises TooFewRows if fewer are admitted than the rule needs."""
+        mark_used(*RULE, *CENTRAL_NOISE)
         if derived.groups is not None:
             return self._aggregate_group(derived, on_host(derived.groups) == derived.group)
         context = replace(
@@ -65,7 +67,7 @@ class RowDerivation:
         mechanism_context = replace(self.mechanism_context, layout=derived.layout, derived=True, aggregates=self.calls)
         if self.release.fixed_divisor is not None and not len(self.weights):
             return self._apply_release(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
-        rows = LocalRows(self.release.sent(derived.rows, mechanism_context), self.slice_width)
+        rows = LocalRows(apply_to_sent(self.release, derived.rows, mechanism_context), self.slice_width)
         decision = decide(self.rule, rows, self.weights, context, self.limits, self.rejected)
         assert decision.admission is not None
         reasons = decision.admission.of(self.context.clients)
@@ -125,6 +127,7 @@ def with_release(
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
 
     def used() -> Aggregation:
+        mark_used(*CENTRAL_NOISE, *(RULE if broadcast.uses_aggregator else ()))
         made = combine()
         mechanism_context = context_of(session, broadcast, clients, weights)
         return replace(made, aggregate=session.federation.privacy_mechanism.combined(made.aggregate, mechanism_context))

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from fedgen.basics.used_settings import mark_used
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
@@ -62,6 +63,9 @@ def finish_round(
         **details: Further fields of the record, such as `bytes`.
     """
     run_state, round = session.run_state, session.run_state.round
+    mark_used(*(key for report in result.reports for key in report.used))
+    if any(report.sizes for report in result.reports):
+        mark_used("training.compression")
     held_out, by_peer = evaluate() if evaluate else ({}, {})
     note_not_finite(session, held_out)
     metrics = held_out | result.metrics

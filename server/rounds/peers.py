@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
 from fedgen.basics.leaves import RemoteRef, with_leaves
+from fedgen.basics.used_settings import mark_used
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, apply_attack, attack_context_of
 from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, Refused, merge_peers
@@ -378,6 +379,7 @@ def merge(
         memories.append(with_leaves(result.memories, Tensor, _own_copy))
         scalars.place(result.receivers, _wide(result.diagnostics.scalars))
         by_weight.place(result.receivers, _wide(result.diagnostics.by_weight))
+        mark_used(*result.used)
         alone += result.alone
         lowered |= result.lowered
         for sender, (why, times) in result.refused.items():

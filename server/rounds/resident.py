@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.used_settings import used_settings
 from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
 from fedgen.machine.device import on_host
@@ -111,6 +112,7 @@ class RoundReport:
     changed_clients: dict[str, tuple[Form, list[int]]]
     ledger: Ledger | None
     tallies: Tensors
+    used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
 def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tuple[int, int], str], log: bytes) -> None:

@@ -59,8 +59,10 @@ def stopping_of(federation: Federation) -> Stopping:
     """Build the early stopping. Raises SettingError if its metric is not measured or has no declared direction."""
     section = federation.experiment.federation
     on = section.stop.on
+    # Under central differential privacy, the length of a run must not reveal that nobody was admitted.
+    on_rejections = federation.privacy_mechanism.fixed_divisor is None and not federation.declared.traits.own_server
     if on is None:
-        return Stopping()
+        return Stopping(on_rejections=on_rejections)
     known = directions(federation)
     if on not in known:
         able = [name for name in known if MetricName.of(name).split != "test"]
@@ -68,7 +70,8 @@ def stopping_of(federation: Federation) -> Stopping:
             "declares no `lower_is_better`" if on in reported_metrics(federation) else "is not measured in this run"
         )
         raise SettingError(f"federation.stop.on = {on!r} {missing}; {suggest(on, able)}")
-    return Stopping(Lead(on, known[on], section.stop.min_delta), section.stop.patience, federation.evaluate_every)
+    lead = Lead(on, known[on], section.stop.min_delta)
+    return Stopping(lead, section.stop.patience, federation.evaluate_every, on_rejections=on_rejections)
 
 
 class BestModel:

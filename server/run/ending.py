@@ -43,7 +43,7 @@ COLLAPSED = 0.2
 def note_end(journal: Journal, federation: Federation, record: RoundRecord, stopping: Stopping) -> None:
     """Log why the run ends with this round, if it ends early, and whether generator or model learned nothing."""
     if stopping.reason:
-        journal.event("ended_early", reason=stopping.reason)
+        journal.event("ended_early", None, reason=stopping.reason, **({"degrades": True} if stopping.gives_up else {}))
     last = bool(stopping.reason) or record.round + 1 == federation.experiment.federation.rounds
     if last and _is_informative(federation, record):
         for event, verdict in learning_verdicts(federation, record).items():

@@ -81,7 +81,7 @@ class Recovery:
         earlier = read_rounds(self.folder)
         self.stopping = stopping_of(self.federation)
         for record in earlier:
-            self.stopping = self.stopping.after(record.round, record.metrics)
+            self.stopping = self.stopping.after_record(record)
         self.best = BestModel(self.folder, self.federation, self.loop)
         self.best.restore(run_state, earlier)
         return run_state

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.used_settings import mark_used
 from fedgen.clients.remote import Form, Remote, fetch_remote
 from fedgen.clients.sharded import Sharded, as_sharded, form_of
 from fedgen.errors import FedgenError
@@ -115,6 +116,7 @@ class ResidentLoop(Loop):
         _repeat(session, report.calls)
         self._mirror(run_state, report, session.federation.facts.clients)
         session.tallies = report.tallies
+        mark_used(*report.used)
         return report.record
 
     def _load(self, session: Session) -> None:

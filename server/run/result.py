@@ -81,10 +81,12 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
     """Return (state, reason) of a run that has finished or ended early, from its events."""
     reasons: dict[str, list[str]] = {}
     early = spent = ""
+    state: State = "completed"
     for event in events:
         kind = str(event["event"])
         if kind == "ended_early":
             early = str(event["reason"])
+            state = "degraded" if event.get("degrades") else "completed"
         if kind == BUDGET_SPENT:
             spent = str(event["reason"])
         if kind == "resumed":  # what was said of the end, before more rounds were run
@@ -97,7 +99,7 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             reasons.setdefault(kind, []).append(f"{named}{event['reason']}")
     early = "; ".join(filter(None, [early, spent]))
     if not reasons:
-        return "completed", early
+        return state, early
     causes = [
         f"{format_count(len(reasons[event]), noun.format(member=members[:-1]))} {verb} ({clip_text(reasons[event][0])})"
         for event, (noun, verb) in DEGRADING.items()

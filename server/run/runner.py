@@ -36,8 +36,10 @@ from fedgen.server.run.observers import Counted, Observers
 from fedgen.server.run.opening import Opening
 from fedgen.server.run.recorded import record_of, tries_before, write_privacy
 from fedgen.server.run.recovery import Recovery
+from fedgen.server.run.rejections import with_rejections
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
 from fedgen.server.run.scoring import INITIAL_METRICS, read_initial_metrics, score_initial_weights
+from fedgen.server.run.unused_settings import UnusedSettings
 from fedgen.server.run.utilisation import OBSERVED_S, idle_note, stripe_note, transport_note, write_usage
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
@@ -74,6 +76,7 @@ class Runner:
         self.recovery = Recovery(folder, federation, interrupt, began, deployment)
         self.loop = self.recovery.loop
         self._usage = self.recovery.usage
+        self._unused = UnusedSettings(federation)
         self._began = began
         self._rounds_s = 0.0
         self._nodes: list[Node] = []  # of a cluster that the run has joined
@@ -88,10 +91,10 @@ class Runner:
             self.opening.add("checkpoint_fell_back", trouble)
         self.opening.add("resumed", f"continued before {_next(run_state.round)}")
         if reason := self.recovery.stopping.reason:
+            change = "once the cause is fixed" if self.recovery.stopping.gives_up else "with another federation.stop"
             self.opening.add(
                 "note",
-                f"no round is left to run, with any --rounds: this run {reason}; for more, start a new run with "
-                "another federation.stop",
+                f"no round is left to run, with any --rounds: this run {reason}; for more, start a new run {change}",
             )
         return run_state
 
@@ -223,6 +226,7 @@ class Runner:
         after = run_state.round + 1
         due = after % self.federation.evaluate_every == 0 or after == experiment.federation.rounds
         due = due or after - 1 == experiment.byzantine.stop  # the durability of a backdoor is counted from there
+        due = due or session.stopping.may_give_up
         before = run_state.ledger
         self._usage.split(0.0)  # what the workers did between the rounds
         record = deterministic_if_possible(lambda: self._attempt(session, due))
@@ -247,12 +251,15 @@ class Runner:
             self._note(journal, "note", note)
         if parts := self._usage.split(sum(record.seconds.values())):
             record = replace(record, worker_seconds=parts)
+        record = with_rejections(self.federation, record, journal.pending)
         with self.interrupt.postpone():
             run_state.clients.settle(self._room_bytes)
             if record.evaluated and experiment.tracking.report and not self.loop.end_to_end_encrypted:
                 note_exhibits(session, record, self.observers.note)
-            self.recovery.stopping = session.stopping = self.recovery.stopping.after(record.round, record.metrics)
+            self.recovery.stopping = session.stopping = self.recovery.stopping.after_record(record)
             note_end(journal, self.federation, record, self.recovery.stopping)
+            for note in self._unused.notes_after(record, is_last=not self._rounds_left(run_state)):
+                self._note(journal, "note", note)
             journal.commit(record)
             self.recovery.best.see(record, session)
             must_save = at_once or self.loop.saves_every_round(session) or not self._rounds_left(run_state)

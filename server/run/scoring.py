@@ -121,7 +121,8 @@ def _measure(
     for part in columns_of(len(evaluation.y), federation.learner.model.whole_batches(at_once)):
         interrupt.check()
         x = trained.preparation.normalise(evaluation.x[part])
-        values = federation.learner.model.evaluate_module(trained.module, x, evaluation.y[part])
+        with federation.seeded("method", "evaluate"):
+            values = federation.learner.model.evaluate_module(trained.module, x, evaluation.y[part])
         yield {name: on_host(value) for name, value in evaluation.wanted(values).items()}
 
 

@@ -70,6 +70,11 @@ class Journal:
     def note(self, event: Event) -> None:
         self._pending.append(event)
 
+    @property
+    def pending(self) -> Sequence[Event]:
+        """The events that are not written yet, such as those of the current round."""
+        return self._pending
+
     def exhibit(self, record: Mapping[str, object]) -> None:
         self._exhibits.append(record)
 

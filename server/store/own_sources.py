@@ -168,12 +168,12 @@ def named_modules(experiment: Experiment) -> frozenset[str]:
 def custom_modules(tables: Mapping[str, object]) -> frozenset[str]:
     """The modules that these tables of settings name as "module:Class", or that their Python objects use."""
     used = (held.modules for held in objects.held_in(lambda: tables))
-    return frozenset(module for module, _ in _custom_parts(tables)).union(*used)
+    return frozenset(module for module, _ in named_parts(tables)).union(*used)
 
 
 def named_in_main(experiment: Experiment) -> list[str]:
     """Return the components that an experiment takes from `__main__`, a notebook or a script."""
-    parts = _custom_parts(experiment.model_dump(exclude={"runtime", "tracking"}))
+    parts = named_parts(experiment.model_dump(exclude={"runtime", "tracking"}))
     return sorted({name for module, name in parts if module == "__main__"})
 
 
@@ -191,16 +191,17 @@ def _digest(file: Path) -> str:
     return sha256(file.read_bytes()).hexdigest() if file.is_file() else ""
 
 
-def _custom_parts(value: object) -> Iterator[tuple[str, str]]:
+def named_parts(value: object) -> Iterator[tuple[str, str]]:
+    """Yield (module, name) of each "module:name" in nested tables and lists."""
     if isinstance(value, str):
         if match := NAMED.fullmatch(value):
             yield match[1], match[2]
     elif isinstance(value, Mapping):
         for item in value.values():
-            yield from _custom_parts(item)
+            yield from named_parts(item)
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _custom_parts(item)
+            yield from named_parts(item)
 
 
 def _imports(source: bytes, package: str) -> Iterator[str]:

@@ -144,6 +144,12 @@ class StoredRun:
     def points(self) -> dict[str, Points]:
         return points_of((record.round, record.metrics) for record in self.records)
 
+    @property
+    def honest_rejected(self) -> int:
+        """The number of rejected updates of honest clients. Earlier versions show it only without Byzantine ones."""
+        has_attackers = self.setting("byzantine", "clients") not in (None, 0, [])
+        return sum(each.honest_rejected or (0 if has_attackers else each.clients.rejected) for each in self.records)
+
     @lazy_property
     def to_honest(self) -> dict[str, Points]:
         """The `points` of the metrics in `TO_HONEST`; empty without Byzantine clients."""
@@ -192,6 +198,7 @@ class Index:
         unlike: By run, all settings that differ from `base`, including defaults.
         longer: {id of a planned run: name}, for runs that began with fewer rounds.
         labels: {dotted key, its suffix, or KEY.values.VALUE: display text}.
+        variables: By run, {name: hash} of the variables that its custom code read when it began.
     """
 
     folder: Path
@@ -208,6 +215,7 @@ class Index:
     rows: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
+    variables: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     @property
     def folders(self) -> list[Path]:
@@ -237,6 +245,7 @@ class Index:
                 rows=tuple(map(str, contents.get("rows", ()))),
                 columns=tuple(map(str, contents.get("columns", ()))),
                 labels={str(path): str(text) for path, text in contents.get("labels", {}).items()},
+                variables={str(name): dict(hashes) for name, hashes in contents.get("variables", {}).items()},
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

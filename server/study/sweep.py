@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import deepcopy
@@ -48,6 +49,7 @@ from fedgen.server.study.plan import Planned, plan_runs
 from fedgen.server.study.processes import Ended, Happened, Progress, RunJob, RunPool
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
+from fedgen.server.study.variables import compare_variables
 from fedgen.settings.experiment import Experiment, tables_of
 from fedgen.settings.objects import by_name
 from fedgen.settings.old_keys import OldKeys, old_keys
@@ -85,7 +87,7 @@ def sweep(
         experiment: An `Experiment`, or the path of a TOML file, which may have a table [sweep].
         out: The folder of the study. Runs that it already holds are kept. Default: runs/NAME.
         runs_at_once: The number of concurrent runs; "auto" for one per CPU core.
-        accept_code: Keep existing runs although the user's modules have changed.
+        accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
         **varying: The keys of [sweep], such as grid={"training.optimizer.lr": [0.01, 0.1]} and seeds=3.
 
     Returns:
@@ -165,6 +167,9 @@ def study_of(
     dropped = tuple(sorted(index.runs.keys() - {run.name for run in every}))
     index = replace(index, earlier=dropped, rows=table.sides.rows, columns=table.sides.columns, labels=table.labels)
     check_unchanged(index, runs, accept_code)
+    index, doubts = compare_variables(index, runs, accept_code)
+    for doubt in doubts if view is None else ():
+        warnings.warn(doubt, stacklevel=3)
     revisions = revisions_of(index, runs)
     folder.mkdir(parents=True, exist_ok=True)
     interrupt = Interrupt()
@@ -181,7 +186,7 @@ def study_of(
         )
         left = [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)]
         keys = [*settings_of(tables.get("sweep", {})), *(key for run in runs for key in run.experiment.old.keys)]
-        notes = [*OldKeys(old_keys(keys)).notes()]
+        notes = [*OldKeys(old_keys(keys)).notes(), *doubts]
         if table.select and table.select.rounds and parts > 1:
             notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
         runner.run(first.experiment.name, runs, left, [f"note: {note}" for note in notes])
@@ -352,6 +357,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
         axes=tuple(axes),
         runs={**old.runs, **known},
         refused=old.refused,
+        variables=old.variables,
         unlike={**others, **new.unlike},
         longer={**old.longer, **{run.id: run.name for run in runs if not run.name.endswith(run.id)}},
     )

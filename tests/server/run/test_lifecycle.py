@@ -185,10 +185,10 @@ def test_a_run_folder_has_one_owner(tmp_path: Path) -> None:
 
 def test_too_few_admitted_updates_skip_the_round(tmp_path: Path) -> None:
     result = run(tiny(aggregation={"norm_limit": 1e-9}), tmp_path / "run")
-    assert (result.state, result.exit_code, result.rounds) == ("degraded", 3, 6)
+    assert (result.state, result.exit_code, result.rounds) == ("degraded", 3, 5)  # it ends early
     events = read_lines(tmp_path / "run" / "events.jsonl")
-    assert sum(event["event"] == "skipped" for event in events) == 6
-    assert sum(event["event"] == "rejected" for event in events) == 30
+    assert sum(event["event"] == "skipped" for event in events) == 5
+    assert sum(event["event"] == "rejected" for event in events) == 25
     untouched = Experiment().replace(data={"clients": 20}, model={"name": "logistic"})
     from fedgen.federation import Federation
 

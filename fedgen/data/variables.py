@@ -1,0 +1,132 @@
+"""Hashes the variables that custom code reads: globals, closures, and the attributes of classes and modules."""
+
+from __future__ import annotations
+
+import dis
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import import_module
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from fedgen.basics.own_code import is_user_code
+from fedgen.data.fingerprint import Hasher, code_within, globals_in
+
+READS_ANY_ATTRIBUTE = {"getattr", "vars", "__dict__"}
+READS_ENVIRONMENT = {"environ", "getenv"}
+DYNAMIC_BUILTINS = {"eval", "exec", "globals", "__import__", "input"}
+READS_FILES = {
+    *("open", "load", "load_file", "loadtxt", "genfromtxt", "fromfile", "memmap", "import_module"),
+    *("read_text", "read_bytes", "read_csv", "read_json", "read_parquet"),
+}
+"""With `DYNAMIC_BUILTINS`, the functions whose input cannot be found without running the code."""
+
+
+@dataclass(frozen=True)
+class Variables:
+    """{name: hash} of the variables that some code reads, and descriptions of what else it may read."""
+
+    hashes: dict[str, str]
+    unknown: list[str]
+
+
+def variables_read_by(roots: Mapping[str, object], user_modules: Iterable[str] = ()) -> Variables:
+    """Hash these named objects, and every variable that the user's code among them reads, directly or not.
+
+    The code may import `user_modules` inside its functions.
+    """
+    return _Reader(roots, frozenset(user_modules)).read()
+
+
+def is_user_module(module: object) -> bool:
+    if not isinstance(module, ModuleType):
+        return False
+    places = [vars(module).get("__file__"), *vars(module).get("__path__", ())]
+    return module.__name__ == "__main__" or any(place and is_user_code(place) for place in places)
+
+
+class _Reader(Hasher):
+    """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name."""
+
+    def __init__(self, roots: Mapping[str, object], user_modules: frozenset[str]) -> None:
+        super().__init__(in_data=False)
+        self._importable = user_modules | {"__main__"}
+        self._values = dict(roots)
+        self._user_modules: dict[str, ModuleType] = {}
+        self._words = set[str]()  # the names and strings in the code, any of which may be an attribute
+        self._unknown = set[str]()
+        self._variable = ""
+
+    def read(self) -> Variables:
+        hashes: dict[str, str] = {}
+        while waiting := sorted(self._values.keys() - hashes.keys()):
+            hashes |= {name: self._hash_variable(name) for name in waiting}
+            self._add_attributes()
+        return Variables(hashes, sorted(self._unknown))
+
+    def _hash_variable(self, name: str) -> str:
+        self._variable = name
+        try:
+            return self.digest(self._values[name]).hex()[:12]
+        except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
+            self._unknown.add(f"{name} cannot be hashed")
+            return ""
+
+    def _add(self, module: str, name: str, value: object) -> None:
+        self._values[name if module == "__main__" else f"{module}.{name}"] = value
+
+    def _add_attributes(self) -> None:
+        reads_all = bool(self._words & READS_ANY_ATTRIBUTE)
+        for module in self._user_modules.values():
+            for name, value in vars(module).items():
+                if not name.startswith("__") and (reads_all or name in self._words):
+                    self._add(module.__name__, name, value)
+        if self._words & READS_ENVIRONMENT:
+            self._values |= {f"os.environ[{name!r}]": os.environ[name] for name in self._words & os.environ.keys()}
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        if is_user_module(value):
+            self._user_modules[value.__name__] = value
+        elif value is os.environ:
+            return ["environ"]
+        elif not isinstance(value, type | FunctionType) and "__wrapped__" in getattr(value, "__dict__", {}):
+            return type(value), value.__wrapped__  # such as a cached function, which is pickled by its name
+        return super()._parts(value)
+
+    def _counts_by_name(self, definition: type | FunctionType) -> bool:
+        return not is_user_module(sys.modules.get(definition.__module__)) and super()._counts_by_name(definition)
+
+    def _variables_of(self, function: FunctionType) -> object:
+        for name, value in self._globals_of(function).items():
+            self._add(function.__globals__.get("__name__", ""), name, value)
+        if is_user_module(sys.modules.get(function.__globals__.get("__name__", ""))):
+            for code in code_within(function.__code__):
+                self._words.update(code.co_names, _strings_in(code.co_consts))
+                calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(globals_in(code))
+                self._unknown.update(f"{function.__qualname__} calls {name}" for name in calls)
+                self._import_modules_of(code, function.__globals__.get("__package__") or "")
+        return vars(function)
+
+    def _import_modules_of(self, code: CodeType, package: str) -> None:
+        """Add the user's modules that a function imports, absolutely or relatively, with their submodules."""
+        for name in (each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME"):
+            homes = name, name.partition(".")[0], f"{package}.{name}".strip(".")
+            wanted = {*homes, *(f"{home}.{member}" for home in homes for member in code.co_names)}
+            for module in sorted(wanted & self._importable):
+                with suppress(Exception):  # the run reports it
+                    self._user_modules[module] = import_module(module)
+
+    def _of_opaque(self, value: object) -> Iterable[object]:
+        self._unknown.add(f"{self._variable} holds a {type(value).__name__}")
+        return super()._of_opaque(value)
+
+
+def _strings_in(constants: Iterable[object]) -> Iterator[str]:
+    for constant in constants:
+        if isinstance(constant, str):
+            yield constant
+        elif isinstance(constant, tuple | frozenset):
+            yield from _strings_in(constant)

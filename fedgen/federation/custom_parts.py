@@ -1,0 +1,31 @@
+"""Finds the custom components that an experiment names."""
+
+from __future__ import annotations
+
+from fedgen import registry
+from fedgen.basics.custom import is_custom
+from fedgen.settings.experiment import Experiment
+
+
+def custom_parts(experiment: Experiment) -> dict[str, str]:
+    """Return {setting: name} of the custom components that run in a round, other than the model and the data set."""
+    training, aggregation = experiment.training, experiment.aggregation
+    named = [
+        ("training.method", "method", training.method.name),
+        *(("training.wrappers", "wrapper", each.name) for each in training.wrappers),
+        ("training.optimizer", "optimizer", training.optimizer.name),
+        ("model.loss", "loss", experiment.model.loss),
+        *(("model.metrics", "metric", name) for name in experiment.model.metrics),
+        *(("data.augment", "augmentation", each.name) for each in experiment.data.augment),
+        ("federation.server_optimizer", "server_optimizer", experiment.federation.server_optimizer.name),
+        ("federation.selection", "selection", experiment.federation.selection.name),
+        ("aggregation.rule", "rule", aggregation.rule.name),
+        *(("aggregation.wrappers", "rule_wrapper", each.name) for each in aggregation.wrappers),
+        ("byzantine.attack", "attack", experiment.byzantine.attack.name),
+    ]
+    parts = {key: name for key, kind, name in named if ":" in name or _is_registered_by_user(kind, name)}
+    return parts | ({"training.fit": training.fit.name} if training.fit else {})
+
+
+def _is_registered_by_user(kind: str, name: str) -> bool:
+    return registry.is_registered(kind, name) and is_custom(registry.find(kind, name))

@@ -1,0 +1,188 @@
+"""Seeds the global generators of torch, NumPy and Python around the calls of custom components.
+
+A seed follows from the experiment's seed, the hook, and the round and clients in its arguments. It therefore depends
+neither on the process that makes the call nor on earlier calls.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from itertools import count
+from typing import Any, TypeVar
+
+import numpy as np
+from torch import Tensor
+
+from fedgen.basics.custom import is_custom
+from fedgen.contracts import AttackContext, RunInfo
+from fedgen.contracts.method import Evaluator
+from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.streams import Streams
+
+T = TypeVar("T")
+
+HOOKS = {
+    "method": (
+        *("initial_state", "broadcast", "prepare_samples", "client_update", "client_sum", "server_update"),
+        *("evaluate", "personalised_models", "state_evaluator", "local_steps", "exhibits"),
+    ),
+    "rule": ("aggregate", "gram_weights", "exhibits"),
+    "attack": ("poison", "corrupt", "forger", "triggered", "exhibits"),
+    "release": ("sent", "combined"),
+    "compression": ("encode", "decode", "remember"),
+    "selection": ("select", "remember"),
+    "schedule": ("factor",),
+    "topology": ("contacts",),
+    "distribution": ("quantile",),
+    "dataset": ("load", "load_for", "load_custom", "count_clients"),
+    "partition": ("split", "owned"),
+    "feature_skew": ("amounts", "changed"),
+    "metric": ("finish", "tally"),
+    "loss": ("finish", "tally"),
+    # These run inside the hooks of the method, and continue its random numbers.
+    **dict.fromkeys(("optimizer", "server_optimizer", "augmentation"), ()),
+}
+"""Kind of component -> the methods that are seeded. Its constructor is seeded too."""
+
+WRAPPED_KINDS = {"wrapper": "method", "rule_wrapper": "rule"}
+
+RETURN_FUNCTIONS = ("state_evaluator", "gram_weights", "forger")
+"""Hooks whose results fedgen calls later."""
+
+MAY_ADD_NOISE = ("prepare_samples", "client_update", "client_sum", "sent", "combined")
+"""Hooks that are not seeded with real sites, where the other parties know the seed and could remove the noise."""
+
+
+@dataclass(frozen=True)
+class _Call:
+    kind: str
+    seed: int
+    chunk_functions: Iterator[int] = field(default_factory=count)
+
+
+_ACTIVE: ContextVar[_Call | None] = ContextVar("seeded_call", default=None)
+
+
+def is_seeded() -> bool:
+    """Return whether the caller runs inside `seeded`."""
+    return _ACTIVE.get() is not None
+
+
+@contextmanager
+def seeded(kind: str, *key: object) -> Iterator[None]:
+    """Seed the generators from a key, and restore them on exit.
+
+    Inside a call of the same kind, such as that of a wrapper, the random numbers continue instead of repeating.
+    """
+    if (active := _ACTIVE.get()) is not None and active.kind == kind:
+        yield
+        return
+    seed = int.from_bytes(sha256(repr([kind, *map(_identify, key)]).encode()).digest()[:8], "little")
+    token = _ACTIVE.set(_Call(kind, seed))
+    try:
+        with own_global_generators():
+            seed_global_generators(seed)
+            yield
+    finally:
+        _ACTIVE.reset(token)
+
+
+def _identify(argument: Any) -> object:
+    """Return the numbers that distinguish one call of a hook from another, such as the round and the clients."""
+    match argument:
+        case int() | np.integer():
+            return int(argument)
+        case str() | bytes() | Streams():
+            return argument
+        case np.random.Generator():
+            return argument.bit_generator.state
+        case AttackContext():
+            return argument.receiver, _identify(argument.context)
+    fields = getattr(argument, "__dict__", {})
+    known = [fields[name] for name in ("round", "clients", "client", "purpose", "aggregates") if name in fields]
+    return [each.tolist() if isinstance(each, Tensor) else _identify(each) for each in known]
+
+
+@dataclass(frozen=True)
+class SeededFunction:
+    """A function that is seeded from a key and its arguments."""
+
+    function: Callable[..., Any]
+    kind: str
+    key: tuple[object, ...]
+
+    def __call__(self, *arguments: object, **keywords: object) -> Any:
+        with seeded(self.kind, *self.key, *arguments, *keywords.values()):
+            return self.function(*arguments, **keywords)
+
+
+class SeededHook:
+    """Shadows a method in its instance, so that the component keeps its class and can still be copied and pickled."""
+
+    def __init__(self, part: object, name: str, kind: str, seed: int) -> None:
+        self._part, self._name, self._kind, self._seed = part, name, kind, seed
+        self.__module__ = self.__wrapped__.__module__
+
+    @property
+    def __wrapped__(self) -> Any:
+        member = inspect.getattr_static(type(self._part), self._name)
+        return member.__get__(self._part, type(self._part)) if hasattr(member, "__get__") else member
+
+    def __call__(self, *arguments: object, **keywords: object) -> Any:
+        result = self._seed_function(self.__wrapped__)(*arguments, **keywords)
+        if self._name not in RETURN_FUNCTIONS or result is None:
+            return result
+        if isinstance(result, Evaluator):
+            return replace(result, evaluate=self._seed_function(result.evaluate))
+        return self._seed_function(result)
+
+    def _seed_function(self, function: Callable[..., Any]) -> SeededFunction:
+        return SeededFunction(function, self._kind, (self._seed, self._name))
+
+
+def seed_hooks(kind: str, part: T, facts: RunInfo | None) -> T:
+    """Make the hooks of a component seed the generators, and return it."""
+    for name in HOOKS[kind] if hasattr(part, "__dict__") else ():
+        is_secret = facts is not None and facts.cross_silo and name in MAY_ADD_NOISE
+        if hasattr(type(part), name) and name not in vars(part) and not is_secret:
+            vars(part)[name] = SeededHook(part, name, kind, facts.streams.seed if facts else 0)
+    return part
+
+
+def build_seeded(kind: str, make: Callable[[], T], facts: RunInfo | None) -> T:
+    """Create a custom component with seeded generators, and seed its hooks. Models are seeded elsewhere."""
+    kind = WRAPPED_KINDS.get(kind, kind)
+    if kind not in HOOKS:
+        return make()
+    with seeded(kind, facts.streams.seed if facts else 0):
+        part = make()
+    may_be_given = kind in ("metric", "loss")  # as an object of the user's, which must not change
+    return seed_hooks(kind, copy(part) if may_be_given else part, facts)
+
+
+@dataclass(frozen=True)
+class SeededChunks:
+    """A chunk function that draws the same numbers for a slice of columns in every pass and on every worker."""
+
+    function: Callable[[Tensor, slice], Tensor]
+    key: tuple[int, int]
+
+    def __call__(self, chunk: Tensor, columns: slice) -> Tensor:
+        with seeded("chunk", *self.key, columns.start):
+            return self.function(chunk, columns)
+
+
+def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor, slice], Tensor]:
+    """Seed a custom function that a hook passes to `Rows.map`, which calls it after the hook has returned."""
+    if (active := _ACTIVE.get()) is None:
+        return function
+    parts = function, *getattr(function, "__dict__", {}).values()
+    if not any(callable(part) and is_custom(part) for part in parts):
+        return function
+    return SeededChunks(function, (active.seed, next(active.chunk_functions)))

@@ -1,0 +1,49 @@
+"""Counts and describes the rejected updates of honest clients, which point to a fault of the training itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from fedgen.basics.json_types import Table
+from fedgen.federation import Federation
+from fedgen.server.store.file_names import EVENTS
+from fedgen.server.store.journal import read_lines
+from fedgen.server.words import clip_text, format_count, members_of, round_name
+from fedgen.tracking.record import Event, RoundRecord
+
+
+def with_rejections(federation: Federation, record: RoundRecord, events: Iterable[Event]) -> RoundRecord:
+    """Fill in `honest_rejected` and `all_rejected` from the events of the record's round."""
+    rejections: list[Table] = [event.to_json() for event in events if event.event == "rejected"]
+    honest = {event["client"] for event in rejections if _is_honest(federation, event)}
+    if not honest:
+        return record
+    if messages := sum(event.get("receivers", 0) for event in rejections):  # in virtual time, they are merged later
+        is_all = messages >= (record.messages or 0)
+    else:
+        is_all = len({event["client"] for event in rejections}) >= record.clients.admitted + record.clients.rejected
+    return replace(record, honest_rejected=len(honest), all_rejected=is_all or None)
+
+
+def describe_rejections(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
+    """Return the number of rejected honest updates and the first reason, or "" if there is none."""
+    if not (count := sum(record.honest_rejected or 0 for record in records)):
+        return ""
+    members = members_of(federation.experiment.federation.mode)
+    whose = "" if federation.facts.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
+    words = f"{format_count(count, f'update{whose} was', f'updates{whose} were')} rejected"
+    for event in read_lines(folder / EVENTS):
+        if event.get("event") == "rejected" and _is_honest(federation, event):
+            sender = event.get("name") or f"{members[:-1]} {event['client']}"
+            return f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})"
+    return words
+
+
+def _is_honest(federation: Federation, event: Table) -> bool:
+    if not federation.experiment.byzantine.clients:
+        return True
+    return not federation.participants.is_compromised(torch.tensor([event["client"]]), event["round"]).item()

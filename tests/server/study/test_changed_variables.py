@@ -1,0 +1,102 @@
+"""A study reuses a run only if the variables that its custom code reads are unchanged."""
+
+import json
+import sys
+from importlib import import_module
+
+import pytest
+from silent_parts import experiment
+
+from fedgen import SettingError, sweep
+from fedgen.data.variables import variables_read_by
+
+SOURCES = {
+    "study_settings": "RATE = 0.1\nLOCAL = 1\nUNREAD = 1\n",
+    "study_loop": """
+import functools, os, threading
+import study_settings
+
+SCALE, TABLE, LOCK = 1.0, {"weights": [1, 2]}, threading.Lock()
+
+class Options:
+    decay = 0.5
+
+@functools.cache
+def helper():
+    return SCALE
+
+def closing_over(value):
+    return lambda: value
+
+closed = closing_over(1)
+
+def fit(model, loader, context):
+    from study_settings import LOCAL
+    model.eval()
+    factor = helper() * TABLE["weights"][0] * Options.decay * closed() * LOCAL * fit.boost
+    for parameter in model.parameters():
+        parameter.data.add_(study_settings.RATE * factor * float(os.environ.get("STUDY_FACTOR", 1)))
+
+fit.boost = 1
+
+def opaque(model, loader, context):
+    with LOCK, open(__file__):
+        pass
+""",
+}
+
+
+@pytest.fixture
+def loop(tmp_path, monkeypatch):
+    for name, source in SOURCES.items():
+        (tmp_path / f"{name}.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield import_module("study_loop")
+    for name in SOURCES:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ("SCALE = 2.0", "study_loop.SCALE"),
+        ("TABLE['weights'][0] = 3", "study_loop.TABLE"),
+        ("Options.decay = 0.6", "study_loop.Options"),
+        ("closed = closing_over(2)", "study_loop.closed"),
+        ("helper = lambda: 2 * SCALE", "study_loop.helper"),
+        ("fit.boost = 2", "study_loop.fit"),
+        ("study_settings.RATE = 0.2", "study_settings.RATE"),
+        ("study_settings.LOCAL = 2", "study_settings.LOCAL"),
+        ("os.environ['STUDY_FACTOR'] = '2'", "os.environ['STUDY_FACTOR']"),
+        ("study_settings.UNREAD = 2", None),
+    ],
+)
+def test_a_change_has_a_name(loop, monkeypatch, change, name):
+    monkeypatch.setenv("STUDY_FACTOR", "1")
+    before = variables_read_by({"study_loop.fit": loop.fit}, SOURCES)
+    exec(change, vars(loop))
+    after = variables_read_by({"study_loop.fit": loop.fit}, SOURCES)
+    assert [key for key, value in after.hashes.items() if value != before.hashes[key]] == ([name] if name else [])
+    assert after.unknown == []
+
+
+def test_what_cannot_be_hashed_is_listed(loop):
+    unknown = variables_read_by({"opaque": loop.opaque}).unknown
+    assert unknown == ["opaque calls open", "study_loop.LOCK holds a lock"]
+
+
+def test_a_sweep_refuses_a_change_and_notes_runs_without_hashes(loop, tmp_path):
+    def study(**options):
+        asked = experiment(training={"fit": loop.fit}, federation={"rounds": 1})
+        return sweep(asked, out=tmp_path / "study", seeds=1, runs_at_once=1, **options)
+
+    assert study().state == "completed"
+    loop.study_settings.RATE = 0.2
+    with pytest.raises(SettingError, match=r"study_settings\.RATE.*accept_code"):
+        study()
+    path = tmp_path / "study" / "study.json"
+    path.write_text(
+        json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key != "variables"})
+    )
+    with pytest.warns(UserWarning, match="cannot be checked"):
+        assert study().state == "completed"
