@@ -24,7 +24,9 @@ def custom_parts(experiment: Experiment) -> dict[str, str]:
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),
     ]
     parts = {key: name for key, kind, name in named if ":" in name or _is_registered_by_user(kind, name)}
-    return parts | ({"training.fit": training.fit.name} if training.fit else {})
+    if training.fit:
+        parts["training.fit"] = training.fit if isinstance(training.fit, str) else training.fit.name
+    return parts
 
 
 def _is_registered_by_user(kind: str, name: str) -> bool:
