@@ -275,7 +275,9 @@ NEEDS_EACH_ROW = _of_wrapped_method("a method that reads individual updates", _n
 SHOWS_CLIENTS = _of_wrapped_method("a generator that samples with networks of single clients", _shows_clients)
 NO_UPDATES = REPLICATED | ONCE
 NO_UPDATES |= _of_wrapped_method("another method without updates", lambda s: not _broadcasts(s, range(1))[0].changes)
-NO_CLASSIFIER = feature("a method without one global classifier", _has_no_global_classifier, "training.method")
+NO_CLASSIFIER = NO_WEIGHTS | feature(
+    "a method without one global classifier", _has_no_global_classifier, "training.method"
+)
 NOT_PLAIN_SGD = feature("an optimiser other than plain SGD", lambda s: not _has_plain_sgd(s), "training.optimizer")
 GGEUR = part_is("training.wrappers", "ggeur")
 NOISY_GGEUR = part_is("training.wrappers", "ggeur", having="`epsilon`", holds=lambda params: params["epsilon"])

@@ -31,7 +31,8 @@ def fit(model: Any, loader: Any, context: Any) -> Any:
 def server(model: Any, replies: Any, context: Any) -> None:
     """A custom server step that decays the aggregate."""
     for parameter in model.parameters():
-        parameter.detach().mul_(0.99)
+        if parameter.requires_grad:
+            parameter.detach().mul_(0.99)
 
 
 def compute_loss(model: Any, batch: Any) -> Any:
@@ -175,7 +176,7 @@ SETTINGS: dict[str, Feature] = {
     "compute_loss": Feature({"training.compute_loss": f"{__name__}:compute_loss"}),
     "fit": Feature({"training.fit": f"{__name__}:fit"}),
     "server_function": Feature({"training.server": f"{__name__}:server"}),
-    "no_weights": Feature({"training.send_weights": False}, learns=False),
+    "no_weights": Feature({"training.send_weights": False, "training.server": None}, learns=False),
     "proximal": Feature({"training.proximal": 0.1}),
     "clip_norm": Feature({"training.clip_norm": 0.5}),
     "keep_optimizer": Feature({"training.keep_optimizer": True}),
