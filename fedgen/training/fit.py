@@ -249,7 +249,7 @@ def frozen_module_at(model: Model, row: Tensor) -> nn.Module:
     return module_at(model, row).eval().requires_grad_(False)
 
 
-def scalars_of(returned: object, key: str, prefix: str = "train_") -> dict[str, float]:
+def scalars_of(returned: Any, key: str, prefix: str = "train_") -> dict[str, float]:
     """Return {metric: value} for what the function under `key` returned: None, the loss, or named numbers."""
     scalars = {}
     for name, value in returned.items() if isinstance(returned, Mapping) else [("loss", returned)]:

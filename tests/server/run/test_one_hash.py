@@ -8,6 +8,7 @@ from functools import cache
 
 import pytest
 from hash_cases import CASES, RULES
+from paths import ROOT
 from toy_app_folder import write_app
 
 from fedgen import resume, run
@@ -17,6 +18,9 @@ from fedgen.server.store.checkpoint import load_newest
 
 QUICK = {("ditto", "serial"), ("gossip, corrected", "serial"), ("mean under none", "ray")}
 """The cases that `make test` runs."""
+
+HELPERS = [str(ROOT / "tests" / "helpers")]
+"""The folder in which Ray's workers find the custom components of the cases."""
 
 
 def parameters():
@@ -61,7 +65,8 @@ def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, referenc
         shutil.copytree(expected.folder, folder)
     else:
         runtime = {"backend": "ray", "transport": backend} if backend == "collective" else {"backend": backend}
-        assert outcome(run(experiment.replace(runtime={**runtime, "workers": 2}), folder)) == outcome(expected)
+        there = run(experiment.replace(runtime={**runtime, "workers": 2}), folder, search_path=HELPERS)
+        assert outcome(there) == outcome(expected)
     run_state = interrupt(folder, experiment.federation.rounds)
     if name.startswith("ticks"):
         assert len(run_state.loop_state["deliveries"]), "messages are in flight"
@@ -85,7 +90,8 @@ def test_a_completed_run_that_is_given_more_rounds_equals_the_longer_run(name, r
 @pytest.mark.parametrize("name", CASES)
 def test_the_number_of_workers_may_change_with_a_resume(name, reference, tmp_path):
     experiment, expected = CASES[name].experiment(), outcome(reference(name))
-    assert outcome(run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run")) == expected
+    there = run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run", search_path=HELPERS)
+    assert outcome(there) == expected
     interrupt(tmp_path / "run", experiment.federation.rounds)
     assert outcome(resume(tmp_path / "run", overrides={"runtime.workers": 4})) == expected
 
