@@ -94,6 +94,15 @@ class WithPersonalModels(MethodWrapper):
     facts: RunInfo
     learner: Learner
 
+    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+        update = self.inner.client_update(broadcast, block)
+        if self.facts.gossip and self.facts.noisy_updates and HAS_PERSONAL in update.client_state:
+            raise FedgenError(
+                "training.fit assigns context.personal_model, which has no noise, but the privacy guarantee of gossip "
+                "includes the model that a peer exports; keep its state_dict() in context.state, or remove [privacy]"
+            )
+        return update
+
     def personalised_models(self, block: Block) -> Tensor:
         return KeptRows(PERSONAL, HAS_PERSONAL).of(block, self.inner.personalised_models(block))
 

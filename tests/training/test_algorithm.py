@@ -232,6 +232,11 @@ def fails(model, replies, context):
 
 
 PRIVATE = {"privacy": {"epsilon": 10.0}, "model": {"name": lambda: nn.Sequential(nn.Linear(4, 3))}}
+PRIVATE_GOSSIP = PRIVATE | {
+    "privacy": {"release": "local"},
+    "federation": {"mode": "gossip"},
+    "gossip": {"topology": "ring"},
+}
 NO_WEIGHTS = {"fit": step, "send_weights": False}
 
 
@@ -251,6 +256,11 @@ def test_the_aggregate_may_be_changed_under_differential_privacy(run_in):
         ({"fit": sends_floats, "server": halves}, PRIVATE, "context.send, but the noise of differential privacy"),
         ({"server": measures_updates}, PRIVATE, "reads its replies, but differential privacy"),
         ({"fit": sends_floats, "server": halves}, {"privacy": {"sums": "secure"}}, "secure aggregation reveals only"),
+        (
+            {"fit": lambda model, _, context: setattr(context, "personal_model", model)},
+            PRIVATE_GOSSIP,
+            "context.personal_model, which has no noise",
+        ),
         ({**NO_WEIGHTS, "server": measures_updates}, {}, "reply.model, but training.send_weights = false"),
         ({**NO_WEIGHTS, "server": halves}, {}, "changes `model`, which no client receives"),
         (NO_WEIGHTS, {"aggregation": {"rule": "median"}}, "no effect with training.send_weights = false"),
