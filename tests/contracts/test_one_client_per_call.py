@@ -6,11 +6,12 @@ import torch
 from safetensors.torch import load_file
 from silent_parts import experiment, named
 
+from fedgen.federation import Federation
+
 MIXING = {
     "extra_loss, stacked": {"training": {"method": named(parts.CentredFeatures), "engine": "stacked"}},
     "extra_loss, vmap": {"training": {"method": named(parts.CentredFeatures), "engine": "vmap"}},
     "loss": {"model": {"loss": named(parts.centred_loss)}},
-    "metric": {"model": {"metrics": [named(parts.above_median)]}, "data": {"client_test": 0.3}},
     "optimizer": {"training": {"optimizer": named(parts.NormalisedSgd)}},
     "augmentation": {"data": {"augment": [named(parts.CentredImages)]}},
     "poison": {"byzantine": {"attack": named(parts.CentringPoison), "clients": 2}},
@@ -29,3 +30,13 @@ def test_the_block_does_not_matter(run_in, case):
     assert together.state == "completed"
     assert together.metrics == pytest.approx(alone.metrics, abs=1e-5)
     torch.testing.assert_close(*(load_file(result.folder / "model.safetensors") for result in (together, alone)))
+
+
+def test_a_metric_gets_the_local_test_set_of_one_client(run_in):
+    asked = experiment(model={"metrics": [named(parts.batch_size)]}, data={"client_test": 0.3})
+    largest = max(map(len, Federation(asked).client_tests))
+    of_clients = [
+        value for name, value in run_in(asked).metrics.items() if name.startswith("client") and "batch_size" in name
+    ]
+    assert of_clients
+    assert max(of_clients) <= largest

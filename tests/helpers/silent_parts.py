@@ -71,8 +71,8 @@ def centred_loss(outputs, targets):
     return nn.functional.cross_entropy(outputs - outputs.mean(0), targets, reduction="none")
 
 
-def above_median(outputs, targets):
-    return (outputs[:, 0] > outputs[:, 0].median()).float()
+def batch_size(outputs, targets):
+    return torch.full((len(targets),), float(len(targets)))
 
 
 @dataclass(frozen=True, kw_only=True)
