@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, HonestMean, admission_of, admit, as_sent, check_update
+from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.own_code import check_return_type, format_exception
 from fedgen.basics.used_settings import mark_used, used_settings
@@ -205,7 +206,8 @@ def _sum_block(federation: Federation, training: ExchangeInputs, members: BlockC
         added = federation.method.client_sum(broadcast, block, equal)
     except FedgenError:
         raise
-    except Exception:  # client by client, it is seen who failed
+    except Exception as error:  # client by client, it is seen who failed
+        raise_if_debugging(error)
         return None
     if added is None or admit(added.norms, added.weights, federation.limits(broadcast.changes).norm).reasons:
         return None
@@ -359,17 +361,15 @@ def train_survivors(
     the experiment or the machine are not attributed to a client: they end or repeat the block.
     """
     before = federation.noisy_steps
-    failed: dict[int, str] = {}
     try:
         with gpu_errors():
-            if poison_mixes_clients(federation, block, _part):
-                update, block, failed = _one_by_one(federation, broadcast, block)
-            else:
-                update = _update(federation, broadcast, block)
+            if not poison_mixes_clients(federation, block, _part):
+                return _update(federation, broadcast, block), block, {}, federation.noisy_steps - before
     except FedgenError:
         raise
-    except Exception:
-        update, block, failed = _one_by_one(federation, broadcast, block)
+    except Exception as error:
+        raise_if_debugging(error)
+    update, block, failed = _one_by_one(federation, broadcast, block)
     return update, block, failed, federation.noisy_steps - before
 
 

@@ -23,11 +23,12 @@ import torch
 
 from fedgen import registry
 from fedgen.basics import objects
+from fedgen.basics.debugging import stop_on_quit
 from fedgen.basics.lazy_samples import Measurement
-from fedgen.basics.own_code import is_user_code, keep_place
+from fedgen.basics.own_code import format_exception, is_user_code, keep_trace
 from fedgen.clients.placing import place_inputs
 from fedgen.clients.remote import resolve_remote
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
 from fedgen.federation.client_split import ClientSplit, divide_dataset
 from fedgen.federation.probing import ProbeResult
@@ -109,7 +110,7 @@ class Worker:
                     shared, item = place_inputs(shared, item, self.federation.learner.device)
             return compute_task(task, self.federation, shared, item)
         except Exception as error:
-            keep_place(error)
+            keep_trace(error)
             raise
 
 
@@ -119,7 +120,7 @@ def compute_task(
     """Run a task with deterministic kernels where the GPU has them, and raise GPU errors as fedgen's."""
 
     def work() -> Result:
-        with gpu_errors():
+        with gpu_errors(), stop_on_quit(StopRequested):
             return task(federation, shared, item)
 
     return deterministic_if_possible(work)
@@ -142,7 +143,7 @@ def _why(error: Exception) -> str:
     missing = error.__cause__ if isinstance(error.__cause__, ModuleNotFoundError) else error
     if isinstance(missing, ModuleNotFoundError):
         return f"{missing}; {INSTALL}"
-    return str(error) if isinstance(error, FedgenError) else f"{type(error).__name__}: {error}"
+    return str(error) if isinstance(error, FedgenError) else format_exception(error)
 
 
 def introduction(federation: Federation) -> dict[str, str]:

@@ -19,9 +19,16 @@ MOST_SHOWN = 12
 class FedgenError(Exception):
     """Base class of the errors that fedgen reports as a short message instead of a traceback."""
 
+    user_traceback = ""
+    """The frames of the custom code whose exception has led to this error, if any."""
+
     def _render_traceback_(self) -> list[str]:
-        """Show only the message in notebooks, as on the command line."""
-        return [f"{type(self).__name__}: {self}"]
+        """Show only the user's frames and the message in notebooks, as on the command line."""
+        return [*self.user_traceback.splitlines(), f"{type(self).__name__}: {self}"]
+
+
+class StopRequested(FedgenError):
+    """Ctrl-C, SIGTERM or quitting the debugger: the round in progress is dropped, all rounds before it are kept."""
 
 
 class SettingError(FedgenError, ValueError):

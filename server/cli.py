@@ -41,6 +41,8 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**settings, allow_abbrev=False)
 
     def error(self, message: str) -> NoReturn:
+        if message.startswith("unrecognized arguments") and "--debug" in message.split():
+            message = "--debug is only for a single new run; start one with `fedgen run FILE --debug`"
         self.exit(2, f"fedgen: {message}\nTry `{self.prog} --help`.\n")
 
 
@@ -49,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
     parsed = parser().parse_args([*map(argument, sys.argv[1:] if arguments is None else arguments)])
-    if arguments is not None:  # the process also runs something else
+    if arguments is not None or parsed.debug:  # the process also runs something else, such as a debugger
         return _run_command(parsed)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper) and stream.encoding.lower() != "utf-8":
@@ -66,35 +68,40 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_command(parsed: argparse.Namespace) -> int:
-    from fedgen.errors import FedgenError, SettingError
+    from fedgen.basics.debugging import debugging, stop_on_quit
     from fedgen.server.run.guard import ending_at_once
 
     try:
-        with ending_at_once():
+        with ending_at_once(), stop_on_quit(KeyboardInterrupt), debugging(parsed.debug):
             return int(parsed.command(parsed))
-    except SettingError as error:
-        print(f"fedgen: {error}", file=sys.stderr)
-        return 2
-    except FedgenError as error:
-        print(f"fedgen: {error}", file=sys.stderr)
-        return 1
     except KeyboardInterrupt:
         print("fedgen: stopped", file=sys.stderr)
         return 130
-    except BrokenPipeError:
+    except Exception as error:
+        from fedgen.basics.own_code import place_of
+        from fedgen.errors import FedgenError
+
+        if parsed.debug and (place_of(error) or not isinstance(error, FedgenError)):
+            raise
+        return _report_error(error)
+
+
+def _report_error(error: Exception) -> int:
+    """Print the error that has ended a command, and return the exit code."""
+    from fedgen.basics.own_code import print_user_frames
+    from fedgen.errors import FedgenError, SettingError
+
+    if isinstance(error, FedgenError):
+        print_user_frames(error)
+        print(f"fedgen: {error}", file=sys.stderr)
+        return 2 if isinstance(error, SettingError) else 1
+    if isinstance(error, BrokenPipeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
-    except OSError as error:
-        if error.errno not in REFUSED:
-            return _defect()
+    if isinstance(error, OSError) and error.errno in REFUSED:
         print(f"fedgen: {error}; free some disk space, or write elsewhere", file=sys.stderr)
         return 1
-    except Exception:
-        return _defect()
-
-
-def _defect() -> int:
-    traceback.print_exc()
+    traceback.print_exception(error)
     print("fedgen: this is a bug in fedgen or in one of your modules; the traceback shows where", file=sys.stderr)
     return 1
 
@@ -109,14 +116,21 @@ def parser() -> Parser:
     from fedgen.version import __version__
 
     root.add_argument("--version", action="version", version=f"fedgen {__version__}")
+    root.set_defaults(debug=False)
     commands = root.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=Parser)
 
     run = _command(commands, "run", _run, "run an experiment file or a Flower app")
     run.add_argument("file", metavar="FILE", help="the experiment file (TOML), or the folder of a Flower app")
     add_run_config(run)
     run.add_argument("--out", metavar="DIR", help="the run folder (default runs/NAME-TIME)")
-    run.add_argument(
+    mode = run.add_mutually_exclusive_group()
+    mode.add_argument(
         "--check", action="store_true", help="check file and data, print settings and memory plan; do not run"
+    )
+    mode.add_argument(
+        "--debug",
+        action="store_true",
+        help="use one process, the sequential engine and no trial batches, and let the first exception through",
     )
     _add_run_options(run)
 
@@ -212,10 +226,13 @@ def _overrides(parsed: argparse.Namespace) -> dict[str, object]:
 
 
 def _run(parsed: argparse.Namespace) -> int:
+    from fedgen.errors import SettingError
     from fedgen.registry import declared_class, search_in
     from fedgen.server.experiment_file import home_of, read_text
     from fedgen.server.store.run_folder import choose
 
+    if parsed.debug and (parsed.address or parsed.chaos):
+        raise SettingError("--debug runs in one process, and --address and --chaos need Ray workers; leave them out")
     path = Path(parsed.file)
     search_path = (home_of(path), *_search_path_beside(path))
     search_in(search_path)
@@ -226,15 +243,10 @@ def _run(parsed: argparse.Namespace) -> int:
 
     if parsed.check:
         return _check(experiment)
-    text = read_text(path)
-    plain = declared_class(
-        "method", experiment.training.method.name
-    ).traits.own_server  # it prints, and may be debugged
-    return _report_end(
-        parsed,
-        lambda observers: run(experiment, parsed.out, text=text, observers=observers, search_path=search_path),
-        plain=plain,
-    )
+    start = partial(run, experiment, parsed.out, text=read_text(path), search_path=search_path, debug=parsed.debug)
+    # A panel that redraws itself would overwrite a debugger's prompt, and what a Flower app prints.
+    plain = parsed.debug or declared_class("method", experiment.training.method.name).traits.own_server
+    return _report_end(parsed, lambda observers: start(observers=observers), plain=plain)
 
 
 def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:

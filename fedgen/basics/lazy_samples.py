@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map_only
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.arrays import Array
+from fedgen.basics.debugging import is_debugging
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, constant, on_host
@@ -283,9 +284,9 @@ def read_ahead(x: Tensor, requests: Iterable[tuple[Tensor, Array | None]]) -> It
     ahead = None
     for request, (numbers, _) in enumerate(wanted):
         # After a failure, read again here: some sources, such as SQLite, refuse other threads.
-        fetched = fetch(request) if ahead is None or ahead.exception() else ahead.result()
+        fetched = fetch(request) if ahead is None or isinstance(ahead.exception(), Exception) else ahead.result()
         ahead = None
-        if request + 1 < len(wanted) and not is_random(x):
+        if request + 1 < len(wanted) and not (is_random(x) or is_debugging()):
             thread = ThreadPoolExecutor(1)
             ahead = thread.submit(fetch, request + 1)
             thread.shutdown(wait=False)  # it ends with this read, so that no thread is left when workers are forked

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import os
+import pickle
 import sys
 import sysconfig
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import PathDistribution
 from pathlib import Path
-from traceback import walk_tb
+from traceback import TracebackException, walk_tb
 from types import FunctionType
 from typing import Any, TypeVar
 
+from fedgen.basics.debugging import raise_if_debugging
 from fedgen.errors import FedgenError
 
 
@@ -33,8 +39,8 @@ def cell_of(file: str) -> str:
 T = TypeVar("T")
 
 HOME = Path(__file__).parents[1]
-PLACE = "fedgen_place"
-"""Attribute that carries file and line of an exception across processes, where tracebacks are lost."""
+TRACE = "fedgen_trace"
+"""Attribute that carries the `Trace` of an exception across processes, where tracebacks are lost."""
 
 
 def is_user_code(file: str) -> bool:
@@ -77,30 +83,144 @@ def check_return_type(value: object, kind: type[T], part: object, function: str)
     return value
 
 
+@dataclass(frozen=True)
+class Trace:
+    """The traceback of an exception as text, which can pass between processes.
+
+    Attributes:
+        places: The file and line of each frame in user code, the outermost first.
+        origin: The same for all exceptions of one type that the same lines raise.
+        user: The traceback with only the frames in user code; "" if there are none.
+        full: The traceback with all frames.
+    """
+
+    places: tuple[tuple[str, int], ...]
+    origin: str
+    user: str
+    full: str
+
+    @classmethod
+    def of(cls, error: BaseException) -> Trace:
+        if isinstance(kept := getattr(error, TRACE, None), Trace):
+            return kept
+        places, summary = _places(error), TracebackException.from_exception(error)
+        origin = f"{type(error).__name__} {places or summary.stack[-1:]}"
+        full = "".join(summary.format())
+        link: TracebackException | None = summary
+        while link is not None:
+            link.stack[:] = [frame for frame in link.stack if is_user_code(frame.filename)]
+            link = link.__cause__ or link.__context__
+        return cls(places, origin, "".join(summary.format()) if places else "", full)
+
+
+_DESCRIBED: deque[Description] = deque(maxlen=64)
+"""The newest descriptions that this process has made or received."""
+
+
+class Description(str):
+    """The text of an exception with its traceback, which `trace_in` finds again in any message that quotes the text.
+
+    Only pickle keeps the traceback. Logs, reports and the messages of sites get the plain text.
+    """
+
+    trace: Trace
+
+    def __new__(cls, text: str, trace: Trace) -> Description:
+        description = super().__new__(cls, text)
+        description.trace = trace
+        _DESCRIBED.appendleft(description)
+        return description
+
+    def __reduce__(self) -> tuple[type[Description], tuple[str, Trace]]:
+        return Description, (str(self), self.trace)
+
+
+def describe_exception(error: BaseException) -> Description:
+    """Describe an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
+    text = ": ".join([*filter(None, [place_of(error)]), type(error).__name__, str(error)])
+    return Description(text, Trace.of(error))
+
+
 def format_exception(error: BaseException) -> str:
-    """Format an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
-    place = place_of(error)
-    return f"{place}: {type(error).__name__}: {error}" if place else f"{type(error).__name__}: {error}"
+    """Describe an error that the caller handles. Debug mode raises it instead, unless fedgen's message says more."""
+    if place_of(error) or not isinstance(error, FedgenError | ImportError):
+        raise_if_debugging(error)
+    return describe_exception(error)
 
 
 def place_of(error: BaseException) -> str:
-    """Return the file or cell and the line of the innermost frame in user code, or ""."""
-    place = _place(error)
-    return f"{cell_of(place[0]) or Path(place[0]).name}:{place[1]}" if place else ""
+    """Return the outermost and the innermost line in user code, as either may be wrong: ``fit.py:8 -> net.py:3``."""
+    places = _places(error)
+    ends = dict.fromkeys(places[:1] + places[-1:])
+    return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in ends)
 
 
-def _place(error: BaseException) -> tuple[str, int] | None:
+def _places(error: BaseException) -> tuple[tuple[str, int], ...]:
+    if isinstance(kept := getattr(error, TRACE, None), Trace):
+        return kept.places
     places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
     if isinstance(error, SyntaxError) and error.filename:
         places.append((error.filename, error.lineno or 0))
-    places = [(file, line) for file, line in places if is_user_code(file)]
-    return places[-1] if places else getattr(error, PLACE, None)
+    return tuple((file, line) for file, line in places if is_user_code(file))
 
 
-def keep_place(error: Exception) -> None:
-    """Store the location on the exception, which loses its traceback between processes."""
-    if place := _place(error):
-        setattr(error, PLACE, place)
+def trace_in(message: str) -> Trace | None:
+    """Return the traceback of the exception whose description a message quotes, if any."""
+    if isinstance(message, Description):
+        return message.trace
+    return next((each.trace for each in tuple(_DESCRIBED) if each.partition("\n")[0] in message), None)
+
+
+def trace_of(error: BaseException) -> Trace | None:
+    """Return the traceback of the exception in user code that led to an error, or else of one that it quotes."""
+    source = _source(error)
+    return trace_in(str(error)) if source is None else Trace.of(source)
+
+
+def _source(error: BaseException | None) -> BaseException | None:
+    """Return the first exception with frames in user code, among an error and its causes."""
+    while error is not None and not _places(error):
+        error = error.__cause__
+    return error
+
+
+def print_user_frames(error: BaseException) -> None:
+    if trace := trace_of(error):
+        print(trace.user, end="", file=sys.stderr)
+
+
+def keep_trace(error: BaseException) -> None:
+    """Store the traceback on an exception that leaves its process, and as a note that Python prints."""
+    if not hasattr(error, TRACE):
+        trace = trace_of(error) or Trace.of(error)
+        vars(error)[TRACE] = trace
+        if trace.user or not isinstance(error, FedgenError):
+            error.add_note(trace.user or trace.full)
+
+
+def sendable(error: Exception) -> Exception:
+    """Return the error with its traceback, or a description if it does not survive pickling."""
+    keep_trace(error)
+    try:
+        pickle.loads(pickle.dumps(error))
+    except Exception:
+        substitute = FedgenError(format_exception(error))
+        keep_trace(substitute)
+        return substitute
+    return error
+
+
+@contextmanager
+def showing_user_frames() -> Iterator[None]:
+    """Give an error the user's frames: for notebooks, and as a note if Python would not print them as its cause."""
+    try:
+        yield
+    except FedgenError as error:
+        if (trace := trace_of(error)) and trace.user:
+            error.user_traceback = trace.user
+            if _source(error) is None:
+                keep_trace(error)
+        raise
 
 
 def is_importable(part: type | FunctionType) -> bool:

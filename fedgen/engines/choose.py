@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.engines import native, stacked, vmap
 from fedgen.engines.deferred import all_linear
 from fedgen.engines.lockstep import StepGradients
@@ -238,6 +239,7 @@ def normalises_planes(model: Model, x: Tensor) -> bool:
     )
 
 
+@skipped_when_debugging(0.0)
 def _sum_over_layers(
     model: Model,
     x: Tensor,

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.debugging import is_debugging, skipped_when_debugging
 from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_generator, seed_generator
@@ -89,6 +90,7 @@ def _mark(value: object, depth: int) -> object:
     return id(value)
 
 
+@skipped_when_debugging(False)
 def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
     """Return whether the module accepts channels-last images, which are 1.5 times as fast but break `view`."""
     if x.dim() != 4 or not any(isinstance(part, nn.Conv2d) for part in model.skeleton.modules()):
@@ -119,6 +121,8 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[tuple[str, ...], 
     """Return the buffers that training changes, and a changing attribute or "". Refuse an unrepeatable module."""
     module, again = model.fresh(), model.fresh()
     constants = [name for name, _ in module.named_buffers() if name not in measured_by(module)]
+    if is_debugging():  # without a trial, any of them may change
+        return tuple(constants), "*"
     before = {name: module.get_buffer(name).clone() for name in constants}
     memory, frozen = memory_of(module), FrozenChecksums(module)
     losses = _losses(model, module, x, y)
@@ -138,6 +142,7 @@ def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         return torch.stack([_training_losses(model, module, x, y) for _ in range(PASSES)])
 
 
+@skipped_when_debugging([])
 def parameters_without_gradient(model: Model, x: Tensor, y: Tensor) -> list[str]:
     """Return the trained parameters that the loss of x[s, ...], y[s] does not reach, or none if the pass fails."""
     try:
@@ -153,6 +158,8 @@ def parameters_without_gradient(model: Model, x: Tensor, y: Tensor) -> list[str]
 
 def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
     """Return the minimum batch size: 2 for a module with batch normalisation, otherwise 1."""
+    if is_debugging():
+        return 2 if any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in model.skeleton.modules()) else 1
 
     def works(count: int) -> bool:
         try:

@@ -36,7 +36,7 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
     if measure is cross_entropy and (kind, form.binary, form.scale) == ("classes", True, "logits"):
         return one_logit_cross_entropy
     if kind != "masks" or not is_mean(measure):
-        return _with_call(measure, lambda outputs, y: measure(form.logits(outputs), form.flat_targets(y)))
+        return with_call(measure, lambda outputs, y: measure(form.logits(outputs), form.flat_targets(y)))
     per_pixel = partial(_mean_over_pixels, measure, form)
     vars(per_pixel).update(vars(declared_traits(measure)), weigh=lambda y: tokens_of(form.flat_targets(y)))
     return per_pixel
@@ -44,14 +44,14 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
 
 def with_targets(measure: PerSample, convert: Callable[[Tensor], Tensor]) -> PerSample:
     """Return a loss or metric that converts its targets first."""
-    converted = _with_call(measure, lambda outputs, y: measure(outputs, convert(y)))
+    converted = with_call(measure, lambda outputs, y: measure(outputs, convert(y)))
     for name in ("weigh", "weigh_batch"):
         if weigh := getattr(measure, name, None):
             vars(converted)[name] = lambda y, weigh=weigh: weigh(convert(y))
     return converted
 
 
-def _with_call(measure: object, call: PerSample) -> PerSample:
+def with_call(measure: object, call: PerSample) -> PerSample:
     """Give a new function the traits of a loss or metric."""
     if isinstance(measure, Measure):
         return Adapted(measure, call)

@@ -30,6 +30,11 @@ _RESHAPES = ("Alias", "Clone", "Copy", "Permute", "Reshape", "Select", "Slice", 
 """Prefixes of the autograd nodes that change no value."""
 
 
+def seems_bounded(outputs: Tensor) -> bool:
+    """Return whether values in [0, 1] are probabilities: their autograd graph ends in a sigmoid, or they have none."""
+    return outputs.grad_fn is None or _ends_in_sigmoid(outputs)
+
+
 def _ends_in_sigmoid(outputs: Tensor) -> bool:
     node = outputs.grad_fn
     while node is not None and node.name().startswith(_RESHAPES):
@@ -67,8 +72,7 @@ def find_outputs(
             continue
         targets = Targets(kind, count, () if kind == "numbers" else tuple(map(str, range(count))))
         if form := form_of(targets, shape, target):
-            is_bounded = outputs.grad_fn is None or _ends_in_sigmoid(outputs)
-            found = scale or scale_by_values(form, outputs) or ("probabilities" if is_bounded else "logits")
+            found = scale or scale_by_values(form, outputs) or ("probabilities" if seems_bounded(outputs) else "logits")
             return form_of(targets, shape, target, found) or form
     raise SettingError(
         f"outputs {list(outputs.shape)} and targets {str(y.dtype).removeprefix('torch.')}{list(y.shape)} are not "

@@ -7,6 +7,7 @@ from copy import deepcopy
 import torch
 from torch import Tensor
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts import Attack, AttackContext, Context, Rule
 from fedgen.federation.components import Components
 from fedgen.machine.generator import own_global_generators, seed_global_generators
@@ -28,6 +29,7 @@ def undeclared_omniscience(components: Components, attack: Attack) -> str:
     )
 
 
+@skipped_when_debugging(False)
 def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int) -> bool:
     """Return whether what an attacker sends changes with the honest rows beside it. False if the trial fails."""
     layout = layout if layout.size <= MOST_COLUMNS else Layout({"weight": (8, 8)})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.hub import package
@@ -59,6 +60,7 @@ def _predicts_next_token(dataset: Dataset) -> bool:
     return dataset.has_answers or (bool(inner.any()) and bool((following == targets)[inner].all()))
 
 
+@skipped_when_debugging(False)
 def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     """Return whether changing the second half of a sample changes the outputs of the first half."""
     x = dataset.x[:1, :TOKENS] if isinstance(model.skeleton, LanguageModel) else dataset.x[:1]

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import read_weights, without_prefix
@@ -130,6 +131,7 @@ def _trained_names(model: Model) -> set[str]:
     return {name.removeprefix("model.") for name in model.layout.shapes}
 
 
+@skipped_when_debugging(set())
 def _bypassed_names(model: Model, x: Tensor) -> set[str]:
     """Return the parametrised weights that a forward pass reads without calling their layers."""
     read: set[str] = set()

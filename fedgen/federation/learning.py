@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from fedgen import registry
+from fedgen.basics.debugging import is_debugging
 from fedgen.basics.lazy_samples import is_random
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
@@ -292,7 +293,7 @@ def _measure(kind: str, name: str, dataset: Dataset) -> Any:
 def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
     """Return the engine, and why no faster one was chosen, from trials on the host (see `choose_engine`)."""
     training = experiment.training
-    if training.fit or training.compute_loss or has_own_data(experiment):
+    if training.fit or training.compute_loss or has_own_data(experiment) or is_debugging():
         return "sequential", ""
     precision = training.precision if training.device == "cpu" else "float32"  # a GPU's autocast has other rules
     if experiment.privacy.per_sample:

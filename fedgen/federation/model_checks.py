@@ -8,6 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS
@@ -70,6 +71,7 @@ def check_outputs(section: ModelSection, outputs: object, x: Tensor) -> Tensor:
     return outputs
 
 
+@skipped_when_debugging(None)
 def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> None:
     """A module that computes its own losses must give one a sample in every turn."""
     if check_samples := getattr(model.module, "check_samples", None):
@@ -87,6 +89,7 @@ def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> N
             )
 
 
+@skipped_when_debugging(None)
 def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tensor) -> None:
     """The loss must give one number a sample; so must a metric, or have a `finish` that makes one of what it gives."""
     means: dict[str, PerSample] = {f"model.loss {section.loss!r}": model.loss}

@@ -8,14 +8,15 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
 from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
-from fedgen.evaluation.adapting import adapted, with_targets
+from fedgen.evaluation.adapting import adapted, with_call, with_targets
 from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.outputs import scale_by_values
+from fedgen.evaluation.outputs import scale_by_values, seems_bounded
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.experiment import Experiment
@@ -54,7 +55,8 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
-    return "probabilities" if _stays_in_unit_interval(model, dataset.x[:2]) else "logits"
+    is_bounded = seems_bounded(outputs) if is_debugging() else _stays_in_unit_interval(model, dataset.x[:2])
+    return "probabilities" if is_bounded else "logits"
 
 
 def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
@@ -86,6 +88,23 @@ def with_form(section: ModelSection, model: Model, form: OutputForm | None, data
     loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss else form)
     metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
     return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)
+
+
+def with_deferred_form(section: ModelSection, model: Model, dataset: Dataset) -> Model:
+    """Adapt the loss and metrics like `with_form`, but to the first outputs that they get instead of a trial's."""
+    found: dict[str, PerSample] = {}
+
+    def defer(name: str, measure: PerSample) -> PerSample:
+        def call(outputs: Tensor, y: Tensor) -> Tensor:
+            if not found:
+                found.update(with_form(section, model, find_form(section, model, dataset, outputs), dataset).measures)
+            return found[name](outputs, y)
+
+        return with_call(measure, call) if declared_traits(model.measures[name]).takes_logits else measure
+
+    assumed = with_form(section, model, OutputForm(dataset.targets), dataset)  # for the traits
+    measures = {name: defer(name, measure) for name, measure in assumed.measures.items()}
+    return model.but(loss=measures.pop("loss"), metrics=measures)
 
 
 def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.custom import has_custom_hook
+from fedgen.basics.debugging import is_debugging
 from fedgen.basics.used_settings import mark_used
 from fedgen.contracts import Block
 from fedgen.federation.components import Components
@@ -24,6 +25,8 @@ def poison_mixes_clients(components: Components, block: Block, part_of: Callable
     mark_used("byzantine.attack")  # it may change the block in any way
     if len(block.clients) == 1:
         return False
+    if is_debugging():  # which makes no trial
+        return True
     mask = byzantine.to(block.start.device)
     together = attack.poison(block, mask)
     places = together.samples.index[together.mask]

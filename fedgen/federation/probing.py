@@ -9,13 +9,14 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
 from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, outputs_of
-from fedgen.federation.output_trial import find_form, with_form
+from fedgen.federation.output_trial import find_form, with_deferred_form, with_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
@@ -109,6 +110,8 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     form = None
     if model.alternates:
         check_objectives(section, model, dataset)
+    elif is_debugging():
+        return measure_model(with_deferred_form(section, model, dataset), x, y), FrozenLayers()
     else:
         outputs = outputs_of(section, model, x[:2])
         form = find_form(section, model, dataset, outputs)

@@ -9,6 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.own_code import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
@@ -74,6 +75,7 @@ class GanModel:
         return gan
 
 
+@skipped_when_debugging(True)
 def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
     """Return whether a sample's score depends on the rest of its batch. The module and its buffers stay unchanged."""
     if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in discriminator.modules()):
@@ -89,6 +91,7 @@ def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
     return not torch.allclose(features[0], features[1], rtol=1e-4, atol=1e-6, equal_nan=True)
 
 
+@skipped_when_debugging(None)
 def _check(gan: Gan, name: str) -> None:
     shape = gan.design.form.shape
     labels = torch.zeros(2, dtype=torch.int64)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.models.stand_ins import fake_copy
 from fedgen.models.task_modules import LanguageModel
 
@@ -55,6 +56,7 @@ def _of(module: nn.Module, owner: str) -> set[str]:
     return own or {name for name, each in named.items() if id(each) in shared}
 
 
+@skipped_when_debugging(set())
 def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module], nn.Module]) -> set[str]:
     """Find the parameters of the layer nearest to the output in the autograd graph; none if the trial on x fails."""
     if x is None:

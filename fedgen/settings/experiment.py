@@ -16,6 +16,7 @@ from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
 from fedgen.basics.objects import Held, held_in, prefer
+from fedgen.basics.own_code import showing_user_frames
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
@@ -294,7 +295,8 @@ class Experiment(SettingsInUse, Section):
             tables = with_data_defaults(tables)
             super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(with_implied(tables)))))
         except ValidationError as error:
-            raise SettingError("\n".join(map(old.named, explain_errors(error, Experiment)))) from error
+            with showing_user_frames():  # of a module that fails on import
+                raise SettingError("\n".join(map(old.named, explain_errors(error, Experiment)))) from error
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old

@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.clients.worker import HEAP, compute_task
 from fedgen.errors import FedgenError
+from fedgen.errors import StopRequested as StopRequested
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory
 from fedgen.parameters import canonical
@@ -27,10 +28,6 @@ Kept = TypeVar("Kept")
 
 OnEvent = Callable[..., None]
 """Called with (event, reason), and further details of the event by name."""
-
-
-class StopRequested(FedgenError):
-    """Ctrl-C or SIGTERM: the round in progress is dropped, all rounds before it are kept."""
 
 
 class WorkLost(FedgenError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import socket
 import sys
 from collections.abc import Callable
@@ -13,9 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
-from fedgen.basics.own_code import format_exception
+from fedgen.basics.own_code import sendable
 from fedgen.clients.worker import Worker
-from fedgen.errors import FedgenError
 from fedgen.server.pools.forks import end_with_parent
 from fedgen.server.pools.pool import (
     SHARE,
@@ -100,7 +98,7 @@ def _compute_blocks(worker: Worker, link: socket.socket) -> None:
                 result = with_leaves(result, RemoteRef, _in_shared_memory)
             done = Done(call.number, number, result, None, *spent)
         except Exception as error:
-            done = Done(call.number, number, error=_sendable(error))
+            done = Done(call.number, number, error=sendable(error))
         sys.stdout.flush()
         send(link, done)
 
@@ -112,12 +110,3 @@ def _in_shared_memory(ref: RemoteRef[Any]) -> RemoteRef[Any]:
 
 def tensor_bytes(result: object) -> int:
     return sum(leaf.nbytes for leaf in extract_leaves(result, Tensor)[1])
-
-
-def _sendable(error: Exception) -> Exception:
-    """Return the error, or its text if it cannot be unpickled."""
-    try:
-        pickle.loads(pickle.dumps(error))
-    except Exception:
-        return FedgenError(format_exception(error))
-    return error

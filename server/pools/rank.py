@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import hmac
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedgen.basics.debugging import stop_on_quit
+from fedgen.basics.own_code import sendable
 from fedgen.clients.worker import Worker
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, StopRequested
 from fedgen.machine.device import gpu_errors
 from fedgen.machine.generator import shared_secret
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.process_groups import GroupBroken, Membership, ProcessGroups
 from fedgen.server.pools.rank_link import Diverged, Link, StepFailed
-from fedgen.server.pools.rank_pool import RankPool, sendable
+from fedgen.server.pools.rank_pool import RankPool
 
 
 @dataclass(frozen=True)
@@ -77,10 +78,9 @@ class Rank:
         """Execute the command that rank 0 passes. An error of any rank ends it on all, and leaves the group usable."""
         try:
             try:
-                return self._execute(command)
+                with stop_on_quit(StopRequested):
+                    return self._execute(command)
             except Exception as error:
-                if not isinstance(error, FedgenError):
-                    error.add_note("".join(traceback.format_tb(error.__traceback__)))
                 self.link.fail(sendable(error))
         except StepFailed as failed:
             return Reply(error=failed.error, culprit=failed.rank)

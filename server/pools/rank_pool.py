@@ -5,7 +5,6 @@ All ranks make the same calls. Each computes its own items and receives all resu
 
 from __future__ import annotations
 
-import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -18,12 +17,11 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
-from fedgen.basics.own_code import format_exception, keep_place
+from fedgen.basics.own_code import sendable
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.groups import StripeSums, Summation
 from fedgen.clients.remote import portable
 from fedgen.clients.worker import Worker
-from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
 from fedgen.machine.faults import MachineFault, check_machine
@@ -197,16 +195,6 @@ class RankPool:
 
     def close(self) -> None:
         self._values.clear()
-
-
-def sendable(error: Exception) -> Exception:
-    """Return the error with its place in the user's code, or a description if it does not survive pickling."""
-    keep_place(error)
-    try:
-        pickle.loads(pickle.dumps(error))
-    except Exception:
-        return FedgenError(format_exception(error))
-    return error
 
 
 @dataclass(frozen=True)

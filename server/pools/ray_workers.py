@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.own_code import sendable
 from fedgen.clients.cohort import train_survivors
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
 from fedgen.errors import FedgenError
@@ -98,7 +99,7 @@ class RayWorker(Worker, Receiver):
             result = self.run(task, shared, item)
         except Exception as error:
             check_machine(error)
-            raise
+            raise sendable(error) from None
         seconds = monotonic() - began
         size_bytes += _tensor_bytes(result) + self.take_shared_bytes()
         if not keep:

@@ -278,6 +278,6 @@ def note_failures(
         client, reason = next(iter(failed.items()))
         raise FedgenError(
             f"{round_name(round)}: all {len(failed)} {session.members} failed; {session.members[:-1]} "
-            f"{client}: {reason}{session.custom_code_hint}"
+            f"{client}: {reason}{session.custom_code_hint(reason)}"
         )
     return len(failed)

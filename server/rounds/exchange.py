@@ -289,5 +289,5 @@ def _root(session: Session, training: ExchangeInputs) -> RootUpdate | None:
         reason = format_exception(error)
     raise FedgenError(
         f"{round_name(training.round)}: the server could not train on its root samples: {reason}"
-        f"{session.custom_code_hint}"
+        f"{session.custom_code_hint(reason)}"
     )

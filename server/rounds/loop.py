@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.own_code import format_exception
+from fedgen.basics.own_code import format_exception, place_of, trace_in
 from fedgen.clients.cohort import BlockClients, BlockReport
 from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, select_rows
 from fedgen.clients.stale import StaleUpdate
@@ -109,9 +109,10 @@ class Session:
         """The word for the participants: "clients" or "peers"."""
         return members_of(self.federation.experiment.federation.mode)
 
-    @property
-    def custom_code_hint(self) -> str:
-        """A suffix for error messages that names the custom components; empty if there are none."""
+    def custom_code_hint(self, reason: str) -> str:
+        """Return a suffix that names the custom components, unless the reason names the lines that failed."""
+        if (trace := trace_in(reason)) and trace.user:
+            return ""
         model, training = self.federation.experiment.model, self.federation.experiment.training
         named = (
             ("training.fit", str(name_of(training.fit))),
@@ -136,9 +137,10 @@ class Session:
         except FedgenError:
             raise
         except Exception as error:
-            if not self.custom_code_hint:
+            if not (place_of(error) or self.custom_code_hint("")):
                 raise
-            why = f"{format_exception(error)}{self.custom_code_hint}"
+            why = format_exception(error)
+            why += self.custom_code_hint(why)
             raise FedgenError(f"{round_name(self.run_state.round)}: evaluation failed: {why}") from error
         return results_of(results, f"{round_name(self.run_state.round)}: evaluation failed")
 

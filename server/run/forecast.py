@@ -6,6 +6,7 @@ from dataclasses import replace
 from math import ceil
 from time import perf_counter
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.engines.choose import ALONE
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST
@@ -24,6 +25,7 @@ BLOCK_S = 0.003
 """The overhead of a block besides its steps."""
 
 
+@skipped_when_debugging(0.0)
 def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
     """Estimate the seconds per round; 0 for short runs, gossip, methods that do more than train, or a failed trial."""
     experiment = federation.experiment

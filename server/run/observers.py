@@ -8,13 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from fedgen import registry
-from fedgen.basics.own_code import format_exception
+from fedgen.basics.own_code import format_exception, trace_in
 from fedgen.conformity import conforming
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, PoolWrapper, Shared
 from fedgen.server.pools.pool import Result as Answer
+from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.screen.view_base import ProgressView
 from fedgen.server.store.journal import Journal
 from fedgen.settings.experiment import Experiment
@@ -93,9 +94,14 @@ class Observers:
 
     def __init__(self, observers: Iterable[Observer]) -> None:
         self.backlog = Backlog(on_progress=self.on_clients_done)
+        self.tracebacks: Tracebacks | None = None
         self._observers = list(observers)
         self._waiting: list[Call] = []
         self._calling = True  # calls wait until the run starts
+
+    @property
+    def has_view(self) -> bool:
+        return any(isinstance(observer, ProgressView) for observer in self._observers)
 
     def start(self, plan: Plan, journal: Journal) -> None:
         self._journal = journal
@@ -116,10 +122,17 @@ class Observers:
         self._notify(lambda observer: observer.round(record))
 
     def event(self, event: Event) -> None:
+        self._report_traceback(event.details.get("reason"))
         self._notify(lambda observer: observer.event(event))
 
     def note(self, message: str) -> None:
+        self._report_traceback(message)
         self._notify(lambda observer: observer.note(message))
+
+    def _report_traceback(self, message: object) -> None:
+        """Report the exception that an event or a note quotes, such as that of a failed client."""
+        if self.tracebacks is not None and isinstance(message, str):
+            self.tracebacks.add(trace_in(message))
 
     def end(self, result: Result) -> None:
         """Called in reverse order, so that the view, which is first, can still show notes about the others."""

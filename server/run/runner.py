@@ -12,8 +12,9 @@ from time import monotonic
 
 from torch import Tensor
 
+from fedgen.basics.debugging import is_debugging, stop_on_quit
 from fedgen.basics.json_types import Json
-from fedgen.basics.own_code import format_exception, place_of
+from fedgen.basics.own_code import Trace, describe_exception, notebook, place_of, trace_of
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
@@ -39,6 +40,7 @@ from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import with_rejections
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
 from fedgen.server.run.scoring import INITIAL_METRICS, read_initial_metrics, score_initial_weights
+from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.run.unused_settings import UnusedSettings
 from fedgen.server.run.utilisation import OBSERVED_S, idle_note, stripe_note, transport_note, write_usage
 from fedgen.server.store import file_names
@@ -71,6 +73,7 @@ class Runner:
         self.federation = federation
         self.search_path = search_path
         self.observers = observers
+        self.tracebacks = observers.tracebacks = Tracebacks(folder)
         self.interrupt = interrupt
         self.opening = Opening(folder, federation, deployment)
         self.recovery = Recovery(folder, federation, interrupt, began, deployment)
@@ -112,17 +115,20 @@ class Runner:
             self.opening.announce(journal, self.observers, backend, run_state.round, rounds, earlier_s, self._usage)
             self._usage.record_time("preparation", monotonic() - self._began)
             try:
-                with gpu_errors():
+                with gpu_errors(), stop_on_quit(StopRequested):
                     state, message = self._run_rounds(run_state, journal, backend)
             except StopRequested:
                 state, message = "stopped", f"before {_next(run_state.round)}"
             except FedgenError as error:
                 state, message, cause = "failed", str(error), error
+                self._report_traceback(trace_of(error))
             except Exception as error:
                 lost = backend.name == "ray" and isinstance(error, OSError)
                 known = limit_reached(error) or (f"the Ray cluster was lost ({error})" if lost else "")
-                state, message, cause = "failed", known or format_exception(error), error
-                if not known and not place_of(error):  # a bug in fedgen: the traceback says where
+                state, message, cause = "failed", known or describe_exception(error), error
+                self._report_traceback(Trace.of(error))
+                is_bug = not known and not place_of(error)  # in fedgen: the traceback says where
+                if is_bug or is_debugging():
                     finish(self.recovery, run_state, journal, self.observers, state, message)
                     raise
             room = not isinstance(cause, Unwritable | Unreadable)
@@ -132,6 +138,10 @@ class Runner:
         if result.state == "stopped":
             raise RunStopped(result)
         return result
+
+    def _report_traceback(self, trace: Trace | None) -> None:
+        """Store the traceback that ends the run. Print it only on the command line: elsewhere the exception has it."""
+        self.tracebacks.add(trace, show=self.observers.has_view and notebook() is None and not is_debugging())
 
     def conclude(self, reason: str) -> Result:
         """Mark a run whose process died as failed, at its newest checkpoint."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.evaluate import SampleRange, evaluate_state
 from fedgen.data.hub import LARGE
@@ -42,6 +43,7 @@ INPUT_NUMBERS = 1 << 25
 """The number of input values that scoring the saved model holds at a time."""
 
 
+@skipped_when_debugging(False)
 def is_scored(federation: Federation) -> bool:
     """Return whether the coordinator has a model that predicts the targets of its held-out samples."""
     traits, experiment = federation.declared.traits, federation.experiment

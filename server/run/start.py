@@ -8,7 +8,9 @@ from pathlib import Path
 from time import monotonic
 
 from fedgen import registry
+from fedgen.basics.debugging import debugging, is_debugging, stop_on_quit
 from fedgen.basics.json_types import Json
+from fedgen.basics.own_code import showing_user_frames
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -21,6 +23,7 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
+from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.given_objects import changes_in, use_objects
 from fedgen.server.run.loops import check_federation, deployment_of
@@ -42,6 +45,8 @@ from fedgen.tracking.observer import Observer
 @process_kept()
 @cores_used_by(spread)
 @guard.ending_at_once()
+@stop_on_quit(KeyboardInterrupt)
+@showing_user_frames()
 def run(
     experiment: Experiment | str | Path,
     out: str | Path | None = None,
@@ -49,6 +54,7 @@ def run(
     text: str | None = None,
     observers: Sequence[Observer] = (),
     search_path: Sequence[str] = (),
+    debug: bool = False,
 ) -> Result:
     """Run an experiment from its first round.
 
@@ -58,6 +64,8 @@ def run(
         text: The TOML source, if `experiment` was parsed from a file.
         observers: Callbacks, in addition to those that the experiment names.
         search_path: Folders from which custom components are imported.
+        debug: Run in this process with the sequential engine and without trial batches, and raise the first exception
+            unchanged. The hash may differ from that of a normal run.
 
     Returns:
         A `Result` with the end state, the metrics by round and the run folder.
@@ -67,6 +75,17 @@ def run(
         RunFailed: The run could not continue.
         RunStopped: Ctrl-C or SIGTERM stopped the run. It is a `KeyboardInterrupt`.
     """
+    with debugging(debug):
+        return _run(experiment, out, text, observers, search_path)
+
+
+def _run(
+    experiment: Experiment | str | Path,
+    out: str | Path | None,
+    text: str | None,
+    observers: Sequence[Observer],
+    search_path: Sequence[str],
+) -> Result:
     began = monotonic()
     interrupt = Interrupt()
     if not isinstance(experiment, Experiment):
@@ -78,6 +97,8 @@ def run(
     use_objects(experiment)
     folder = run_folder.choose(out, experiment.experiment.name)
     registry.search_in(search_path)
+    if is_debugging():
+        experiment = for_debugging(experiment)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
     with show_progress(observers):
@@ -91,13 +112,18 @@ def run(
         text = text if text is not None else experiment_file.dump(experiment)
         _begin(folder, federation, environment, text, deployment)
         runner = Runner(folder, federation, tuple(search_path), watchers, interrupt, began, deployment)
-        return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
+        if is_debugging():
+            runner.opening.add("note", DEBUG_NOTE)
+        with runner.tracebacks.storing():
+            return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
 
 
 @with_old_names
 @process_kept()
 @cores_used_by(spread)
 @guard.ending_at_once()
+@stop_on_quit(KeyboardInterrupt)
+@showing_user_frames()
 def resume(
     folder: str | Path,
     *,
@@ -163,7 +189,7 @@ def resume(
         if not (folder / file_names.PREPARATION).exists():  # earlier versions wrote none
             write_json(folder / file_names.PREPARATION, Preparation.of(federation.dataset).record())
         write_text(folder / file_names.RESOLVED, experiment_file.dump(experiment))
-        with guard.stop_on_signal(interrupt, watchers.interrupted):
+        with guard.stop_on_signal(interrupt, watchers.interrupted), runner.tracebacks.storing():
             return replace(runner.run(run_state), objects=experiment.objects)
 
 

@@ -16,6 +16,7 @@ UPDATES = "updates.log"
 MAIN = "main_code.py"
 NETWORK = "network.json"
 USAGE = "usage.json"
+TRACEBACKS = "tracebacks.txt"
 REPORT, FIGURES = "report.html", "figures"
 AUDIT, AUDIT_PAGE = "audit.json", "audit.html"
 
@@ -25,7 +26,7 @@ FIRST = (ENVIRONMENT, EXPERIMENT, MAIN, PARTITION, SHARDS, COLUMNS, PREPARATION,
 ALL = (
     *(EXPERIMENT, RESOLVED, ENVIRONMENT, PARTITION, SHARDS, COLUMNS, PREPARATION, METRICS, EVENTS),
     *(CLIENTS, LINKS, SITES, PRIVACY, CHECKPOINTS, RESULT, MODEL, BEST, MAIN),
-    *(EXHIBITS, UPDATES, NETWORK, USAGE, REPORT, FIGURES),
+    *(EXHIBITS, UPDATES, NETWORK, USAGE, TRACEBACKS, REPORT, FIGURES),
 )
 
 NO_METRICS = ("round", "client", "byzantine", "samples", "held_back", "name")

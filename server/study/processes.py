@@ -20,7 +20,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Self
 
 from fedgen.basics import objects
-from fedgen.basics.own_code import format_exception
+from fedgen.basics.own_code import format_exception, print_user_frames
 from fedgen.clients.worker import install_main
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
@@ -144,6 +144,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     except (RunFailed, RunStopped) as ended:
         result = ended.result
     except FedgenError as error:
+        print_user_frames(error)
         return Ended(job.name, "refused", str(error))
     except KeyboardInterrupt:  # a request to stop, before the first round
         return Ended(job.name, "stopped")

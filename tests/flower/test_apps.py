@@ -205,7 +205,7 @@ def test_queries_are_rounds_whose_replies_decide_the_hash(run):
         ({}, {"nodes": "False"}, "nodes is the string 'False'"),
         ({}, {"noice": 1.0}, "no key 'noice'.*'noise'"),
         ({}, {"fault": "all"}, r"all 5 clients failed.*copied_app.py:\d+: ValueError"),
-        ({}, {"nodes": "many"}, r"the ServerApp failed: copied_app.py:\d+: TypeError"),
+        ({}, {"nodes": "many"}, r"the ServerApp failed: .*copied_app.py:\d+: TypeError"),
         (LEGACY, {"nodes": 6}, "waits for 6 nodes.*data.clients"),
         ({}, {"nodes": 6}, "waits for more nodes.*data.clients"),
     ],

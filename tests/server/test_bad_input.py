@@ -86,11 +86,11 @@ def write(tmp_path: Path) -> Callable[[str], str]:
 
 
 def assert_refused(ended: Ended, *fragments: str) -> None:
-    """Exit code 2, and on stderr one paragraph with these fragments; nothing on stdout, no traceback, no run."""
+    """Exit code 2, and on stderr one paragraph with these fragments; nothing on stdout, no frame of fedgen."""
     assert ended.code == 2, ended
     assert ended.out == ""
-    assert ended.err.startswith("fedgen: ")
-    assert "Traceback" not in ended.err
+    assert re.match(r"(Traceback .*\n)?fedgen: ", ended.err, re.DOTALL)
+    assert not re.search(r'File ".*/fedgen/', ended.err)
     assert "\n\n" not in ended.err.strip()
     assert [fragment for fragment in fragments if fragment not in ended.err] == [], ended.err
 
@@ -389,10 +389,9 @@ def test_a_model_that_fails_in_all_clients_leaves_a_failed_run(
     assert (last["state"], last["rounds"]) == ("failed", 0)
     assert "all 12 clients failed" in last["message"]
     assert "ValueError: nothing works" in last["message"]
-    assert "Traceback" not in ended.out + ended.err
+    assert ended.err.count("Traceback") == 1
     assert json.loads((tmp_path / "out" / "result.json").read_text()) == last
     assert {"model.safetensors", "experiment.toml", "resolved.toml"} <= set(files_under(tmp_path / "out"))
-    assert "model.name 'my_nets:Broken'" in last["message"]
     assert "`fedgen resume out` continues" in last["message"]
     run_failed, *of_clients = [
         event for event in read_lines(tmp_path / "out" / "events.jsonl") if event["event"] == "failed"
@@ -433,8 +432,7 @@ def test_a_model_that_fails_in_evaluation_leaves_a_failed_run(fedgen: Fedgen, wr
     assert ended.code == 1, ended
     message = json.loads(ended.out.splitlines()[-1])["message"]
     assert not missing(message, "round 0: evaluation", "my_nets.py:48: ValueError: no test")
-    assert "model.name 'my_nets:Untested'" in message
-    assert "Traceback" not in ended.out + ended.err
+    assert 'my_nets.py", line 48' in ended.err
 
 
 @pytest.mark.usefixtures("nets")
@@ -442,7 +440,7 @@ def test_without_json_a_failed_run_says_why_as_well(fedgen: Fedgen, write: Calla
     ended = fedgen("run", write(OWN.format(name="Broken")), "--out", "out")
     assert ended.code == 1, ended
     assert "all 12 clients failed" in ended.out + ended.err
-    assert "Traceback" not in ended.out + ended.err
+    assert 'my_nets.py", line 26' in ended.err
 
 
 @pytest.mark.usefixtures("nets", "no_run")

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import pickle
-import sys
 import threading
-import traceback
-from bdb import BdbQuit
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
@@ -44,17 +41,16 @@ class NodeMessage:
 
 
 def handle_message(federation: Federation, run_id: int, delivery: NodeMessage) -> tuple[bytes, bytes, str]:
-    """Run the ClientApp, and return its reply, its state and the traceback of its exception, if any."""
+    """Run the ClientApp, and return its reply, its state and the `Description` of any exception, for its traceback."""
     method = cast(FlowerApp, federation.method)
     private.enter_run(run_id)
     app, message = method.load_client(), pickle.loads(delivery.message)
     context = context_of(delivery.client, method.facts.clients, pickle.loads(delivery.state), method.config, run_id)
     try:
         return pickle.dumps(call(app, message, context, delivery.seed)), pickle.dumps(context.state), ""
-    except BdbQuit:
-        raise
     except (Exception, SystemExit) as error:
-        return pickle.dumps(error_reply(message, format_exception(error))), delivery.state, traceback.format_exc()
+        reason = format_exception(error)
+        return pickle.dumps(error_reply(message, reason)), delivery.state, reason
 
 
 def _do_nothing(federation: Federation, shared: None, item: int) -> None:
@@ -87,7 +83,6 @@ class SimulatedGrid(Grid):
         self._pushed: list[Message] = []
         self._replies: dict[str, Message] = {}
         self._last_poll, self._polled_s = (monotonic(), thread_time()), 0.0
-        self._tracebacks: set[str] = set()
         self._thread, self._lock = threading.current_thread(), threading.RLock()
 
     @property
@@ -170,10 +165,7 @@ class SimulatedGrid(Grid):
             if isinstance(result, BlockFailure):
                 replies.append(error_reply(message, result.reason))
                 continue
-            reply, self._states[client], trace = result
+            reply, self._states[client], _ = result
             replies.append(pickle.loads(reply))
-            if trace and (frames := trace.rstrip().rpartition("\n")[0]) not in self._tracebacks:
-                self._tracebacks.add(frames)
-                print(f"The ClientApp of client {client} raised an exception:\n{trace}", end="", file=sys.stderr)
         self._calls.update((client, kind) for client in clients)
         return replies

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import sys
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -96,7 +95,6 @@ class AppLoop(StarLoop):
             except (Exception, SystemExit) as error:
                 recorder.raise_failure()
                 if not isinstance(error, SystemExit) or error.code:
-                    traceback.print_exc()
                     raise FedgenError(f"the ServerApp failed: {format_exception(error)}{recorder.hint}") from error
             grid.pull_messages([])  # delivers those whose replies nobody has asked for
             recorder.finish()

@@ -69,6 +69,7 @@ def test_folder_of_a_completed_run(tmp_path: Path) -> None:
         file_names.SITES,
         file_names.LINKS,
         file_names.USAGE,
+        file_names.TRACEBACKS,
     }
     assert names == {*file_names.ALL, ".lock"} - others, (
         "those are of clients that are judged, exhibits, spsa, gossip, notebooks, tables, noise, participants and Ray"
