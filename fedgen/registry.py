@@ -99,6 +99,8 @@ PLUGINS = {
     "fingerprint": "fedgen.data.fingerprint:fingerprint",
     "module_snapshot": "fedgen.models.module_copy:snapshot",
     "build_seeded": "fedgen.machine.seeding:build_seeded",
+    "with_personal_models": "fedgen.methods.algorithm:WithPersonalModels",
+    "with_server_function": "fedgen.methods.algorithm:WithServerFunction",
     "unshared_module": "fedgen.models.module_copy:unshared",
 }
 """Name -> the entry to a plug-in, or to code that needs torch. It is imported on first use."""
@@ -356,7 +358,8 @@ def build(kind: str, name: str, params: Mapping[str, object], **injected: object
     """Instantiate and check a component, passing those of `injected` and `pretrained` (its name) that it asks for."""
     member = find(kind, name)
     make = partial(_build, kind, name, member, params, injected)
-    return plugin("build_seeded")(kind, make, injected.get("facts")) if is_custom(member) else make()
+    is_seeded = is_custom(member) and injected.get("seeded", True)
+    return plugin("build_seeded")(kind, make, injected.get("facts")) if is_seeded else make()
 
 
 def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], injected: Mapping[str, object]) -> Any:

@@ -12,7 +12,6 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError, suggest
-from fedgen.methods.algorithm import WithPersonalModels, WithServerFunction
 from fedgen.settings.choice import Choice, format_value
 from fedgen.settings.experiment import Experiment
 from fedgen.training.fit import Fit
@@ -71,17 +70,20 @@ def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learne
     """Wrap a method for `training.fit` and `training.server`, if they are set. counts[N] are the clients' samples."""
     training = experiment.training
     function = function_of("training.server", training.server, "model", "replies", "context")
-    if function is None:
-        return WithPersonalModels(inner=inner, facts=facts, learner=learner) if training.fit else inner
-    return WithServerFunction(
-        inner=inner,
-        facts=facts,
-        learner=learner,
-        function=function,
-        counts=counts,
-        sends_weights=training.send_weights,
-        hidden=_guarantee_against_replies(experiment),
-    )
+    method: Method = inner
+    if function is not None:
+        method = registry.plugin("with_server_function")(
+            inner=inner,
+            facts=facts,
+            learner=learner,
+            function=function,
+            counts=counts,
+            sends_weights=training.send_weights,
+            hidden=_guarantee_against_replies(experiment),
+        )
+    elif training.fit:
+        method = registry.plugin("with_personal_models")(inner=inner, facts=facts, learner=learner)
+    return method
 
 
 def _guarantee_against_extras(experiment: Experiment) -> str:

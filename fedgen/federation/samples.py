@@ -88,6 +88,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
     _source(experiment).check_partition(data.partition.name, data.partition.params)
     task = experiment.training.compute_loss and (True, data.label)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
+    key += str(data.seed_loading)
     key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     if _KEPT is not None and key in _KEPT:
         return _KEPT[key]
@@ -101,7 +102,8 @@ def load_dataset(experiment: Experiment) -> Loaded:
 
 
 def _source(experiment: Experiment) -> Source:
-    source: Source = registry.build("dataset", experiment.data.dataset.name, experiment.data.dataset.params)
+    data = experiment.data
+    source: Source = registry.build("dataset", data.dataset.name, data.dataset.params, seeded=data.seed_loading)
     return source
 
 

@@ -115,6 +115,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "data.augment": ((), []),
     "data.split_seed": (None,),
     "data.augment_dataset": (True,),
+    "data.seed_loading": (True, False),
     "virtual_time.trace_start_s": ("auto",),
     "data.standardise_images": ("channel",),
     "data.dataset.keep": ((),),

@@ -159,6 +159,7 @@ class DataSection(Section):
     augment: Annotated[tuple[Annotated[Choice, PartKind("augmentation")], ...], Field(strict=False)] = Field(
         (), description="augmentations of the training images, in this order, drawn for each sample and step"
     )
+    seed_loading: bool = Field(True, description="seed the global generators while a custom data set class loads")
     augment_dataset: bool = Field(True, description="also augment the samples of `loader.dataset` in `training.fit`")
     synthetic: SyntheticSection = Field(
         SyntheticSection(),

@@ -148,6 +148,7 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
             get(resolved, "data.standardise") is True and get(resolved, "data.dataset.name") not in WITHOUT_IMAGES
         ),
     ),
+    "data.seed_loading": (False, lambda resolved: ":" in get(resolved, "data.dataset.name", "")),
     "data.augment_dataset": (
         False,
         lambda resolved: all(get(resolved, key) for key in ("training.fit", "data.augment")),

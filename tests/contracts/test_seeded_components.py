@@ -88,3 +88,13 @@ def test_built_in_components_and_given_objects_are_left_alone():
     metric = parts.RandomMetric()
     Federation(experiment(model={"metrics": [metric]}))
     assert not vars(metric)
+
+
+def test_a_stored_run_keeps_the_samples_that_its_script_had_seeded(tmp_path):
+    data = {"dataset": named(parts.RandomSquares), "seed_loading": False}
+    with own_global_generators():
+        seed_global_generators(1)
+        resolved = run(experiment(data=data, federation={"rounds": 1}), tmp_path / "run").folder / "resolved.toml"
+        resolved.write_text(resolved.read_text().replace("seed_loading = false\n", ""))
+        seed_global_generators(1)
+        assert resume(resolved.parent, rounds=2).rounds == 2

@@ -111,7 +111,7 @@ UNPAIRED |= {"method.flower_app"}
 
 UNPAIRED_KEYS = {
     "data": "dataset collate label clients validation split_seed standardise standardise_images "
-    "augment_dataset synthetic",
+    "augment_dataset seed_loading synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
     "frozen_dtype",
     "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
