@@ -16,7 +16,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.basics import objects
-from fedgen.basics.own_code import is_user_code, notebook
+from fedgen.basics.own_code import format_exception, is_user_code, notebook
 from fedgen.data.archive import weights_file
 from fedgen.data.device_trace import KEY as TRACE
 from fedgen.data.index_lists import KEY
@@ -52,7 +52,15 @@ def by_value(names: Collection[str]) -> bytes:
 
     main = vars(sys.modules["__main__"])
     values = {name: main[name] for name in names}
-    return bytes(cloudpickle.dumps({**values, SOURCE: main_code(names)}))  # type: ignore[no-untyped-call]
+    source = main_code(names)
+    try:
+        return bytes(cloudpickle.dumps({**values, SOURCE: source}))  # type: ignore[no-untyped-call]
+    except Exception as error:
+        paths = " or ".join(repr(f"__main__:{name}") for name in sorted(names))
+        raise SettingError(
+            f"{paths} cannot be sent to other processes with the variables that it uses ({format_exception(error)}); "
+            'move it to a module, or make a single run with runtime={"backend": "serial"}'
+        ) from error
 
 
 def main_texts() -> list[str]:

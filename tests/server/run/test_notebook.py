@@ -24,7 +24,7 @@ from fedgen.clients.worker import OwnModules
 from fedgen.errors import SettingError
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.notebook import NotebookView
-from fedgen.server.store.own_sources import main_code
+from fedgen.server.store.own_sources import by_value, main_code
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.processes import RunPool
 from fedgen.server.study.study import NotebookStudyView, StudyStopped
@@ -179,6 +179,14 @@ def test_cells_that_are_no_module_are_left_out_and_the_last_definition_counts(mo
 def test_a_function_is_named_by_its_import_path_if_it_has_one() -> None:
     assert Experiment(aggregation={"rule": lambda updates, f: updates[0]}).aggregation.rule.name.startswith("object:")
     assert Experiment(model={"loss": torch.nn.functional.mse_loss}).model.loss == "torch.nn.functional:mse_loss"
+
+
+def test_a_definition_of_main_that_cannot_be_pickled_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    main = ModuleType("__main__")
+    exec("import threading\nlock = threading.Lock()\ndef fit(): return lock", vars(main))
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    with pytest.raises(SettingError, match=r"'__main__:fit' cannot be sent .*lock"):
+        by_value(["fit"])
 
 
 def test_workers_get_what_main_defines_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
