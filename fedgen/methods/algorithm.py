@@ -21,7 +21,7 @@ from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
-from fedgen.training.fit import RECEIVED, FunctionContext, frozen_module_at, module_at, scalars_of
+from fedgen.training.fit import RECEIVED, FunctionContext, checked_row, frozen_module_at, module_at, scalars_of
 from fedgen.training.learner import Learner
 from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL, tensors_of
 
@@ -146,7 +146,7 @@ class WithServerFunction(WithPersonalModels):
             seed_global_generators(self.facts.streams.seed_for("server", 0, round))
             returned = self._call(module, replies, context)
         inbox.metrics.update(scalars_of(returned, "training.server", "train_server_"))
-        weights = model.layout.flatten(tensors_of(module))
+        weights = checked_row(model, tensors_of(module), "training.server").to(after["model"])
         if not (self.sends_weights or torch.equal(weights, after["model"])):
             raise FedgenError(
                 "training.server changes `model`, which no client receives with training.send_weights = false; train "

@@ -200,7 +200,7 @@ class Fit:
                 seed_global_generators(block.streams.seed_for("fit", client, block.round))
                 scalars.append(scalars_of(self.function(module, loader, context), "training.fit"))
             tensors = tensors_of(module)
-            rows.append(model.layout.flatten(tensors))
+            rows.append(checked_row(model, tensors, "training.fit"))
             for name, value in buffers.items():
                 value[row] = tensors[name]
             states.append(context.state)
@@ -247,6 +247,19 @@ def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.M
 
 def frozen_module_at(model: Model, row: Tensor) -> nn.Module:
     return module_at(model, row).eval().requires_grad_(False)
+
+
+def checked_row(model: Model, tensors: Tensors, key: str) -> Tensor:
+    """Return the weights [d] of a module's tensors. Raises FedgenError if the function under `key` changed a layer."""
+    for name, shape in model.layout.shapes.items():
+        if name not in tensors:
+            change = f"removed or renamed {name!r}"
+        elif tensors[name].shape != shape:
+            change = f"changed the shape of {name!r} from {[*shape]} to {[*tensors[name].shape]}"
+        else:
+            continue
+        raise FedgenError(f"{key} {change}; the model must keep the names and shapes of its parameters and statistics")
+    return model.layout.flatten(tensors)
 
 
 def scalars_of(returned: Any, key: str, prefix: str = "train_") -> dict[str, float]:

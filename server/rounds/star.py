@@ -184,8 +184,15 @@ def _skip_reason(session: Session, outcome: Outcome) -> str:
     )
     if not honest:
         return short
-    clip = " or set training.clip_norm" if session.federation.declared.traits.gradients else ""
-    return f"{short}; honest updates were rejected ({honest}): lower training.optimizer.lr{clip}"
+    training = experiment.training
+    if training.server is not None and not fetch_remote(session.run_state.state["model"]).isfinite().all():
+        advice = "the global model is not finite, so check training.server"
+    elif training.fit is not None:  # which refuses training.clip_norm
+        advice = "lower training.optimizer.lr or check training.fit"
+    else:
+        clip = " or set training.clip_norm" if session.federation.declared.traits.gradients else ""
+        advice = f"lower training.optimizer.lr{clip}"
+    return f"{short}; honest updates were rejected ({honest}): {advice}"
 
 
 def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Outcome, logged: int) -> Traffic:

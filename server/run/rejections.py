@@ -38,7 +38,8 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     words = f"{format_count(count, f'update{whose} was', f'updates{whose} were')} rejected"
     for event in read_lines(folder / EVENTS):
         if event.get("event") == "rejected" and _is_honest(federation, event):
-            sender = event.get("name") or f"{members[:-1]} {event['client']}"
+            name = str(event.get("name") or event["client"])
+            sender = f"{members[:-1]} {name}" if name.isdigit() else name
             return f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})"
     return words
 

@@ -12,6 +12,7 @@ from paths import ROOT
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.nn.utils import prune
 from torch.utils.data import TensorDataset
 
 import fedgen
@@ -231,6 +232,33 @@ def fails(model, replies, context):
     return 1 / 0
 
 
+def reshapes(model, *_):
+    model[0].weight.data = model[0].weight.data.T
+
+
+def prunes(model, *_):
+    prune.l1_unstructured(model[0], "weight", 0.5)
+
+
+def test_the_server_may_assign_float64_values(run_in):
+    def assigns_doubles(model, replies, context):
+        model[0].weight.data = torch.from_numpy(np.ones((5, 4)))
+
+    result = run_in(experiment({"server": assigns_doubles}, federation={"rounds": 2}))
+    torch.testing.assert_close(result.model()[0].weight, torch.ones(5, 4))
+
+
+@pytest.mark.parametrize(("key", "advice"), [("server", "check training.server"), ("fit", "training.optimizer.lr")])
+def test_the_advice_on_rejected_updates_applies_to_the_function(key, advice, run_in):
+    def diverges(model, *_):
+        model[3].bias.data.fill_(torch.nan)
+
+    message = run_in(experiment({key: diverges}, federation={"rounds": 2})).message
+    assert advice in message
+    assert "clip_norm" not in message
+    assert "(first client " in message
+
+
 PRIVATE = {"privacy": {"epsilon": 10.0}, "model": {"name": lambda: nn.Sequential(nn.Linear(4, 3))}}
 PRIVATE_GOSSIP = PRIVATE | {
     "privacy": {"release": "local"},
@@ -268,6 +296,9 @@ def test_the_aggregate_may_be_changed_under_differential_privacy(run_in):
         ({"fit": assigns("personal_model", nn.Linear(4, 3))}, {}, "must be a Sequential with the same layers"),
         ({"fit": assigns("send", {"sums": {1.5: 1}}), "server": halves}, {}, r"send\['sums'\] has a float as a key"),
         ({"fit": lambda *_: {"sums": torch.ones(2)}}, {}, "returned a Tensor as 'sums'"),
+        ({"fit": reshapes}, {}, r"training.fit changed the shape of '0.weight' from \[5, 4\] to \[4, 5\]"),
+        ({"server": reshapes}, {}, "training.server changed the shape of '0.weight'"),
+        ({"fit": prunes}, {}, "training.fit removed or renamed '0.weight'"),
         ({"server": fails}, {}, r"round 0: training.server failed: test_algorithm.py:\d+: ZeroDivisionError"),
     ],
 )
