@@ -63,7 +63,6 @@ def stop_on_quit(stop: type[BaseException]) -> Iterator[None]:
     `BdbQuit` is an `Exception`, which every trial and every handler of failed clients would catch. In the block it is
     a `KeyboardInterrupt` instead, so that it passes them all, including those of custom code.
     """
-    bases = BdbQuit.__bases__
     BdbQuit.__bases__ = (KeyboardInterrupt,)
     try:
         yield
@@ -74,4 +73,4 @@ def stop_on_quit(stop: type[BaseException]) -> Iterator[None]:
             raise
         raise stop("the debugger was quit") from None
     finally:
-        BdbQuit.__bases__ = bases
+        BdbQuit.__bases__ = (Exception,)
