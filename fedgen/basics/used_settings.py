@@ -14,6 +14,10 @@ _USED: set[str] = set()
 OPTIMIZER = ("training.optimizer", "training.schedule")
 RULE = ("aggregation.rule", "aggregation.wrappers")
 CENTRAL_NOISE = ("privacy.epsilon", "privacy.release")
+OF_AGGREGATE = (*RULE, "federation.server_optimizer")
+
+OVERWRITTEN_AGGREGATE = "overwritten aggregate"
+"""Marked if `training.server` has discarded the model that the settings `OF_AGGREGATE` made."""
 
 
 def mark_used(*keys: str) -> None:

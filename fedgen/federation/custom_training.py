@@ -10,10 +10,12 @@ from typing import Any
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.used_settings import OF_AGGREGATE
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError, suggest
 from fedgen.settings.choice import Choice, format_value
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.idle import SettingValues
 from fedgen.training.fit import Fit
 from fedgen.training.learner import Learner
 
@@ -80,6 +82,7 @@ def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learne
             counts=counts,
             sends_weights=training.send_weights,
             hidden=_guarantee_against_replies(experiment),
+            watches=any(map(SettingValues(experiment, "", {}, {}).is_set, OF_AGGREGATE)),
         )
     elif training.fit:
         method = registry.plugin("with_personal_models")(inner=inner, facts=facts, learner=learner)

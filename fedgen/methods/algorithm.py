@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, NoReturn
@@ -10,13 +11,16 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.debugging import is_debugging
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.own_code import format_exception
 from fedgen.basics.state_tree import as_bytes, as_tensor, decode_tree, encode_tree
+from fedgen.basics.used_settings import OVERWRITTEN_AGGREGATE, mark_used
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.errors import FedgenError
 from fedgen.machine.faults import check_machine
 from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.methods.overwriting import OverwriteWatcher
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.models.model import Model
@@ -115,12 +119,14 @@ class WithServerFunction(WithPersonalModels):
         counts: int64[N], the training samples of each client.
         sends_weights: Whether the rows are model updates.
         hidden: The reason why the function may not read the replies, if there is one.
+        watches: Whether to find out in the first round if the function discards the aggregate.
     """
 
     function: Callable[[nn.Module, Sequence[Reply], ServerContext], object]
     counts: Tensor
     sends_weights: bool
     hidden: str
+    watches: bool
 
     def initial_state(self, replica: int) -> Tensors:
         return self.inner.initial_state(replica) | {STATE: as_tensor(b""), RECEIVED: as_tensor(b"")}
@@ -142,9 +148,13 @@ class WithServerFunction(WithPersonalModels):
         module = module_at(model, after["model"])
         replies = HiddenReplies(self.hidden) if self.hidden else self._replies(state["model"], inbox)
         context = ServerContext(round, device, decode_tree(as_bytes(state[STATE]), device), {}, model, state["model"])
+        watcher = OverwriteWatcher(module) if self.watches and round == 0 and not is_debugging() else None
         with model.guard_frozen("training.server", module), own_global_generators():
             seed_global_generators(self.facts.streams.seed_for("server", 0, round))
-            returned = self._call(module, replies, context)
+            with watcher or nullcontext():
+                returned = self._call(module, replies, context)
+        if watcher and watcher.has_overwritten_all:
+            mark_used(OVERWRITTEN_AGGREGATE)
         inbox.metrics.update(scalars_of(returned, "training.server", "train_server_"))
         weights = checked_row(model, tensors_of(module), "training.server").to(after["model"])
         if not (self.sends_weights or torch.equal(weights, after["model"])):

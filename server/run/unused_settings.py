@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, used_settings
+from fedgen.basics.used_settings import CENTRAL_NOISE, OF_AGGREGATE, OVERWRITTEN_AGGREGATE, RULE, used_settings
 from fedgen.federation import Federation
 from fedgen.server.words import format_count, join_words
 from fedgen.settings.idle import SettingValues
@@ -18,6 +18,12 @@ ROUNDS = 10
 
 METHOD = ("training.method", "training.wrappers")
 ATTACK = "byzantine.attack"
+
+DISCARDED = NoEffect(
+    OF_AGGREGATE,
+    ", as training.server overwrote all weights of `model` in the first round without reading them",
+    "start from `model` instead of the replies, or leave {them} out",
+)
 
 
 class UnusedSettings:
@@ -31,8 +37,11 @@ class UnusedSettings:
 
     def notes_after(self, record: RoundRecord, is_last: bool) -> list[str]:
         """Count a round, and return the notes that are due."""
+        values = SettingValues(self._federation.unresolved, "", {}, {})
+        is_discarded = record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings()
+        notes = [DISCARDED.sentence(values)] if is_discarded else []
         if not self._federation.custom:
-            return []
+            return notes
         self._used |= used_settings()
         self._saw_first_round |= record.round == 0
         has_trained = record.round >= 0 and record.clients.admitted > 0 and not record.skipped
@@ -41,11 +50,10 @@ class UnusedSettings:
         entries = [*self._of_rounds()] if is_due else []
         if is_last and self._rounds and self._saw_first_round:  # attackers may join late
             entries += self._of_attack()
-        values = SettingValues(self._federation.unresolved, "", {}, {})
         unused = (
             replace(each, settings=tuple(key for key in each.settings if key not in self._used)) for each in entries
         )
-        return [*filter(None, (each.sentence(values) for each in unused if each.settings))]
+        return [*notes, *filter(None, (each.sentence(values) for each in unused if each.settings))]
 
     def _of_rounds(self) -> Iterator[NoEffect]:
         """Yield the settings that every round should use, and that a custom method or loop can bypass."""

@@ -1,5 +1,6 @@
 """Algorithms in two functions: `training.fit` and `training.server`."""
 
+import re
 from copy import deepcopy
 from types import SimpleNamespace
 
@@ -182,6 +183,35 @@ def test_replies_have_the_attacked_models_and_a_robust_rule_is_noted(run_in):
     assert attacked[:2] == clean[:2]
     assert attacked[2] * clean[2] < 0
     assert "protects only the aggregate" in (result.folder / "events.jsonl").read_text()
+
+
+def loads_a_reply(model, replies, context):
+    model.load_state_dict({name: replies[0].model.state_dict()[name] for name in model.state_dict()})
+
+
+def assigns_a_reply(model, replies, context):
+    for parameter, other in zip(model.parameters(), replies[0].model.parameters(), strict=True):
+        parameter.data = other.clone()
+
+
+def loads_a_head(model, replies, context):
+    model[3].load_state_dict(replies[0].model[3].state_dict())
+
+
+def loads_a_blend(model, replies, context):
+    other = replies[0].model.state_dict()
+    model.load_state_dict({name: (value + other[name]) / 2 for name, value in model.state_dict().items()})
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize(
+    ("function", "discards"),
+    [(loads_a_reply, True), (assigns_a_reply, True), (loads_a_head, False), (loads_a_blend, False), (server, False)],
+)
+def test_a_note_says_if_the_function_discards_the_aggregate(function, discards, run_in):
+    tables = {"aggregation": {"rule": "median"}, "federation": {"rounds": 1, "server_optimizer": "adam"}}
+    events = (run_in(experiment({"fit": fit, "server": function}, **tables)).folder / "events.jsonl").read_text()
+    assert bool(re.search("aggregation.rule = .*federation.server_optimizer = .* have no effect", events)) == discards
 
 
 def keeps_a_personal_model(model, loader, context):
