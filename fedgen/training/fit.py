@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, count, starmap
 from typing import Any, ClassVar
 
@@ -133,24 +134,33 @@ class Passes:
 
 
 class ClientLoader(MarksReads):
-    """Iterates over a client's batches like a `DataLoader`. Every pass is shuffled and augmented again."""
+    """Iterates over a client's batches like a `DataLoader`. Every pass is shuffled and augmented again.
+
+    `block` has that client alone. `draw(number)` returns the batches of a pass, if clients share their `Passes`.
+    """
 
     read_settings: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "batch_size": ("training.batch_size",),
         "dataset": ("data.augment",),
     }
 
-    def __init__(self, passes: Passes, row: int, augments_dataset: bool = True) -> None:
-        trainer, block = passes.trainer, one_client(passes.block, row)
+    def __init__(
+        self,
+        trainer: Trainer,
+        block: Block,
+        augments_dataset: bool = True,
+        draw: Callable[[int], Iterator[Batch]] | None = None,
+    ) -> None:
         self.batch_size = trainer.batch_size
         self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None, trainer.model)
-        self._passes, self._row, self._numbers = passes, row, count()
+        self._trainer, self._block, self._numbers = trainer, block, count()
+        self._draw = draw or partial(Passes(trainer, block).batches, 0)
 
     def __len__(self) -> int:
-        return int(steps_of(self._passes.trainer, self._passes.block)[self._row])
+        return int(steps_of(replace(self._trainer, epochs=None), self._block)[0])
 
     def __iter__(self) -> Iterator[Any]:
-        return starmap(self._passes.trainer.model.batch_of, self._passes.batches(self._row, next(self._numbers)))
+        return starmap(self._trainer.model.batch_of, self._draw(next(self._numbers)))
 
 
 class ClientDataset(torch.utils.data.Dataset[Any]):
@@ -192,7 +202,7 @@ class Fit:
         rows, states, scalars, extras = [], [], [], {}
         for row, client in enumerate(block.clients.tolist()):
             module = module_at(model, block.start[row], {name: value[row] for name, value in buffers.items()})
-            loader = ClientLoader(passes, row, self.augments_dataset)
+            loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset, partial(passes.batches, row))
             state = read_tree(block.client_state, row)
             context = FitContext(block.round, client, epochs, lr, model.device, state, {}, trainer, block, row)
             guard = model.guard_frozen("training.fit", module)

@@ -167,7 +167,8 @@ class ResultCollector:
         row_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
         same_blocks = sum(map(len, self._blocks)) == federation.experiment.data.clients
         # Small rows share a page, which is of no use if the next round draws other blocks.
-        stays = not self._is_tiny and (same_blocks or row_bytes >= OWN_PAGE_BYTES)
+        has_large_state = not self._is_tiny or federation.method.kept_rows > 0
+        stays = has_large_state and (same_blocks or row_bytes >= OWN_PAGE_BYTES)
         paging = Paging.of(self._blocks, row_bytes) if stays else None
         if transport.resident and not stays and federation.facts.clients * row_bytes > IN_MEMORY_BYTES:
             paging = Paging(1, max(map(len, self._blocks), default=1))  # else every worker would keep all of it

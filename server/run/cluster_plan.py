@@ -157,6 +157,7 @@ def _needs_with_store(federation: Federation, state: Tensors, round: int, nodes:
     training += versions * down
     waiting = experiment.concurrency * (row + client_state) if versions else 0
     stored = data + (1 + versions) * down
+    down = 0 if federation.declared.traits.local else down  # the initial model is sent only once
     arriving = down + bool(versions) * away * share * cohort * row
     # Without a server optimiser the nodes make the next model from the aggregate, and the coordinator sends less.
     if federation.sums_rows(broadcast):

@@ -29,6 +29,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.method import EvalData
 from fedgen.contracts.targets import IGNORED, KINDS, Targets
 from fedgen.errors import SettingError
+from fedgen.evaluation.confusion import BinaryF1
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.federation import Federation
 from fedgen.parameters import Layout, Tensors
@@ -104,7 +105,7 @@ def test_registered_classes_are_frozen_dataclasses_by_keyword_with_defaults(
     assert all(field.kw_only for field in dataclasses.fields(member))
     defaults = registry.parameters(member)().model_dump()
     inner = federation.method if kind == "wrapper" else federation.rule
-    targets = federation.dataset.targets
+    targets = classes_for(name) if kind == "metric" else federation.dataset.targets
     supplied = {"facts": federation.facts, "learner": federation.learner, "inner": inner, "targets": targets}
     part = registry.build(kind, name, defaults, **supplied)
     assert replace(part) == part, "equal parameters, equal parts"
@@ -738,7 +739,7 @@ def test_server_updates_keep_the_form_of_the_state_and_change_nothing(
     assert {name: (value.shape, value.dtype) for name, value in updated.items()} == {
         name: (value.shape, value.dtype) for name, value in state.items()
     }
-    assert not torch.equal(updated["model"], state["model"])
+    assert torch.equal(updated["model"], state["model"]) == (method.broadcast(state, 0).shared == 0), "if any is sent"
     assert fingerprint(method.server_update(state, inbox, 0)) == fingerprint(updated)
     assert fingerprint([state, row]) == before
 
@@ -890,18 +891,26 @@ def test_a_model_begins_from_the_seed_and_is_evaluated_row_by_row(
 
 
 def outputs_and_targets(part: Any, samples: int) -> tuple[Tensor, Tensor]:
-    """Four outputs a sample, of tokens for each of three places, and targets of the kind that the part is made for."""
+    """Return outputs for each sample, or for its three tokens or pixels, and targets of the part's first kind."""
     kind, generator = part.target_types[0], torch.Generator().manual_seed(1)
     numbers = torch.randn(samples, 4, generator=generator)
     if kind == "tokens":
         tokens = torch.arange(3 * samples).view(samples, 3) % 4
         return torch.randn(samples, 3, 4, generator=generator), tokens.index_fill(1, torch.tensor([1]), IGNORED)
-    targets = {"numbers": numbers, "labels": (numbers > 0).float(), "classes": torch.arange(samples) % 4}[kind]
-    return torch.randn(samples, 4, generator=generator), targets
+    if kind == "masks":
+        return torch.randn(samples, 3, 4, generator=generator), torch.arange(3 * samples).view(samples, 3) % 4
+    classes = 2 if isinstance(part, BinaryF1) else 4
+    targets = {"numbers": numbers, "labels": (numbers > 0).float(), "classes": torch.arange(samples) % classes}[kind]
+    return torch.randn(samples, classes, generator=generator), targets
+
+
+def classes_for(name: str) -> Targets:
+    names = ("a", "b") if name == "binary_f1" else ("a", "b", "c", "d")
+    return Targets("masks" if name in ("dice", "iou") else "classes", len(names), names)
 
 
 def measure_of(kind: str, name: str) -> Any:
-    return registry.build(kind, name, {}, targets=Targets("classes", 4, ("a", "b", "c", "d")))
+    return registry.build(kind, name, {}, targets=classes_for(name))
 
 
 PER_SAMPLE = [(kind, name) for kind in ("loss", "metric") for name in registry.members(kind)]
@@ -913,8 +922,8 @@ def test_losses_and_metrics_say_what_they_take_and_which_way_is_better(kind: str
     part = measure_of(kind, name)
     outputs, targets = outputs_and_targets(part, 5)
     best = targets.clone()
-    if part.target_types[0] in ("classes", "tokens"):
-        best = torch.nn.functional.one_hot(targets.clamp_min(0), 4).float()
+    if part.target_types[0] in ("classes", "tokens", "masks"):
+        best = torch.nn.functional.one_hot(targets.clamp_min(0), outputs.shape[-1]).float()
     if part.target_types[0] != "numbers":
         best = 20 * (best - 0.5)
     if part.target_types[0] == "labels" and kind == "loss":

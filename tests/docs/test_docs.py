@@ -115,7 +115,8 @@ def fedgen_problem(arguments: list[str]) -> str:
         given = [parse_values(text) for text in getattr(parsed, "set", [])]
         is_app = getattr(parsed, "file", "").endswith("/")
         text = '[training]\nmethod = "flower_app"' if is_app else starter()
-        parse_experiment(text, overrides={key: values[0] for key, values in given})
+        named = {"training.fit.name": "mine:fit"} if any(key.startswith("training.fit.") for key, _ in given) else {}
+        parse_experiment(text, overrides=named | {key: values[0] for key, values in given})
     except SettingError as error:
         return str(error)
     file = Path(getattr(parsed, "file", ""))

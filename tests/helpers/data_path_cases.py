@@ -63,6 +63,7 @@ TABLE = {
 CASES = {
     **TABLE,
     "mean of unequal clients": [{"data": {"partition": "dirichlet"}, "training": {"steps": None, "epochs": 1}}],
+    "local": [method("local")],
     "mean under attack": [{"byzantine": {"attack": "sign_flip", "clients": 2}}],
     "mean with rejected clients": [{"byzantine": {"attack": "garbage", "clients": 5}}, MOMENTUM],
     "median under ALIE": [rule("median"), ALIE],

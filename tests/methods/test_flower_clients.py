@@ -172,7 +172,7 @@ def test_partial_replies_errors_and_metrics_with_more_clients_than_samples(run_i
 
 
 def test_notes_name_unread_keys_and_the_evaluation_that_is_not_run():
-    unread = "".join(reversed("etar"))  # the source must not mention it
+    unread = "".join(reversed("etar_daernu"))  # no loaded test module may mention it
     method = {"name": "flower", "app": f"{__name__}:legacy", "run_config": {"step": 1.0, "solver": {unread: 0.1}}}
     keys, evaluation = Federation(experiment(training={"method": method})).method.notes()
     assert f"mention solver.{unread} of" in keys

@@ -184,7 +184,7 @@ def test_checkpointed_activations_save_memory(tiny: Tiny) -> None:
     ("tables", "message"),
     [
         ({"training": {"micro_batch_size": 2, "engine": "vmap"}}, "no effect with training.engine = .vmap"),
-        ({"training": {"micro_batch_size": 2, "method": "spsa", "steps": None}}, "'spsa': it computes no gradients"),
+        ({"training": {"checkpoint_activations": True, "method": "spsa", "steps": None}}, "computes no gradients"),
         ({"training": {"micro_batch_size": 2}, "privacy": {"epsilon": 1.0, "unit": "sample"}}, "all samples at once"),
         ({"training": {"checkpoint_activations": True}}, "has no blocks to recompute"),
         ({"model": {"frozen_dtype": "bfloat16"}}, "no weight matrix is frozen"),

@@ -147,6 +147,8 @@ def _means_the_same(offer: Offer, accepted: Offer) -> bool:
         parse_experiment(text, "the offer", earlier_behaviour(tomllib.loads(text))).model_dump(exclude={*UNUSED})
         for text in (offer.experiment, accepted.experiment)
     ]
+    if settings[1]["model"]["output_kind"] == "auto":  # an earlier version did not resolve it for built-in models
+        settings[0]["model"]["output_kind"] = "auto"
     return settings[0] == settings[1] and replace(offer, experiment=accepted.experiment) == accepted
 
 

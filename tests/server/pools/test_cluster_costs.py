@@ -31,7 +31,7 @@ def plan_inputs(case, memory_bytes=10**9, store_bytes=10**9):
 
 
 PLANNED = [
-    *("mean", "mean under attack", "flag", "auto", "buffer", "compressed ALIE", "spsa"),
+    *("mean", "mean under attack", "flag", "auto", "buffer", "compressed ALIE", "spsa", "local"),
     *("gossip", "compressed gossip under ALIE", "virtual time with churn", "flooding", "flooding of unequal blocks"),
 ]
 
