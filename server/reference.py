@@ -65,6 +65,7 @@ def _choices(kind: str, default: str | None) -> Schema:
             properties |= {"label_smoothing": {"type": "number"}, "class_weights": {"type": ["string", "array"]}}
             properties |= {"frozen_dropout": {"type": "boolean"}, "save_trained_only": {"type": "boolean"}}
             properties["frozen_statistics"] = {"type": "boolean"}
+            properties["output_kind"] = {"enum": ["auto", "logits", "log_probabilities", "probabilities", "legacy"]}
             properties["frozen_dtype"] = {"enum": ["float32", "bfloat16"]}
             properties["trained"] = {"x-fedgen-kind": "subset", "x-fedgen-default": "all"}
         tables.append(

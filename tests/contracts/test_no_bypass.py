@@ -102,6 +102,7 @@ def assert_bounded(tiny, run_in, tables, rule="geometric_median", wrappers=(), f
 
 REFUSING = [name for name in registry.members("method") if not registry.declared_class("method", name).traits.gradients]
 METHODS = [name for name in (*registry.members("method"), *registry.members("wrapper")) if name not in REFUSING]
+METHODS.remove("local")  # which sends nothing, and refuses every rule
 
 
 @pytest.mark.all_cases

@@ -13,6 +13,7 @@ from paths import ROOT
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.clients.evaluate import Measuring
 from fedgen.clients.merging import Merge
 from fedgen.clients.peers import Mail
 from fedgen.contracts import Block, Broadcast, Update
@@ -120,7 +121,7 @@ class Sites(SerialPool):
     def map(self, task: Callable[..., Any], items: Sequence[Any], shared: Any, keep: int = 0) -> Iterator[Any]:
         for item in items:
             who = getattr(item, "clients", getattr(item, "receivers", None))
-            if who is None:
+            if who is None or isinstance(shared, Measuring):  # the server has the test set
                 yield from super().map(task, [item], shared, keep)
             else:
                 (client,) = who.tolist()

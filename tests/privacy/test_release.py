@@ -22,9 +22,8 @@ from fedgen.tracking.result import Result
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
-METHODS = [
-    name for name in registry.members("method") if name not in ("spsa", "marginals", "question", "flower", "flower_app")
-]
+OTHERS = ("spsa", "marginals", "question", "flower", "flower_app", "local")
+METHODS = [name for name in registry.members("method") if name not in OTHERS]
 
 QUICK = quick(METHODS, *(name for name in METHODS if name != "servergen"))
 
