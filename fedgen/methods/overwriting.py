@@ -19,7 +19,7 @@ class OverwriteWatcher(TorchFunctionMode):
     """Watches the calls of torch while it is active. In case of doubt, a call counts as a read."""
 
     def __init__(self, module: nn.Module) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._module = module
         self._intact = {_storage(each): each.detach() for each in module.parameters() if each.requires_grad}
         self._was_read = False
