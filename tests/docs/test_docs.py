@@ -41,7 +41,7 @@ DOCUMENTS = sorted(
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
 API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
 
-UPGRADING = ROOT / "docs/upgrading.md"
+COMPATIBILITY = ROOT / "docs/reference/compatibility.md"
 
 TUTORIAL = ROOT / "docs/tutorial.md"
 """Its blocks need those before them: a slow test follows it from the first to the last."""
@@ -202,7 +202,7 @@ TABLES = {
     ROOT / "docs/reference/combinations.md": combination_tables,
     ROOT / "docs/reference/configuration.md": key_table,
     ROOT / "docs/reference/python.md": name_table,
-    UPGRADING: old_name_table,
+    COMPATIBILITY: old_name_table,
 }
 """Documents with a table of what the code has."""
 
@@ -281,8 +281,8 @@ def test_every_document_is_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
-def test_upgrading_has_the_table_of_moved_keys() -> None:
-    rows = re.findall(r"^\| `((?:federation|gossip)\.\w+)` \| `([\w.]+)` \|$", UPGRADING.read_text(), re.MULTILINE)
+def test_every_renamed_key_is_documented() -> None:
+    rows = re.findall(r"^\| `((?:federation|gossip)\.\w+)` \| `([\w.]+)` \|$", COMPATIBILITY.read_text(), re.MULTILINE)
     assert dict(rows) == MOVED
     assert len(rows) == len(MOVED)
 
