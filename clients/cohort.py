@@ -7,18 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, HonestMean, admission_of, admit, as_sent, check_update
+from fedgen.aggregation.admission import (
+    WEIGHT_LIMIT,
+    Admission,
+    Decision,
+    HonestMean,
+    admission_of,
+    admit,
+    as_sent,
+    check_update,
+)
 from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.own_code import check_return_type, format_exception
 from fedgen.basics.used_settings import mark_used, used_settings
 from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.clients.compressing import upload
+from fedgen.clients.reduction import KeepRows, Reduction, Sum
 from fedgen.contracts import Attack, AttackContext, Block, Broadcast, Context, Rows, Update
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.errors import FedgenError
@@ -28,19 +38,8 @@ from fedgen.federation.poisoning import poison_mixes_clients
 from fedgen.machine.device import HOST, gpu_errors, on_host
 from fedgen.machine.faults import check_machine
 from fedgen.parameters import Layout, Tensors
-from fedgen.privacy.fixed_point import on_grid
-from fedgen.privacy.release import PrivacyMechanism, apply_to_sent
-from fedgen.rows import AddedRows, LocalRows, columns_of
-
-FLOAT32_COLUMNS = 1 << 20
-"""The row size from which the reduction tree adds in float32, which halves the traffic."""
-
-
-def sum_dtype(components: Components, broadcast: Broadcast, exact: torch.dtype) -> torch.dtype:
-    """Return the dtype in which the tree adds. Noisy, securely aggregated and plain sums keep that of the blocks."""
-    large = broadcast.reply_layout.dtype == torch.float32 and broadcast.reply_layout.size >= FLOAT32_COLUMNS
-    noiseless = type(components.privacy_mechanism) is PrivacyMechanism and exact.is_floating_point
-    return torch.float32 if large and noiseless and broadcast.reduce != "sum" else exact
+from fedgen.privacy.release import apply_to_sent
+from fedgen.rows import LocalRows, columns_of
 
 
 def attack_context_of(
@@ -87,19 +86,22 @@ def honest_among(components: Components, decision: Decision) -> HonestMean | Non
 class ExchangeInputs:
     """The inputs of an exchange that all its blocks share.
 
-    If `summed`, a block returns the sum of its rows, weighted unless `plain`. Otherwise it returns chunks of `stripe`
-    columns, or a single chunk for 0.
+    Attributes:
+        round: The round number.
+        broadcast: What every client receives.
+        reduction: What a block does with its admitted updates.
+        stripe: The columns of each chunk in which updates are kept; 0 for a single chunk.
     """
 
     round: int
     broadcast: Broadcast
-    summed: bool = False
+    reduction: Reduction = field(default_factory=KeepRows)
     stripe: int = 0
 
     @property
-    def plain(self) -> bool:
-        """Whether rows are added without weights."""
-        return self.broadcast.reduce == "sum"
+    def summed(self) -> bool:
+        """Whether blocks return sums rather than updates."""
+        return isinstance(self.reduction, Sum)
 
 
 @dataclass(frozen=True)
@@ -154,7 +156,7 @@ class RootUpdate:
 class TrainedBlock:
     """The result of a block: the column stripes (`chunks`) of its admitted rows, or their sum `total`.
 
-    The sum is float64[d], or int64 under secure aggregation. `honest` is the honest clients' part, None if all are.
+    `total` [d] and `honest` [d] are the results of `Sum.add` and `Sum.add_honest`.
     """
 
     report: BlockReport
@@ -187,31 +189,33 @@ def train_block(federation: Federation, training: ExchangeInputs, members: Block
     """Train one block, apply row-wise attacks, and admit the rows."""
     if members.sent is not None:
         return admit_block(federation, training, members.sent(federation, training))
-    added = _sum_block(federation, training, members)
-    return added or admit_block(federation, training, compute_updates(federation, training, members))
+    if training.reduction.direct and (summed := _sum_block(federation, training, members)):
+        return summed
+    return admit_block(federation, training, compute_updates(federation, training, members))
 
 
 def _sum_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock | None:
     """Sum a block without materialising its rows. Return None if they are needed, for example after a rejection."""
+    if not federation.learner.trainer.adds or federation.byzantine_among(members.clients, training.round).any():
+        return None
     broadcast = training.broadcast
-    plain = federation.experiment.privacy.sums is None and not federation.experiment.compresses
-    exact = plain and type(federation.privacy_mechanism) is PrivacyMechanism and not broadcast.reply_layout.statistics
-    if not federation.learner.trainer.adds or not training.summed or training.plain or not exact:
-        return None
-    if federation.byzantine_among(members.clients, training.round).any():
-        return None
     block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
     equal = federation.experiment.aggregation.weights == "equal"
     try:
-        added = federation.method.client_sum(broadcast, block, equal)
+        weighted_sum = federation.method.client_sum(broadcast, block, equal)
     except FedgenError:
         raise
-    except Exception as error:  # client by client, it is seen who failed
+    except Exception as error:  # the usual path then finds the client that failed
         raise_if_debugging(error)
         return None
-    if added is None or admit(added.norms, added.weights, federation.limits(broadcast.changes).norm).reasons:
+    if weighted_sum is None:
         return None
-    return TrainedBlock(BlockReport(members.clients, added.weights, {}, {}, {}, added.metrics), total=added.total)
+    if admit(weighted_sum.norms, weighted_sum.weights, federation.limits(broadcast.changes).norm).reasons:
+        return None
+    report = BlockReport(
+        members.clients, weighted_sum.weights, rejected={}, failed={}, client_state={}, metrics=weighted_sum.metrics
+    )
+    return TrainedBlock(report, total=weighted_sum.total)
 
 
 def compute_updates(federation: Federation, training: ExchangeInputs, members: BlockClients) -> SentUpdates:
@@ -225,66 +229,57 @@ def compute_updates(federation: Federation, training: ExchangeInputs, members: B
     state, sizes = update.client_state, {}
     if channel := federation.channel(reply_layout, broadcast.local, broadcast.phase):
         weights = weights.clone()
-        got = upload(federation, channel, block, sent, weights)
-        sent, malformed, state, sizes = got.rows, got.malformed, state | got.state, got.sizes
+        uploaded = upload(federation, channel, block, sent, weights)
+        sent, malformed, state, sizes = uploaded.rows, uploaded.malformed, state | uploaded.state, uploaded.sizes
     else:
         sent, weights, malformed = decode_arrivals(
             federation, reply_layout, training.round, block.clients, sent, weights
         )
     return SentUpdates(
-        block.clients, sent, weights, malformed, failed, state, update.metrics, noisy_steps, sizes, update.extras
+        clients=block.clients,
+        rows=sent,
+        weights=weights,
+        malformed=malformed,
+        failed=failed,
+        client_state=state,
+        metrics=update.metrics,
+        noisy_steps=noisy_steps,
+        sizes=sizes,
+        extras=update.extras,
     )
 
 
 def admit_block(components: Components, training: ExchangeInputs, sent: SentUpdates) -> TrainedBlock:
-    """Run the server's side, which needs no samples: admission, and the sum if the rule needs no rows."""
-    broadcast = training.broadcast
-    reply_layout = broadcast.reply_layout
-    rows = LocalRows(sent.rows, components.slice_width)
-    shares = torch.ones_like(sent.weights) if training.plain else sent.weights
-    secure = training.summed and components.experiment.privacy.sums == "secure"
-    in_float32 = not secure and sum_dtype(components, broadcast, torch.float64) == torch.float32
-    if training.summed and not in_float32:
-        rows = AddedRows(rows.data, rows.slice, weights=shares)
+    """Run the server's side, which needs no samples: admit the updates, and reduce the admitted ones."""
+    broadcast, reduction = training.broadcast, training.reduction
+    byzantine = components.byzantine_among(sent.clients, training.round)
+    rows = reduction.rows_of(sent.rows, sent.weights, components.slice_width)
     limits = components.limits(broadcast.changes)
-    admission = admission_of(rows, sent.weights, broadcast.reference, reply_layout, limits)
-    if secure:  # clients check their own rows, and Byzantine clients do not
-        weighty = admit(torch.zeros_like(sent.weights), sent.weights, limits.norm).mask
-        admission = admission.despite(weighty & components.byzantine_among(sent.clients, training.round))
-    admission = admission.without(sent.malformed)
+    admission = admission_of(rows, sent.weights, broadcast.reference, broadcast.reply_layout, limits)
+    admission = reduction.enforce(admission, sent.weights, byzantine).without(sent.malformed)
+    report = _report_of(sent, admission)
+    if admission.reasons:
+        rows = reduction.rows_of(admission.select(sent.rows), report.weights, rows.slice)
+        byzantine = admission.select(byzantine)
+    if isinstance(reduction, Sum):
+        honest = reduction.add_honest(rows, report.weights, byzantine)
+        return TrainedBlock(report, total=reduction.add(rows, report.weights), honest=honest)
+    stripes = columns_of(rows.size, training.stripe or max(1, rows.size))
+    return TrainedBlock(report, chunks=tuple(RemoteRef(rows.data[:, stripe]) for stripe in stripes))
 
-    def of_admitted(values: Tensor) -> Tensor:
-        return values[admission.mask.to(values.device)] if admission.reasons else values
 
-    report = BlockReport(
-        clients=of_admitted(sent.clients),
-        weights=of_admitted(sent.weights),
-        rejected={int(sent.clients[row]): reason for row, reason in admission.reasons.items()},
+def _report_of(sent: SentUpdates, admission: Admission) -> BlockReport:
+    return BlockReport(
+        clients=admission.select(sent.clients),
+        weights=admission.select(sent.weights),
+        rejected=admission.of(sent.clients),
         failed=sent.failed,
-        client_state={name: of_admitted(value) for name, value in sent.client_state.items()},
-        metrics={name: of_admitted(value) for name, value in sent.metrics.items()},
+        client_state={name: admission.select(value) for name, value in sent.client_state.items()},
+        metrics={name: admission.select(value) for name, value in sent.metrics.items()},
         noisy_steps=sent.noisy_steps,
         sizes=sent.sizes,
         extras=sent.extras,
     )
-    data = of_admitted(rows.data)
-
-    def add_rows(part: Tensor, weights: Tensor) -> Tensor:
-        if secure:
-            return on_grid(part, weights)
-        if in_float32:
-            return part[0] * float(weights) if len(part) == 1 else weights.to(part) @ part
-        measured = isinstance(rows, AddedRows) and part is rows.data  # and added in the same pass
-        return (cast(AddedRows, rows) if measured else AddedRows(part, rows.slice, weights=weights)).total
-
-    if training.summed:
-        shares = of_admitted(shares)
-        honest = ~components.byzantine_among(report.clients, training.round)
-        mixed = broadcast.uses_aggregator and not bool(honest.all())
-        of_honest = add_rows(data[honest.to(data.device)], shares[honest]) if mixed else None
-        return TrainedBlock(report, total=add_rows(data, shares), honest=of_honest)
-    stripes = columns_of(reply_layout.size, training.stripe or max(1, reply_layout.size))
-    return TrainedBlock(report, tuple(RemoteRef(data[:, stripe]) for stripe in stripes))
 
 
 def train_root(federation: Federation, training: ExchangeInputs, members: BlockClients) -> RootUpdate:

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock, sum_dtype, train_block
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock, train_block
+from fedgen.clients.reduction import Sum
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging
 from fedgen.contracts import Columns
@@ -26,15 +27,12 @@ from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
 
 
-def summand(components: Components, training: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
-    """Return a block's leaf [k, d]. Row 0 is its sum; with Byzantine clients, row 1 is the honest part of it."""
-    total = trained.total
-    if total is None:
+def summand(training: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
+    """Return a block's leaf [k, d] of the reduction tree, or None if it has no sum."""
+    if trained.total is None:
         return None
-    dtype = sum_dtype(components, training.broadcast, total.dtype)
-    if not (components.experiment.byzantine.clients and training.broadcast.uses_aggregator):
-        return total.to(dtype)[None]
-    return torch.stack([total, total if trained.honest is None else trained.honest]).to(dtype)
+    assert isinstance(training.reduction, Sum)
+    return training.reduction.leaf(trained.total, trained.honest)
 
 
 @dataclass(frozen=True)
@@ -103,7 +101,7 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
     chunks = []
     for number, members in group.members.items():
         trained = train_block(federation, shared.training, members)
-        tree.add(Subtree(0, number), summand(federation, shared.training, trained))
+        tree.add(Subtree(0, number), summand(shared.training, trained))
         chunks.append([chunk.value for chunk in trained.chunks] if shared.resident else _on_host(trained.chunks))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:

@@ -45,6 +45,10 @@ class Admission:
         """Return the reasons by client, given the senders clients[n]."""
         return {int(clients[row]): reason for row, reason in self.reasons.items()}
 
+    def select(self, values: Tensor) -> Tensor:
+        """Return the admitted rows of values[n, ...], without a copy if none was rejected."""
+        return values[self.mask.to(values.device)] if self.reasons else values
+
     def without(self, reasons: dict[int, str]) -> Admission:
         """Reject further rows, with the reasons given by position."""
         if not reasons:

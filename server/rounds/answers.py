@@ -24,6 +24,7 @@ from fedgen.clients.groups import (
     summand,
     train_group,
 )
+from fedgen.clients.reduction import Sum
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, join_pages
 from fedgen.contracts import Rows
 from fedgen.errors import FedgenError
@@ -87,7 +88,7 @@ def collect_results(session: Session, training: ExchangeInputs, blocks: list[Ten
         rejected={client: reason for report in reports for client, reason in report.rejected.items()},
         failed=failed,
         updates=collected.rows(width),
-        sums=collected.sums(None if training.plain else float(weights.sum())),
+        sums=collected.sums(weights),
     )
 
 
@@ -109,7 +110,7 @@ class ResultCollector:
         for number in range(len(self._blocks)):
             result = next(results)
             if not isinstance(result, BlockFailure):
-                self._tree.add(Subtree(0, number), summand(session.federation, self._training, result))
+                self._tree.add(Subtree(0, number), summand(self._training, result))
                 self._chunks.append(([number], result.chunks))
             self.results[number] = result if isinstance(result, BlockFailure) else result.report
             del result  # frees its sum before the next block is computed
@@ -232,8 +233,12 @@ class ResultCollector:
         rows = self._session.transport.transpose(parts, reply_layout.size, slice_width, width)
         return rows if blocks == sorted(blocks) else rows.map(Reorder(order))
 
-    def sums(self, weight: float | None) -> StripeSums | None:
-        """The sum of all blocks, divided by the weight if there is one."""
+    def sums(self, weights: Tensor) -> StripeSums | None:
+        """Complete the sum of all blocks, given the admitted weights[n]. Return None if there is no sum."""
+        reduction = self._training.reduction
+        if not isinstance(reduction, Sum):
+            return None
+        weight = float(weights.sum()) if reduction.weighted else None
         if not self._held:
             total = self._tree.total()
             return None if total is None else StripeSums.of(total, weight)

@@ -22,6 +22,7 @@ from fedgen.clients.cohort import (
     train_root,
 )
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
+from fedgen.clients.reduction import reduction_of
 from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -46,23 +47,32 @@ from fedgen.server.words import round_name
 from fedgen.training.learner import Learner
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Outcome:
     """An exchange after admission: the inbox for the method, and the state to keep if the round is committed.
 
-    `rejected` maps clients to reasons. `honest` is the mean of the admitted honest updates, if there are Byzantine
-    clients and a rule. `crafted` maps clients to the sizes of the compressed messages of an omniscient attack.
+    Attributes:
+        inbox: The admitted updates.
+        quorum: Whether they are enough for the rule.
+        reports: The report of each block that did not fail as a whole.
+        rejected: Client -> the reason why its update was rejected.
+        failed: The number of clients that sent no update.
+        late, lost: The numbers of messages that arrived too late, and that never arrived.
+        attack_memory: The attack's new memory, or None if it keeps the one that it has.
+        root: The server's own update, if its client state is to be kept.
+        honest: The mean of the admitted honest updates, if there are Byzantine clients and a rule.
+        crafted: Client -> the bytes of the compressed message that an omniscient attack has sent for it.
     """
 
     inbox: Inbox
+    quorum: Quorum
     reports: list[BlockReport]
     rejected: dict[int, str]
     failed: int
-    attack_memory: Tensors
-    root: RootUpdate | None
-    late: int
-    lost: int
-    quorum: Quorum
+    late: int = 0
+    lost: int = 0
+    attack_memory: Tensors | None = None
+    root: RootUpdate | None = None
     honest: HonestMean | None = None
     crafted: dict[int, int] = field(default_factory=dict)
 
@@ -117,7 +127,8 @@ class Outcome:
             run_state.clients.commit(self.root.client, self.root.client_state)
         if self.aggregation is not None:
             run_state.rule_memory = self.aggregation.memory
-        run_state.attack_memory = self.attack_memory
+        if self.attack_memory is not None:
+            run_state.attack_memory = self.attack_memory
 
 
 def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Outcome:
@@ -126,6 +137,18 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     Raises FedgenError if every client failed, or if the method asks for rows that bypass central noise or a robust
     rule.
     """
+    federation = session.federation
+    _check_protections(session, broadcast)
+    training = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
+    results = collect_results(session, training, blocks)
+    if federation.privacy_mechanism.fixed_divisor is not None and not len(results.clients):
+        return _empty_outcome(session, broadcast, results)
+    outcome_of = _summed_outcome if training.summed else _rows_outcome
+    return _with_extras(outcome_of(session, training, results))
+
+
+def _check_protections(session: Session, broadcast: Broadcast) -> None:
+    """Raise FedgenError if the broadcast asks for updates that bypass central noise or a robust rule."""
     federation = session.federation
     if broadcast.reduce == "gather" and federation.privacy_mechanism.linear and session.run_state.round >= 0:
         raise FedgenError(
@@ -138,101 +161,117 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
             'which bypasses aggregation.rule; use reduce = "aggregate", declare screened = True if the method bounds '
             'each row itself, or accept the risk with aggregation.scope = "update"'
         )
-    summed = federation.sums_rows(broadcast)
-    training = ExchangeInputs(session.run_state.round, broadcast, summed)
-    answers = collect_results(session, training, blocks)
-    if federation.privacy_mechanism.fixed_divisor is not None and not len(answers.clients):
-        inbox = empty_inbox(session, broadcast)
-        nobody = Quorum(0, 0, 0, len(answers.rejected), 0)
-        memory = session.run_state.attack_memory
-        return Outcome(inbox, answers.reports, answers.rejected, answers.failed, memory, None, 0, 0, nobody)
-    outcome = _summed_outcome(session, training, answers) if summed else _rows_outcome(session, training, answers)
+
+
+def _with_extras(outcome: Outcome) -> Outcome:
+    """Add to the inbox what the admitted clients sent besides their updates."""
     if not (extras := outcome.extras):
         return outcome
     admitted = {client: extras[client] for client in outcome.inbox.clients.tolist()}
     return replace(outcome, inbox=replace(outcome.inbox, extras=admitted))
 
 
-def _summed_outcome(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> Outcome:
-    """Build the decision on updates that the blocks have summed."""
+def _empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResults) -> Outcome:
+    """Build the outcome of an exchange without updates, which central noise treats like any other."""
+    return Outcome(
+        inbox=empty_inbox(session, broadcast),
+        quorum=Quorum(rows=0, f=0, needed=0, rejected=len(results.rejected), asked=0),
+        reports=results.reports,
+        rejected=results.rejected,
+        failed=results.failed,
+    )
+
+
+def _summed_outcome(session: Session, training: ExchangeInputs, results: ExchangeResults) -> Outcome:
+    """Build the outcome of updates that the blocks have summed."""
     federation = session.federation
 
     def aggregation() -> Aggregation:
-        if answers.sums is None:
+        if results.sums is None:
             raise TooFewRows("the sum of the updates could not be unmasked")
-        return Aggregation(answers.sums.aggregate)
+        return Aggregation(results.sums.aggregate)
 
-    combine = with_release(session, training.broadcast, answers.clients, answers.weights, aggregation)
-    quorum = _effective_quorum(training, federation.quorum(len(answers.clients), len(answers.rejected)))
+    combine = with_release(session, training.broadcast, results.clients, results.weights, aggregation)
+    quorum = _effective_quorum(training, federation.quorum(len(results.clients), len(results.rejected)))
     expected = federation.privacy_mechanism.fixed_divisor
-    inbox = Inbox(answers.clients, answers.weights, None, combine, quorum.f, expected=expected)
-    memory = session.run_state.attack_memory
-    honest = _honest_of_sums(session, training, answers)
-    return Outcome(inbox, answers.reports, answers.rejected, answers.failed, memory, None, 0, 0, quorum, honest)
+    return Outcome(
+        inbox=Inbox(results.clients, results.weights, updates=None, combine=combine, f=quorum.f, expected=expected),
+        quorum=quorum,
+        reports=results.reports,
+        rejected=results.rejected,
+        failed=results.failed,
+        honest=_honest_of_sums(session, training, results),
+    )
 
 
-def _honest_of_sums(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> HonestMean | None:
-    if answers.sums is None or answers.sums.honest is None:
+def _honest_of_sums(session: Session, training: ExchangeInputs, results: ExchangeResults) -> HonestMean | None:
+    if results.sums is None or results.sums.honest is None:
         return None
-    weight = answers.weights[~session.federation.byzantine_among(answers.clients, training.round)].sum()
+    weight = results.weights[~session.federation.byzantine_among(results.clients, training.round)].sum()
     if not weight > 0:
         return None
-    return HonestMean(LocalRows(answers.sums.honest[None]), 1 / weight[None], training.broadcast.reply_layout)
+    return HonestMean(LocalRows(results.sums.honest[None]), 1 / weight[None], training.broadcast.reply_layout)
 
 
-def _rows_outcome(session: Session, training: ExchangeInputs, answers: ExchangeResults) -> Outcome:
-    """Build the decision on updates that stay with the workers, after an omniscient attack."""
+def _rows_outcome(session: Session, training: ExchangeInputs, results: ExchangeResults) -> Outcome:
+    """Build the outcome of updates that stay with the workers, after an omniscient attack and network faults."""
     federation, run_state = session.federation, session.run_state
     broadcast = training.broadcast
     # Memories are about training updates; setup exchanges neither see nor change them.
-    lasts = broadcast.phase == "train"
-    memory, rule_memory = (run_state.attack_memory, run_state.rule_memory) if lasts else ({}, {})
-    rows = answers.updates
+    has_memories = broadcast.phase == "train"
+    attack_memory, rule_memory = (run_state.attack_memory, run_state.rule_memory) if has_memories else ({}, {})
     root = _root(session, training)
     root_row = None if root is None else root.row
     context = federation.context(
-        broadcast.reference, broadcast.reply_layout, answers.clients, run_state.round, memory=rule_memory, root=root_row
+        broadcast.reference, broadcast.reply_layout, results.clients, run_state.round, memory=rule_memory, root=root_row
     )
-    weights = answers.weights
+    # 1. An omniscient attack replaces updates, which then have to be admitted again.
+    rows, weights = results.updates, results.weights
     limits = None
     crafted: dict[int, int] = {}
-    expected = federation.quorum(len(weights), len(answers.rejected))
-    view = attack_context_of(federation, replace(context, f=expected.f), weights, memory=memory)
+    expected = federation.quorum(len(weights), len(results.rejected))
+    view = attack_context_of(federation, replace(context, f=expected.f), weights, memory=attack_memory)
     if federation.attack.omniscient and bool(view.byzantine.any()):
-        rows, weights, memory = apply_attack(federation, rows, view)
-        rows = rows.map(AsSent(broadcast.reply_layout.dtype))
-        if federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
-            rows, crafted = _resend(session, broadcast, answers, rows, view.byzantine)
+        rows, weights, attack_memory = apply_attack(federation, rows, view)
+        rows, crafted = _resend(session, broadcast, results, rows, view.byzantine)
         limits = federation.limits(broadcast.changes)
-    lost = federation.participants.lost(answers.clients, run_state.round)
-    late = federation.participants.late(answers.clients, run_state.round) & ~lost
+    # 2. The network loses or delays messages.
+    lost = federation.participants.lost(results.clients, run_state.round)
+    late = federation.participants.late(results.clients, run_state.round) & ~lost
     received = ~(lost | late)
     if not bool(received.all()):
         rows = rows.map(Select(received))
         weights = weights[received]
-        context = replace(context, clients=answers.clients[received])
-    decision = decide(federation.rule, rows, weights, context, limits, len(answers.rejected))
-    refused = {} if decision.admission is None else decision.admission.of(context.clients)
-    for client, reason in refused.items():
+        context = replace(context, clients=results.clients[received])
+    # 3. The server admits what has arrived.
+    decision = decide(federation.rule, rows, weights, context, limits, len(results.rejected))
+    rejected = {} if decision.admission is None else decision.admission.of(context.clients)
+    for client, reason in rejected.items():
         note_rejected(session, client, reason)
-    inbox = _inbox(session, broadcast, decision)
-    kept_root = root if broadcast.reduce == "derive" else None
-    attacked = memory if lasts else run_state.attack_memory
-    rejected = answers.rejected | refused
-    quorum = _effective_quorum(training, decision.quorum)
-    missing = int(late.sum()), int(lost.sum())
-    honest = honest_among(federation, decision) if broadcast.uses_aggregator else None
     return Outcome(
-        inbox, answers.reports, rejected, answers.failed, attacked, kept_root, *missing, quorum, honest, crafted
+        inbox=_inbox(session, broadcast, decision),
+        quorum=_effective_quorum(training, decision.quorum),
+        reports=results.reports,
+        rejected=results.rejected | rejected,
+        failed=results.failed,
+        late=int(late.sum()),
+        lost=int(lost.sum()),
+        attack_memory=attack_memory if has_memories else None,
+        root=root if broadcast.reduce == "derive" else None,
+        honest=honest_among(federation, decision) if broadcast.uses_aggregator else None,
+        crafted=crafted,
     )
 
 
 def _resend(
-    session: Session, broadcast: Broadcast, answers: ExchangeResults, updates: Rows, byzantine: Tensor
+    session: Session, broadcast: Broadcast, results: ExchangeResults, updates: Rows, byzantine: Tensor
 ) -> tuple[Rows, dict[int, int]]:
-    """Compress the rows that an omniscient attack has changed. Return all rows, and the sizes of the new messages."""
-    tables, attackers = session.tables, answers.clients[byzantine]
-    honest, crafted = (tables.table(each.map(Select(byzantine)), attackers) for each in (answers.updates, updates))
+    """Encode the rows that an omniscient attack has changed. Return all rows, and the sizes of compressed messages."""
+    updates = updates.map(AsSent(broadcast.reply_layout.dtype))
+    if not session.federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
+        return updates, {}
+    tables, attackers = session.tables, results.clients[byzantine]
+    honest, crafted = (tables.table(each.map(Select(byzantine)), attackers) for each in (results.updates, updates))
     resent = tables.compute(
         Resend(broadcast.reply_layout, broadcast.local, session.run_state.round), attackers, honest, crafted
     )
@@ -255,12 +294,19 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     def aggregation() -> Aggregation:
         return Aggregation(rows.map(total).collect()[0]) if broadcast.reduce == "sum" else decision.aggregation
 
-    combine = with_release(session, broadcast, context.clients, weights, aggregation)
-    expected = federation.privacy_mechanism.fixed_divisor
     lacks_gpu = federation.experiment.training.device == "cuda" and federation.learner.device == HOST
-    on_gpu = partial(_on_gpu, session) if lacks_gpu else None
-    inbox = Inbox(context.clients, weights, rows, combine, context.f, derivation, context.root, expected, on_gpu=on_gpu)
-    return replace(inbox, once=partial(run_once if derivation is None else derivation.run_once, collect=rows.collect))
+    return Inbox(
+        clients=context.clients,
+        weights=weights,
+        updates=rows,
+        combine=with_release(session, broadcast, context.clients, weights, aggregation),
+        f=context.f,
+        derive=derivation,
+        root=context.root,
+        expected=federation.privacy_mechanism.fixed_divisor,
+        on_gpu=partial(_on_gpu, session) if lacks_gpu else None,
+        once=partial(run_once if derivation is None else derivation.run_once, collect=rows.collect),
+    )
 
 
 def _on_gpu(session: Session, function: Callable[[Learner, Tensors], Tensor], tensors: Tensors) -> Tensor:

@@ -9,7 +9,7 @@ from math import ceil
 import torch
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.clients.cohort import sum_dtype
+from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError, SettingError
@@ -175,12 +175,11 @@ def _needs_with_store(
     down = 0 if federation.declared.traits.local else down  # the initial model is sent only once
     arriving = down + bool(versions) * away * share * cohort * row
     # Without a server optimiser the nodes make the next model from the aggregate, and the coordinator sends less.
-    if federation.sums_rows(broadcast):
-        dtype = sum_dtype(federation, broadcast, torch.float64)
-        total = broadcast.reply_layout.size * dtype.itemsize * (2 if experiment.byzantine.clients else 1)
+    if isinstance(reduction := reduction_of(federation, broadcast), Sum):
+        total = reduction.leaf_bytes(broadcast.reply_layout.size)
         groups = min(ceil(cohort / block), GROUPS_PER_WORKER * sum(node.workers for node in nodes))
         link = ceil(arriving + away * total * max(1, len(nodes) / stripes))
-        honest = total // 2 if experiment.byzantine.clients else 0
+        honest = total // 2 if reduction.with_honest else 0
         return Needs(training, stored + 2 * total, states + waiting + groups * total, link, down + row + honest)
     # With compression, the honest and the crafted row of an attacker are joined on one node, and one is cut again.
     busiest = (striped * (cohort + attackers) + 2 * ceil(share * attackers)) * row

@@ -18,7 +18,7 @@ import torch
 from fedgen.attacks.function import FunctionAttack
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import reads_on_demand
-from fedgen.clients.cohort import sum_dtype
+from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
 from fedgen.engines.choose import ALONE
@@ -292,9 +292,9 @@ class WorkerMemory:
 
     @property
     def _sum(self) -> int:
-        """The bytes of a partial sum. With Byzantine clients, it has the honest part too."""
-        itemsize = sum_dtype(self.federation, self.broadcast, torch.float64).itemsize
-        return self.broadcast.reply_layout.size * itemsize * (2 if self.federation.experiment.byzantine.clients else 1)
+        """The bytes of a partial sum; 0 if the updates are not summed."""
+        reduction = reduction_of(self.federation, self.broadcast)
+        return reduction.leaf_bytes(self.broadcast.reply_layout.size) if isinstance(reduction, Sum) else 0
 
     @property
     def _slice(self) -> int:

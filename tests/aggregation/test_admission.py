@@ -20,6 +20,7 @@ from fedgen.attacks.forged import Forged
 from fedgen.attacks.garbage import NUMBERS, WEIGHTS, Garbage
 from fedgen.basics.wire import METADATA, unpack_message
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, train_block
+from fedgen.clients.reduction import Float64Sum, KeepRows
 from fedgen.contracts import AttackContext, Broadcast, Columns, Rows, Update
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import FedgenError
@@ -270,7 +271,8 @@ def one_block(experiment: Experiment, *, summed: bool = False, federation: Feder
     """(report, the admitted rows or None) of all clients in one block."""
     federation = federation or Federation(experiment)
     method = federation.method
-    training = ExchangeInputs(0, Broadcast(method.initial_state(0)["model"], federation.method.layout), summed)
+    broadcast = Broadcast(method.initial_state(0)["model"], method.layout)
+    training = ExchangeInputs(0, broadcast, Float64Sum() if summed else KeepRows())
     trained = train_block(federation, training, BlockClients(torch.arange(experiment.data.clients), {}))
     chunks = [chunk.value for chunk in trained.chunks]
     return trained.report, torch.cat(chunks, dim=1) if chunks else trained.total

@@ -12,6 +12,7 @@ from compiled import needs_kernels
 from fedgen import Experiment
 from fedgen.clients import cohort
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, TrainedBlock, train_block
+from fedgen.clients.reduction import KeepRows, reduction_of
 from fedgen.federation import Federation
 
 Tiny = Callable[..., Experiment]
@@ -25,10 +26,9 @@ def adding(tiny: Tiny, engine: str, **tables: Any) -> Federation:
 
 
 def trained(federation: Federation, summed: bool = True) -> TrainedBlock:
-    start = federation.method.initial_state(0)
-    return train_block(
-        federation, ExchangeInputs(0, federation.method.broadcast(start, 0), summed), BlockClients(CLIENTS, {})
-    )
+    broadcast = federation.method.broadcast(federation.method.initial_state(0), 0)
+    reduction = reduction_of(federation, broadcast) if summed else KeepRows()
+    return train_block(federation, ExchangeInputs(0, broadcast, reduction), BlockClients(CLIENTS, {}))
 
 
 def written(federation: Federation, monkeypatch: pytest.MonkeyPatch) -> TrainedBlock:

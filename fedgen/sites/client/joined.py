@@ -156,7 +156,7 @@ class Joined:
         token = self.states.keep(entry, {**update.client_state, **personal}, oldest)
         spent = gate.spent_on(training, update.noisy_steps)
         if gate.secure:
-            sum_input, metadata = update_input(gate, replace(training, summed=True), update)
+            sum_input, metadata = update_input(gate, training, update)
             return SiteOutput(Answer({"token": token, **metadata}), spent, {NUMBERS: sum_input})
         message = encode(row, float(weight), broadcast.reply_layout, round, gate.client)
         return SiteOutput(Answer({"token": token, **gate.beside(update)}, message), spent)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any
@@ -13,6 +14,7 @@ from torch import Tensor
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import Malformed, bundle
 from fedgen.clients.cohort import ExchangeInputs, SentUpdates, admit_block
+from fedgen.clients.reduction import SecureSum
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import LARGEST, on_grid, too_large
@@ -38,7 +40,8 @@ def update_input(gate: Gate, training: ExchangeInputs, sent: SentUpdates) -> tup
 
     Raises FedgenError if the update would be rejected. The server cannot check that, so the site does.
     """
-    checked = admit_block(gate.federation, training, sent)
+    reduction = SecureSum(weighted=training.broadcast.reduce != "sum")
+    checked = admit_block(gate.federation, replace(training, reduction=reduction), sent)
     (weight,) = sent.weights.tolist()
     members = len(gate.members(training.round))
     if reason := "".join(checked.report.rejected.values()) or too_large(sent.rows[0], weight, members):

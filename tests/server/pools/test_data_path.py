@@ -24,7 +24,7 @@ from safetensors.torch import load_file
 from simulated_cluster import COORDINATOR, simulate
 
 from fedgen import Observer, resume, run
-from fedgen.clients import cohort
+from fedgen.clients import reduction
 from fedgen.server.store import client_store
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.tensor_file import digest
@@ -119,7 +119,7 @@ def test_client_state_in_files_follows_that_on_the_nodes(case, serial, tmp_path,
 @pytest.mark.parametrize("nodes", [1, 2, 3, 5, 7])
 def test_sums_in_float32_do_not_depend_on_the_nodes(nodes, serial, tmp_path, monkeypatch):
     exact = serial("mean under attack")
-    monkeypatch.setattr(cohort, "FLOAT32_COLUMNS", 0)
+    monkeypatch.setattr(reduction, "FLOAT32_COLUMNS", 0)
     simulate(monkeypatch, nodes=nodes)
     results = [
         run(experiment(CASES["mean under attack"], backend=backend), tmp_path / backend)

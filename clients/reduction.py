@@ -1,0 +1,144 @@
+"""The ways in which a block reduces its admitted updates. `reduction_of` chooses one for a whole exchange."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from math import inf
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from fedgen.aggregation.admission import Admission, admit
+from fedgen.contracts import Broadcast
+from fedgen.federation.components import Components
+from fedgen.privacy.fixed_point import on_grid
+from fedgen.privacy.release import PrivacyMechanism
+from fedgen.rows import AddedRows, LocalRows
+
+FLOAT32_COLUMNS = 1 << 20
+"""The size of an update from which sums are in float32."""
+
+
+def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
+    """Choose the reduction of an exchange. It depends on the experiment and the broadcast, never on the backend."""
+    if not components.sums_rows(broadcast):
+        return KeepRows()
+    experiment, layout = components.experiment, broadcast.reply_layout
+    weighted = broadcast.reduce != "sum"
+    with_honest = weighted and bool(experiment.byzantine.clients)
+    if experiment.privacy.sums == "secure":
+        return SecureSum(weighted=weighted, with_honest=with_honest)
+    if not weighted:
+        return Float64Sum(weighted=False)
+    if type(components.privacy_mechanism) is not PrivacyMechanism:
+        return Float64Sum(with_honest=with_honest)
+    direct = not (experiment.compresses or layout.statistics)
+    if layout.dtype == torch.float32 and layout.size >= FLOAT32_COLUMNS:
+        return Float32Sum(with_honest=with_honest, direct=direct)
+    return Float64Sum(with_honest=with_honest, direct=direct)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reduction:
+    """Base class of reductions, with the two steps in which they may differ during admission.
+
+    Attributes:
+        direct: Whether the engine may add the updates while it trains, because no step needs a single one.
+    """
+
+    direct: bool = False
+
+    def rows_of(self, updates: Tensor, weights: Tensor, slice_width: int) -> LocalRows:
+        """Return updates[n, d] with weights[n] in the form in which they are measured and reduced."""
+        return LocalRows(updates, slice_width)
+
+    def enforce(self, admission: Admission, weights: Tensor, byzantine: Tensor) -> Admission:
+        """Return the part of an admission that the server can enforce. byzantine bool[n] marks the attackers."""
+        return admission
+
+
+@dataclass(frozen=True, kw_only=True)
+class KeepRows(Reduction):
+    """The updates stay on the worker, because the rule, the attack or the method reads single ones."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sum(Reduction, ABC):
+    """A block returns the sum of its updates, which is a leaf of the reduction tree (clients/groups.py).
+
+    Attributes:
+        dtype: The dtype in which the tree adds.
+        weighted: Whether the aggregate is the weighted mean. Otherwise it is the sum without weights.
+        with_honest: Whether the honest updates are also added alone, to measure how far attackers move the aggregate.
+    """
+
+    dtype: ClassVar[torch.dtype]
+    weighted: bool = True
+    with_honest: bool = False
+
+    @abstractmethod
+    def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
+        """Return the sum [d] of the result of `rows_of`, given the same weights[n]."""
+
+    def add_honest(self, rows: LocalRows, weights: Tensor, byzantine: Tensor) -> Tensor | None:
+        """Return the sum [d] of the honest rows, or None if it is not needed or all rows are honest."""
+        if not (self.with_honest and byzantine.any()):
+            return None
+        honest = ~byzantine
+        updates = rows.data[honest.to(rows.data.device)]
+        return self.add(self.rows_of(updates, weights[honest], rows.slice), weights[honest])
+
+    def leaf(self, total: Tensor, honest: Tensor | None) -> Tensor:
+        """Stack the results of `add` and `add_honest` to a leaf [k, d]. Only with `with_honest` is there a row 1."""
+        if not self.with_honest:
+            return total.to(self.dtype)[None]
+        return torch.stack([total, total if honest is None else honest]).to(self.dtype)
+
+    def leaf_bytes(self, size: int) -> int:
+        """Return the bytes of a leaf for updates of `size` values."""
+        return (2 if self.with_honest else 1) * size * self.dtype.itemsize
+
+    def _factors(self, weights: Tensor) -> Tensor:
+        return weights if self.weighted else torch.ones_like(weights)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Float64Sum(Sum):
+    """The usual sum. One pass over the updates computes both their norms, for admission, and their sum."""
+
+    dtype: ClassVar[torch.dtype] = torch.float64
+
+    def rows_of(self, updates: Tensor, weights: Tensor, slice_width: int) -> LocalRows:
+        return AddedRows(updates, slice_width, weights=self._factors(weights))
+
+    def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
+        assert isinstance(rows, AddedRows)
+        return rows.total
+
+
+@dataclass(frozen=True, kw_only=True)
+class Float32Sum(Sum):
+    """The sum of large updates without noise, which needs half the traffic of float64."""
+
+    dtype: ClassVar[torch.dtype] = torch.float32
+
+    def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
+        updates, factors = rows.data, self._factors(weights)
+        return updates[0] * float(factors) if len(updates) == 1 else factors.to(updates) @ updates
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecureSum(Sum):
+    """The sum of secure aggregation, in fixed point, so that masks cancel exactly."""
+
+    dtype: ClassVar[torch.dtype] = torch.int64
+
+    def enforce(self, admission: Admission, weights: Tensor, byzantine: Tensor) -> Admission:
+        """The server sees only the weights. Honest clients check their own updates, and Byzantine clients do not."""
+        has_valid_weight = admit(torch.zeros_like(weights), weights, norm_limit=inf).mask
+        return admission.despite(byzantine & has_valid_weight)
+
+    def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
+        return on_grid(rows.data, self._factors(weights))
