@@ -189,7 +189,15 @@ OLD = (
     OldName("argument", "Distort", "lie", "replacement"),
     OldName("argument", "Weighing", "diagnostics", "by_row"),
     OldName(
-        "arguments", "RunInfo", "classes, model, trainer, server_optimizer", "targets, weights", f"{_PARTS}:new_facts"
+        "arguments",
+        "RunInfo",
+        "classes, model, trainer, server_optimizer, schema, suggested, draft",
+        "targets, weights, table",
+        f"{_PARTS}:new_run_info",
+    ),
+    *(
+        OldName("attribute", "RunInfo", name, f"table.{name}", f"{_PARTS}:{name}_of")
+        for name in ("schema", "suggested", "draft")
     ),
     OldName("attribute", "RunInfo", "classes", "targets.classes"),
     OldName("attribute", "RunInfo", "model", "Learner.model, of a field `learner`", f"{_PARTS}:model_of"),
@@ -214,6 +222,7 @@ OLD = (
     OldName("ability", "Rule", "deltas", "sends_change", f"{_PARTS}:sends_change"),
     OldName("ability", "Attack", "forge", "forger", f"{_PARTS}:forger"),
     OldName("attribute", "Method", "unused", "ignored_settings", f"{_PARTS}:unused_of"),
+    OldName("attribute", "Method", "question", "`question` of a `fedgen.contracts.table.TableQuery`"),
     OldName("ability", "Method", "findings", "exhibits", f"{_PARTS}:exhibits"),
     OldName("ability", "Method", "logged", "log", f"{_PARTS}:log"),
     OldName("ability", "Method", "replayed", "log", f"{_PARTS}:log"),

@@ -92,8 +92,8 @@ class Backdoor(BaseAttack):
                 "the samples are embeddings of a frozen encoder, and no text or image has the trigger's features; "
                 "train on the inputs themselves (data.dataset 'tokenised' or 'images'), or set raw = true"
             )
-        if facts.schema is not None and not self.raw:
-            columns = [column for column in facts.schema.columns if column.role == "feature" and column.width]
+        if facts.table is not None and not self.raw:
+            columns = [column for column in facts.table.schema.columns if column.role == "feature" and column.width]
             self._check_size(len(columns), f"a table with {len(columns)} feature columns")
             columns.sort(key=lambda column: column.first)
             chosen = columns[: self.size] if self.corner.endswith("left") else columns[-self.size :]

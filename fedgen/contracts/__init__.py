@@ -28,6 +28,7 @@ from fedgen.contracts.rule import (
     Rule,
 )
 from fedgen.contracts.samples import Samples
+from fedgen.contracts.table import TableInfo as TableInfo
 from fedgen.contracts.targets import KINDS as KINDS
 from fedgen.contracts.targets import TargetKind as TargetKind
 from fedgen.contracts.targets import Targets as Targets

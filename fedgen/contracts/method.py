@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from torch import Tensor
@@ -15,7 +15,7 @@ from fedgen.contracts.exchange import Block, Broadcast, ReportContext, Update, W
 from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.old_parts import OldMethod
 from fedgen.contracts.rule import Inbox
-from fedgen.contracts.table import TableSchema
+from fedgen.contracts.table import TableInfo
 from fedgen.contracts.targets import ORDINARY, TargetKind, Targets
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.exhibits import ReportItem
@@ -381,11 +381,6 @@ class Method(OldMethod, ABC):
         return 0.0
 
     @property
-    def question(self) -> str:
-        """The query in words, for a method that computes statistics instead of training."""
-        return ""
-
-    @property
     def exposes(self) -> Literal["", "rows", "networks"]:
         """The data of individual participants that the state or its samples expose, if any.
 
@@ -445,10 +440,7 @@ class RunInfo:
             then not be exposed exactly.
         cross_silo: Whether the participants are real sites, so that the server sees each one's row.
         min_clients_per_sum: With secure aggregation, the minimum number of clients in a sum over all clients; else 0.
-        schema: The columns, if the samples are rows of a table.
-        suggested: Returns the schema with what all rows suggest, such as formulas. It is given only if no schema file
-            declares that and all rows are on this machine.
-        draft: Returns the text of a schema file for these rows.
+        table: The schema and its drafts, if the samples are rows of a table.
         token_format: Returns the padding, special tokens and tokenizer, if the samples are token sequences.
         embedded: Whether the samples are the outputs of a frozen encoder, which also encodes the inputs to predict.
         byzantine: bool[clients], the Byzantine clients of round 0, so that attackers can divide their work. It is
@@ -470,9 +462,8 @@ class RunInfo:
     private: bool = False
     cross_silo: bool = False
     min_clients_per_sum: int = 0
-    schema: TableSchema | None = None
-    suggested: Callable[[], TableSchema] | None = None
-    draft: Callable[[], str] | None = None
+    _: KW_ONLY
+    table: TableInfo | None = None
     token_format: Callable[[], TokenFormat] | None = None
     embedded: bool = False
     byzantine: Tensor | None = None

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from importlib import import_module
+from inspect import getattr_static
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -210,10 +211,25 @@ class _Trait:
         return getattr(owner.traits, self._name)
 
 
+class _NoQuestion:
+    """The default of `Method.question`, which only a `TableQuery` has now."""
+
+    def __get__(self, method: object, owner: type) -> str:
+        if method is not None:  # tools read all members of a class
+            warn("Method.question", "fedgen.contracts.table.TableQuery.question")
+        return ""
+
+
+def old_question(method: Any) -> str:
+    """Return the question of a method that defines one without being a `TableQuery`, or ""."""
+    return "" if isinstance(getattr_static(method, "question"), _NoQuestion) else method.question
+
+
 class OldMethod:
     """The base-class methods that subclasses from earlier releases call through `super()`."""
 
     if not TYPE_CHECKING:
+        question = _NoQuestion()
 
         def logged(self, state: Tensors) -> tuple[bytes, bytes]:
             warn("Method.logged", "Method.log().added")
@@ -265,10 +281,17 @@ def values_of(method: Any, state: Tensors, x: Tensor, y: Tensor, counts: Sequenc
     }
 
 
-# RunInfo, which also had the model, the trainer and the server optimiser, now in a learner.
+# RunInfo, which also had the model, the trainer and the server optimiser, and the fields of `TableInfo`.
 
-FACTS = ("clients", "input_shape", "classes", "model", "trainer", "server_optimizer", "streams")
-"""The old constructor arguments of `RunInfo`."""
+LEARNER_SIGNATURE = ("clients", "input_shape", "classes", "model", "trainer", "server_optimizer", "streams")
+"""The constructor arguments of `RunInfo` when it had the fields of a learner."""
+
+TABLE_SIGNATURE = (
+    *("clients", "input_shape", "targets", "streams", "weights", "rounds", "class_counts", "scaling"),
+    *("repeatable_noise", "private", "cross_silo", "min_clients_per_sum", "schema", "suggested", "draft"),
+    *("token_format", "embedded", "byzantine", "robust", "gossip", "noisy_updates"),
+)
+"""The constructor arguments of `RunInfo` when it had the fields of a table."""
 
 Info = TypeVar("Info")
 
@@ -298,13 +321,41 @@ def with_learner(facts: Info, learner: Any) -> Info:
     return facts
 
 
-def new_facts(facts: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
-    """Translate the old constructor arguments of `RunInfo`, and keep the learner on the object."""
+def new_run_info(facts: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
+    """Translate the old constructor arguments of `RunInfo`; return None if they are current."""
+    with_classes = {**dict(zip(LEARNER_SIGNATURE, args, strict=False)), **arguments}
+    if isinstance(with_classes.get("classes"), int):
+        return _without_learner(facts, with_classes)
+    return _with_table({**dict(zip(TABLE_SIGNATURE, args, strict=False)), **arguments})
+
+
+def _with_table(arguments: dict[str, Any]) -> dict[str, Any] | None:
+    """Collect the arguments that describe a table in one `TableInfo`; return None if there are none."""
+    of_table = {name: arguments.pop(name) for name in ("schema", "suggested", "draft") if name in arguments}
+    if not of_table:
+        return None
+    if (table := arguments.get("table")) is not None:  # from `dataclasses.replace`
+        of_table = vars(table) | of_table
+    has_schema = of_table.get("schema") is not None
+    return {**arguments, "table": _load_contract("TableInfo")(**of_table) if has_schema else None}
+
+
+def schema_of(facts: Any) -> object:
+    return facts.table and facts.table.schema
+
+
+def suggested_of(facts: Any) -> object:
+    return facts.table and facts.table.suggested
+
+
+def draft_of(facts: Any) -> object:
+    return facts.table and facts.table.draft
+
+
+def _without_learner(facts: object, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Translate the arguments of `LEARNER_SIGNATURE`, and keep the learner on the object."""
     from fedgen.contracts.targets import Targets
 
-    arguments = {**dict(zip(FACTS, args, strict=False)), **arguments}
-    if not isinstance(arguments.get("classes"), int):
-        return None
     vars(facts)["_old_learner"] = OldLearner(arguments["model"], arguments["trainer"], arguments["server_optimizer"])
     names = tuple(map(str, range(arguments["classes"])))
     return {
@@ -332,7 +383,7 @@ def server_of(facts: object) -> object:
 def _old_learner(facts: object) -> OldLearner:
     held: OldLearner = vars(facts).get("_old_learner", OldLearner())
     if held.optimizer is None:
-        raise AttributeError("these facts have no learner; a field `learner` of a method gets it")
+        raise AttributeError("this RunInfo has no learner; a field `learner` of a method gets it")
     return held
 
 

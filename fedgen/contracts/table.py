@@ -12,6 +12,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.file_form import Format
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
+from fedgen.contracts.old_parts import old_question
 from fedgen.parameters import Tensors
 
 Where = str | Sequence[str] | Mapping[str, object] | None
@@ -57,6 +58,43 @@ class TableSchema(ABC):
     @abstractmethod
     def record(self, scaling: Scaling | None = None) -> dict[str, Json]:
         """Convert the schema to JSON."""
+
+
+@dataclass(frozen=True)
+class TableInfo:
+    """The information about a table that components receive as `RunInfo.table`.
+
+    Attributes:
+        schema: The columns.
+        suggested: Returns the schema with what all rows suggest, such as formulas. It is given only if no schema file
+            declares that and all rows are on this machine.
+        draft: Returns the text of a schema file for these rows.
+    """
+
+    schema: TableSchema
+    suggested: Callable[[], TableSchema] | None = None
+    draft: Callable[[], str] | None = None
+
+
+class TableQuery(ABC):
+    """The second base class of a method that computes statistics of a table instead of training."""
+
+    @property
+    @abstractmethod
+    def question(self) -> str:
+        """The query in words, which a site shows to its operator."""
+
+
+def question_of(method: object) -> str:
+    """Describe the query that a method answers.
+
+    Args:
+        method: Any method.
+
+    Returns:
+        The query in words, or "" if the method is no `TableQuery`.
+    """
+    return method.question if isinstance(method, TableQuery) else old_question(method)
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from fedgen.compression.channel import Channel
 from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import with_learner
-from fedgen.contracts.table import TableSchema
+from fedgen.contracts.table import TableInfo, TableSchema
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import is_planning
@@ -139,8 +139,6 @@ class Components:
         self.participants = Participants(self.experiment, counts, self.streams)
         # 3. The components.
         privacy = experiment.privacy
-        schema = example_data.schema
-        may_suggest = schema is not None and not schema.declared and not experiment.cross_silo
         facts = RunInfo(
             clients=experiment.data.clients,
             input_shape=example_data.input_shape,
@@ -156,9 +154,7 @@ class Components:
             min_clients_per_sum=experiment.min_clients_of(experiment.data.clients)
             if experiment.privacy.sums == "secure"
             else 0,
-            schema=schema,
-            suggested=_schema_suggester(example_data) if may_suggest else None,
-            draft=example_data.draft,
+            table=_table_info(experiment, example_data),
             token_format=_token_format(experiment, example_data),
             embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
             robust=_is_robust(experiment),
@@ -338,13 +334,17 @@ class Components:
         return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
 
 
-def _schema_suggester(dataset: Dataset) -> Callable[[], TableSchema]:
-    def suggested() -> TableSchema:
-        assert dataset.schema is not None
-        x = dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)
-        return registry.tables().suggest_schema(dataset.schema, x.numpy())
+def _table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:
+    schema = dataset.schema
+    if schema is None:
+        return None
 
-    return suggested
+    def suggested() -> TableSchema:
+        x = dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)
+        return registry.tables().suggest_schema(schema, x.numpy())
+
+    may_suggest = not schema.declared and not experiment.cross_silo
+    return TableInfo(schema, suggested if may_suggest else None, dataset.draft)
 
 
 def _token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:

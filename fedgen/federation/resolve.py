@@ -152,7 +152,7 @@ def release_of(
 def check_schema_declared(experiment: Experiment, facts: RunInfo, method: Method) -> None:
     """Raise SettingError, with a draft, if the experiment asks for an epsilon and its schema depends on the rows."""
     asked = asks_for_epsilon(experiment, SimpleNamespace(method=method))
-    if asked and facts.schema is not None:
+    if asked and facts.table is not None:
         without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
         registry.tables().check_declared(facts, asked, without)
 

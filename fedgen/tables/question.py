@@ -19,6 +19,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Traits
 from fedgen.contracts.targets import TargetKind
+from fedgen.contracts.table import TableQuery
 from fedgen.errors import SettingError, suggest
 from fedgen.exhibits import ReportItem, Table
 from fedgen.ggeur.setup_exchange import places_of, take_to_host
@@ -231,7 +232,7 @@ Asked = Literal["count", "mean", "histogram", "correlation"]
 
 @register("method", "question")
 @dataclass(frozen=True, kw_only=True)
-class Question(Method):
+class Question(TableQuery, Method):
     """Federated analytics: computes counts, means, histograms or a correlation; nothing is trained.
 
     Every participant sends sums over its rows. With `epsilon`, what the server sees is (epsilon, delta)-differentially
@@ -260,7 +261,7 @@ class Question(Method):
     setup_protected: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        if self.facts.schema is None:
+        if self.facts.table is None:
             raise SettingError(
                 f"training.method 'question' is about rows of a table, and the data set is none; set "
                 f"{place_of_table(self.facts.cross_silo)}"
@@ -277,7 +278,7 @@ class Question(Method):
 
     @property
     def schema(self) -> Schema:
-        return schema_of(self.facts)
+        return schema_of(self.facts.table)
 
     @lazy_property
     def summary(self) -> Summary:

@@ -321,6 +321,6 @@ def impute_missing(
 
 
 def schema_of(holder: Any) -> Schema:
-    """Return the schema of a data set, or of the facts of a run, whose samples are rows of a table."""
+    """Return the schema of a `TableInfo`, or of a data set whose samples are rows of a table."""
     assert isinstance(holder.schema, Schema)
     return holder.schema

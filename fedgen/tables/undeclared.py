@@ -16,7 +16,8 @@ def check_declared(facts: RunInfo, guarantee: str, without: str) -> None:
 
     `guarantee` names the setting that gives the target epsilon, and `without` says how to do without it.
     """
-    schema, draft, place = schema_of(facts), facts.draft, place_of_schema(facts.cross_silo)
+    assert facts.table is not None
+    schema, draft, place = schema_of(facts.table), facts.table.draft, place_of_schema(facts.cross_silo)
     if not schema.declared:
         used = [column for column in schema.columns if column.role in ("feature", "target")]
         lines = f":\n\n{draft()}\n`fedgen describe TABLE --out people.schema.toml` writes them" if draft else ""

@@ -230,7 +230,7 @@ TABLE = {"dataset": {"name": "table", "path": str(ROOT / "examples" / "patients.
 
 def test_a_triggered_row_of_a_table_has_one_category_per_column(tiny):
     facts = Federation(tiny(data=TABLE)).facts
-    columns = [column for column in facts.schema.columns if column.role == "feature"]
+    columns = [column for column in facts.table.schema.columns if column.role == "feature"]
     x, _ = Backdoor(facts=facts, size=len(columns)).triggered(torch.zeros(1, *facts.input_shape), torch.ones(1))
     x = x if facts.scaling is None else facts.scaling.restored(x)
     sums = [float(x[0, c.first : c.first + c.width].sum()) for c in columns if c.kind == "category"]

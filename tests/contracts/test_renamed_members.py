@@ -1,6 +1,6 @@
 """Code that uses the old name of a class, member, field or argument still works, and its overrides take effect."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 
 import pytest
 import torch
@@ -12,6 +12,7 @@ from fedgen.aggregation.median import Median
 from fedgen.attacks.base import BaseAttack
 from fedgen.contracts import Aggregation, Broadcast, Context, Evaluator, Inbox, Layout, Traits
 from fedgen.contracts.generators import StandaloneGenerator
+from fedgen.contracts.table import TableInfo, question_of
 from fedgen.data.partition import Iid
 from fedgen.evaluation.measure import Measure, declared_traits
 from fedgen.federation import Federation
@@ -66,6 +67,32 @@ def test_members_are_read_by_their_old_names(federation):
     assert Flag.idle == Flag().idle == Flag.ignored_settings != ()
     assert (experiment.apart, experiment.fewest_of(4), experiment.idle) == (False, 1, ())
     assert (LAYOUT.measured, Broadcast(torch.zeros(2), LAYOUT).ruled) == (slice(2, 2), True)
+
+
+@quietly
+def test_the_fields_of_a_table_are_given_replaced_and_read_on_the_run_information(federation):
+    run_info, schema, suggested, draft = federation.facts, object(), object(), object()
+    assert (run_info.schema, run_info.suggested, run_info.draft) == (None, None, None)
+    with pytest.warns(FutureWarning, match="old arguments.*table"):
+        changed = replace(replace(run_info, schema=schema, draft=draft), suggested=suggested)
+    assert changed.table == TableInfo(schema, suggested, draft)
+    with pytest.warns(FutureWarning, match=r"RunInfo\.schema is now table\.schema"):
+        assert (changed.schema, changed.suggested, changed.draft) == (schema, suggested, draft)
+    assert replace(changed, schema=None).table is None
+    first = [getattr(run_info, each.name) for each in fields(run_info) if not each.kw_only]
+    positional = contracts.RunInfo(*first, schema, suggested, draft, None, True)
+    assert (positional.table, positional.embedded) == (changed.table, True)
+
+
+def test_a_method_asks_a_question_without_being_a_table_query(federation):
+    class Asking(LocalSgd):
+        @property
+        def question(self):
+            return super().question or "Number of rows"
+
+    assert question_of(federation.method) == ""
+    with pytest.warns(FutureWarning, match=r"Method\.question is now"):
+        assert question_of(Asking(facts=federation.facts, learner=federation.learner)) == "Number of rows"
 
 
 def test_built_in_components_accept_old_argument_names():

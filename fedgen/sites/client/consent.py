@@ -8,6 +8,7 @@ from typing import Any
 
 from fedgen.basics.amounts import format_count, human_bytes
 from fedgen.contracts.method import Traits
+from fedgen.contracts.table import question_of
 from fedgen.files.keys import paths
 from fedgen.settings.experiment import tables_of
 from fedgen.sites.client.check import Trial
@@ -30,7 +31,7 @@ def describe_offer(site: Site, trial: Trial) -> dict[str, str]:
     federation = gate.federation
     experiment = federation.experiment
     traits = federation.declared.traits
-    question = federation.method.question
+    question = question_of(federation.method)
     method = experiment.training.method.name
     sizes = "" if traits.one_shot else f", {human_bytes(trial.sent_bytes)} each"
     seconds = trial.seconds * len(gate.rounds)
@@ -72,7 +73,7 @@ def _describe_outputs(trial: Trial, traits: Traits) -> Iterator[str]:
     yield f"The number of samples{by_class}, and whether the file matches the schema."
     if gate.gossips:
         yield "A model that was trained on them."
-    elif gate.federation.method.question:
+    elif question_of(gate.federation.method):
         yield "Sums over the rows that the question is about."
     elif traits.one_shot:
         yield "Counts of rows by the values of single columns and of pairs of columns."
@@ -101,7 +102,7 @@ def _describe_readers(site: Site, trial: Trial) -> str:
     others = (
         "receive the same bytes" if traits.replicated else f"get the common {'counts' if traits.one_shot else 'model'}"
     )
-    others = "get nothing" if trial.gate.federation.method.question else others
+    others = "get nothing" if question_of(trial.gate.federation.method) else others
     if trial.gate.secure:
         return f"Nobody: {server} learns only the sum of all answers.{key_caveat} The others {others}."
     return f"The operator of {server}, who sees each answer separately. The others {others}."
@@ -111,7 +112,7 @@ def _describe_protection(trial: Trial) -> str:
     """Describe secure aggregation and noise, or state that there is neither."""
     gate = trial.gate
     noise = _describe_noise(gate)
-    if gate.federation.method.question and not noise:
+    if question_of(gate.federation.method) and not noise:
         smallest = gate.federation.experiment.training.method.params["smallest"]
         noise = (
             f"Groups of fewer than {smallest} rows are withheld, but two questions that differ by one row can reveal "

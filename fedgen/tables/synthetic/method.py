@@ -90,7 +90,7 @@ class Marginals(Method):
     traits: ClassVar[Traits] = Traits(gradients=False, one_shot=True)
 
     def __post_init__(self) -> None:
-        if self.facts.schema is None:
+        if self.facts.table is None:
             raise SettingError(
                 "training.method 'marginals' makes rows of a table, and the data set is none; set "
                 f'{place_of_table(self.facts.cross_silo)}, or training.method = "fedsyn" for images'
@@ -140,7 +140,7 @@ class Marginals(Method):
 
     @property
     def schema(self) -> Schema:
-        return schema_of(self.facts)
+        return schema_of(self.facts.table)
 
     @lazy_property
     def drawn_schema(self) -> Schema:
@@ -198,9 +198,10 @@ class Marginals(Method):
     @lazy_property
     def _suggested(self) -> Schema | None:
         """The generator's schema as inferred from the rows, if that is allowed."""
-        if self.private or self.facts.suggested is None:
+        table = self.facts.table
+        if self.private or table is None or table.suggested is None:
             return None
-        return drawn_schema(cast(Schema, self.facts.suggested()), private=False)
+        return drawn_schema(cast(Schema, table.suggested()), private=False)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         counting, sketch = self.unpack_state(state)
