@@ -128,7 +128,7 @@ _MEMBERS = {
         "takes": "target_types",
         "trainings": "step_multiplier",
     },
-    "Model": {"arranged": "arrange", "moved": "apply_update"},
+    "Model": {"arranged": "arrange", "goals": "objectives", "moved": "apply_update"},
     "Partition": {"takes": "target_types"},
     "PrivacyMechanism": {"expects": "fixed_divisor"},
     "RunInfo": {"sharers": "noise_shares"},
@@ -151,7 +151,7 @@ _FIELDS = {
 
 _ARGUMENTS = {
     **{f"{base}.exhibits": {"occasion": "context"} for base in ("Attack", "Method", "Rule")},
-    **{name: {"rows": "updates"} for name in ("aggregate", "best_rows", "finite_gram")},
+    **{name: {"rows": "updates"} for name in ("aggregate", "apply_rule", "best_rows", "finite_gram")},
     **{name: {"rows": "updates"} for name in ("Attack.corrupt", "Rule.aggregate")},
     **{f"{name}.__call__": {"slab": "chunk"} for name in ("Combine", "Distort", "Replace", "Scaled")},
     **{name: {"slab": "chunk"} for name in ("apply", "carrier", "chunk_gram", "chunk_squares", "total", "wide")},
@@ -167,6 +167,7 @@ OLD = (
     *(OldName("function", f"fedgen.{home}", *pair) for home, names in _RENAMED.items() for pair in names.items()),
     OldName("attribute", "fedgen", "judge", "evaluate_samples"),
     OldName("module", "", "fedgen.data.skewed", "fedgen.data.label_skew"),
+    OldName("module", "", "fedgen.aggregation.statistics", "fedgen.aggregation.running_statistics"),
     OldName("function", _OPTIMIZERS, "opened", "initial_server_state"),
     OldName("function", _OPTIMIZERS, "stepped", "apply_server_optimizer"),
     *(OldName("function", "fedgen.contracts", name, f"{_POOL}.{name}") for name in ("Pool", "BlockFailure")),

@@ -7,6 +7,7 @@ import torch
 
 import fedgen
 from fedgen import SettingError, contracts
+from fedgen.aggregation.base import apply_rule
 from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.median import Median
 from fedgen.attacks.base import BaseAttack
@@ -105,6 +106,19 @@ def test_built_in_components_accept_old_argument_names():
         assert PrivacyMechanism().sent(rows=matrix, leaving=None) is matrix
     with pytest.warns(FutureWarning, match=r"\(occasion=\.\.\.\) is now context"):
         assert Median().exhibits({}, occasion=None) == ()
+
+
+def test_apply_rule_accepts_its_old_argument():
+    matrix = torch.tensor([[1.0], [2.0], [9.0]])
+    with pytest.warns(FutureWarning, match=r"apply_rule\(rows=\.\.\.\) is now updates"):
+        result = apply_rule(Median(), rows=LocalRows(matrix), weights=torch.ones(3), context=Context.of_rows(matrix, 1))
+    assert result.aggregate == 2
+
+
+def test_the_objectives_of_a_model_are_read_as_its_goals(federation):
+    model = federation.learner.model
+    with pytest.warns(FutureWarning, match=r"Model\.goals is now objectives"):
+        assert model.goals is model.objectives
 
 
 class Negating:
