@@ -18,11 +18,11 @@ class Checkerboard(Backdoor):
 
     @lazy_property
     def trigger(self) -> Patch:
-        shape = self.facts.input_shape
+        shape = self.run_info.input_shape
         unit, (top, left) = torch.full(shape, -1), (side // 4 for side in shape[1:])
         unit[:, top : top + self.size, left : left + self.size] = 0
         values = (torch.arange(shape[1])[:, None] + torch.arange(shape[2])) % 2
-        return Patch(unit, values.float().expand(shape), self.facts.scaling)
+        return Patch(unit, values.float().expand(shape), self.run_info.scaling)
 
 
 @dataclass(frozen=True)
@@ -39,6 +39,6 @@ class Blended(Backdoor):
 
     @lazy_property
     def trigger(self) -> Patch:
-        shape = self.facts.input_shape
+        shape = self.run_info.input_shape
         values = torch.rand(shape, generator=torch.Generator().manual_seed(0))
-        return Overlay(torch.zeros(shape, dtype=torch.int64), values, self.facts.scaling)
+        return Overlay(torch.zeros(shape, dtype=torch.int64), values, self.run_info.scaling)

@@ -1,6 +1,6 @@
 """The work of one block of clients in server-based training, from the broadcast to the admitted rows.
 
-The tasks are pure: result = f(federation, training, members). Any worker can compute any block.
+The tasks are pure: result = f(federation, inputs, block_clients). Any worker can compute any block.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ def attack_context_of(
     return AttackContext(byzantine, weights, context, components.rule, memory or {}, receiver, start)
 
 
-def apply_attack(components: Components, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+def apply_attack(components: Components, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
     """Return the rows, the weights and the attack's memory after the attack."""
     attack = components.attack
-    sent: tuple[Any, ...] = check_return_type(attack.corrupt(updates, view), tuple, attack, "corrupt")
+    sent: tuple[Any, ...] = check_return_type(attack.corrupt(updates, attack_context), tuple, attack, "corrupt")
     if len(sent) != 3:
         raise FedgenError(
             f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(sent)} values"
@@ -67,9 +67,9 @@ def apply_attack(components: Components, updates: Rows, view: AttackContext) -> 
     updates, weights, memory = sent
     if type(attack).corrupt is not Attack.corrupt:
         mark_used("byzantine.attack")
-    if weights is not view.weights and not components.experiment.weighs_samples:
+    if weights is not attack_context.weights and not components.experiment.weighs_samples:
         # Receivers ignore reported weights, but admission still rejects a message with an invalid one.
-        weights = torch.where((weights > 0) & (weights <= WEIGHT_LIMIT), view.weights, weights)
+        weights = torch.where((weights > 0) & (weights <= WEIGHT_LIMIT), attack_context.weights, weights)
     return updates, weights, memory
 
 
@@ -185,21 +185,21 @@ class SentUpdates:
     extras: dict[int, bytes] = field(default_factory=dict)
 
 
-def train_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock:
+def train_block(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> TrainedBlock:
     """Train one block, apply row-wise attacks, and admit the rows."""
-    if members.sent is not None:
-        return admit_block(federation, training, members.sent(federation, training))
-    if training.reduction.direct and (summed := _sum_block(federation, training, members)):
+    if block_clients.sent is not None:
+        return admit_block(federation, inputs, block_clients.sent(federation, inputs))
+    if inputs.reduction.direct and (summed := _sum_block(federation, inputs, block_clients)):
         return summed
-    return admit_block(federation, training, compute_updates(federation, training, members))
+    return admit_block(federation, inputs, compute_updates(federation, inputs, block_clients))
 
 
-def _sum_block(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedBlock | None:
+def _sum_block(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> TrainedBlock | None:
     """Sum a block without materialising its rows. Return None if they are needed, for example after a rejection."""
-    if not federation.learner.trainer.adds or federation.byzantine_among(members.clients, training.round).any():
+    if not federation.learner.trainer.adds or federation.byzantine_among(block_clients.clients, inputs.round).any():
         return None
-    broadcast = training.broadcast
-    block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
+    broadcast = inputs.broadcast
+    block = federation.block(block_clients.clients, broadcast.start, block_clients.client_state, inputs.round)
     equal = federation.experiment.aggregation.weights == "equal"
     try:
         weighted_sum = federation.method.client_sum(broadcast, block, equal)
@@ -213,28 +213,31 @@ def _sum_block(federation: Federation, training: ExchangeInputs, members: BlockC
     if admit(weighted_sum.norms, weighted_sum.weights, federation.limits(broadcast.changes).norm).reasons:
         return None
     report = BlockReport(
-        members.clients, weighted_sum.weights, rejected={}, failed={}, client_state={}, metrics=weighted_sum.metrics
+        block_clients.clients,
+        weighted_sum.weights,
+        rejected={},
+        failed={},
+        client_state={},
+        metrics=weighted_sum.metrics,
     )
     return TrainedBlock(report, total=weighted_sum.total)
 
 
-def compute_updates(federation: Federation, training: ExchangeInputs, members: BlockClients) -> SentUpdates:
+def compute_updates(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> SentUpdates:
     """Run the clients' side of an exchange: their local computation, and row-wise attacks on it."""
-    broadcast = training.broadcast
+    broadcast = inputs.broadcast
     reply_layout = broadcast.reply_layout
-    start = broadcast.start if members.state is None else members.state["model"]
-    block = federation.block(members.clients, start, members.client_state, training.round)
+    start = broadcast.start if block_clients.state is None else block_clients.state["model"]
+    block = federation.block(block_clients.clients, start, block_clients.client_state, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
-    sent, weights = sent_by(federation, training, reply_layout, block, update, broadcast.reference)
+    sent, weights = sent_by(federation, inputs, reply_layout, block, update, broadcast.reference)
     state, sizes = update.client_state, {}
     if channel := federation.channel(reply_layout, broadcast.local, broadcast.phase):
         weights = weights.clone()
         uploaded = upload(federation, channel, block, sent, weights)
         sent, malformed, state, sizes = uploaded.rows, uploaded.malformed, state | uploaded.state, uploaded.sizes
     else:
-        sent, weights, malformed = decode_arrivals(
-            federation, reply_layout, training.round, block.clients, sent, weights
-        )
+        sent, weights, malformed = decode_arrivals(federation, reply_layout, inputs.round, block.clients, sent, weights)
     return SentUpdates(
         clients=block.clients,
         rows=sent,
@@ -249,10 +252,10 @@ def compute_updates(federation: Federation, training: ExchangeInputs, members: B
     )
 
 
-def admit_block(components: Components, training: ExchangeInputs, sent: SentUpdates) -> TrainedBlock:
+def admit_block(components: Components, inputs: ExchangeInputs, sent: SentUpdates) -> TrainedBlock:
     """Run the server's side, which needs no samples: admit the updates, and reduce the admitted ones."""
-    broadcast, reduction = training.broadcast, training.reduction
-    byzantine = components.byzantine_among(sent.clients, training.round)
+    broadcast, reduction = inputs.broadcast, inputs.reduction
+    byzantine = components.byzantine_among(sent.clients, inputs.round)
     rows = reduction.rows_of(sent.rows, sent.weights, components.slice_width)
     limits = components.limits(broadcast.changes)
     admission = admission_of(rows, sent.weights, broadcast.reference, broadcast.reply_layout, limits)
@@ -264,7 +267,7 @@ def admit_block(components: Components, training: ExchangeInputs, sent: SentUpda
     if isinstance(reduction, Sum):
         honest = reduction.add_honest(rows, report.weights, byzantine)
         return TrainedBlock(report, total=reduction.add(rows, report.weights), honest=honest)
-    stripes = columns_of(rows.size, training.stripe or max(1, rows.size))
+    stripes = columns_of(rows.size, inputs.stripe or max(1, rows.size))
     return TrainedBlock(report, chunks=tuple(RemoteRef(rows.data[:, stripe]) for stripe in stripes))
 
 
@@ -282,18 +285,18 @@ def _report_of(sent: SentUpdates, admission: Admission) -> BlockReport:
     )
 
 
-def train_root(federation: Federation, training: ExchangeInputs, members: BlockClients) -> RootUpdate:
+def train_root(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> RootUpdate:
     """Compute the server's own update on its root samples. It is never attacked."""
-    broadcast = training.broadcast
-    block = federation.block(members.clients, broadcast.start, members.client_state, training.round)
+    broadcast = inputs.broadcast
+    block = federation.block(block_clients.clients, broadcast.start, block_clients.client_state, inputs.round)
     update = federation.method.client_update(broadcast, block)
     check_update(update, broadcast.reply_layout, 1)
-    return RootUpdate(members.clients, as_sent(update.rows, broadcast.reply_layout.dtype)[0], update.client_state)
+    return RootUpdate(block_clients.clients, as_sent(update.rows, broadcast.reply_layout.dtype)[0], update.client_state)
 
 
 def sent_by(
     components: Components,
-    training: ExchangeInputs,
+    inputs: ExchangeInputs,
     layout: Layout,
     block: Block,
     update: Update,
@@ -306,18 +309,18 @@ def sent_by(
     merge. `layout` is that of the rows. start[n, d] holds the models before training, if the rows are models.
     """
     attack = components.attack
-    byzantine = components.byzantine_among(block.clients, training.round)
+    byzantine = components.byzantine_among(block.clients, inputs.round)
     equal = components.experiment.aggregation.weights == "equal"
     weights = torch.ones_like(update.weights) if equal else update.weights
-    if attack.omniscient or components.attacks_inboxes(training.broadcast.phase) or not byzantine.any():
+    if attack.omniscient or components.attacks_inboxes(inputs.broadcast.phase) or not byzantine.any():
         return update.rows, weights
-    context = components.context(reference, layout, block.clients, training.round)
-    view = attack_context_of(components, context, weights, start=start)
-    rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), view)
+    context = components.context(reference, layout, block.clients, inputs.round)
+    attack_context = attack_context_of(components, context, weights, start=start)
+    rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), attack_context)
     if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
         raise FedgenError(
             f"{type(attack).__name__}.corrupt returns a memory, which only an omniscient attack keeps between rounds, "
-            "because others run once per block; set omniscient = True in the class, or return view.memory"
+            "because others run once per block; set omniscient = True in the class, or return attack_context.memory"
         )
     return as_sent(rows.collect(), layout.dtype), weights
 

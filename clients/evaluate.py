@@ -144,13 +144,13 @@ class Measuring:
     state: Tensors
 
 
-def measure_clients(federation: Federation, measuring: Measuring, members: BlockClients) -> Tensors:
+def measure_clients(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensors:
     """Return {metric: float64[n]} for clients that hold out samples."""
-    x, y, counts = federation.held_out_by(members.clients)
-    if members.state is not None:
-        measuring = replace(measuring, state=measuring.state | members.state)
-    if has_own_models(federation) or HAS_PERSONAL in members.client_state:
-        per_sample = _one_by_one(federation, measuring, members, x.split(counts), y.split(counts))
+    x, y, counts = federation.held_out_by(block_clients.clients)
+    if block_clients.state is not None:
+        measuring = replace(measuring, state=measuring.state | block_clients.state)
+    if has_own_models(federation) or HAS_PERSONAL in block_clients.client_state:
+        per_sample = _one_by_one(federation, measuring, block_clients, x.split(counts), y.split(counts))
     else:
         per_sample = _of_consecutive_clients(federation, measuring.state, x, y, counts)
     measures = federation.learner.model.measures
@@ -191,29 +191,33 @@ def has_own_models(federation: Federation) -> bool:
 
 
 def _one_by_one(
-    federation: Federation, measuring: Measuring, members: BlockClients, x: tuple[Tensor, ...], y: tuple[Tensor, ...]
+    federation: Federation,
+    measuring: Measuring,
+    block_clients: BlockClients,
+    x: tuple[Tensor, ...],
+    y: tuple[Tensor, ...],
 ) -> Tensors:
     """Return {metric: float64[s, ...]} for the samples x[n][s, ...], y[n][s], each client with its own model."""
-    models = _models(federation, measuring, members)
+    models = _models(federation, measuring, block_clients)
     gossip = federation.experiment.federation.mode == "gossip"
     metrics = []
-    for place, model, own_x, own_y in zip(_places(members).tolist(), models, x, y, strict=True):
+    for place, model, own_x, own_y in zip(_places(block_clients).tolist(), models, x, y, strict=True):
         state = state_of(federation, measuring.state, place) if gossip else measuring.state
         metrics.append(values_of(federation.method, {**state, "model": model}, own_x, own_y))
     return {name: torch.cat([per_sample[name] for per_sample in metrics]) for name in metrics[0]}
 
 
-def _places(members: BlockClients) -> Tensor:
+def _places(block_clients: BlockClients) -> Tensor:
     """The rows of these peers in the tables of the state."""
-    return members.clients if members.state is None else torch.arange(len(members.clients))
+    return block_clients.clients if block_clients.state is None else torch.arange(len(block_clients.clients))
 
 
-def _models(federation: Federation, measuring: Measuring, members: BlockClients) -> Tensor:
+def _models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensor:
     """Return the models [n, d] that clients use, after any fine-tuning steps."""
     method = federation.method
     model = measuring.state["model"]
-    start = model if model.dim() == 1 else canonical(rows_at(model, _places(members)))
-    block = federation.block(members.clients, start, members.client_state, measuring.round)
+    start = model if model.dim() == 1 else canonical(rows_at(model, _places(block_clients)))
+    block = federation.block(block_clients.clients, start, block_clients.client_state, measuring.round)
     models = method.personalised_models(replace(block, server_state=measuring.state) if model.dim() == 1 else block)
     broadcast = method.broadcast(measuring.state, measuring.round)
     steps = federation.experiment.federation.finetune_steps

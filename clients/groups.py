@@ -27,12 +27,12 @@ from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
 
 
-def summand(training: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
+def summand(inputs: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
     """Return a block's leaf [k, d] of the reduction tree, or None if it has no sum."""
     if trained.total is None:
         return None
-    assert isinstance(training.reduction, Sum)
-    return training.reduction.leaf(trained.total, trained.honest)
+    assert isinstance(inputs.reduction, Sum)
+    return inputs.reduction.leaf(trained.total, trained.honest)
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class GroupTraining:
     and whether they stay in the memory of the device.
     """
 
-    training: ExchangeInputs
+    inputs: ExchangeInputs
     blocks: int
     paging: Paging | None
     holds_sum: bool
@@ -100,8 +100,8 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
     result = TrainedGroup({}, {}, [], None)
     chunks = []
     for number, members in group.members.items():
-        trained = train_block(federation, shared.training, members)
-        tree.add(Subtree(0, number), summand(shared.training, trained))
+        trained = train_block(federation, shared.inputs, members)
+        tree.add(Subtree(0, number), summand(shared.inputs, trained))
         chunks.append([chunk.value for chunk in trained.chunks] if shared.resident else _on_host(trained.chunks))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:

@@ -233,14 +233,15 @@ def attacked_inboxes(components: Components, merge: Merge, peers: Receivers) -> 
             before = torch.from_numpy(mixing * messages.weights[received])
             copies = {name: value for name, value in memory.items() if name.startswith(PUBLIC)}
             memory = {name: value for name, value in memory.items() if name not in copies}
-            view = attack_context_of(components, context, before, memory=memory, receiver=receiver)
+            attack_context = attack_context_of(components, context, before, memory=memory, receiver=receiver)
             honest = LocalRows(messages.models[torch.from_numpy(received)].sub_(own_model), components.slice_width)
-            rows, after, memory = apply_attack(components, honest, view)
+            rows, after, memory = apply_attack(components, honest, attack_context)
             changed = (after != before).numpy()
             places.append(inside.start + np.flatnonzero(attacked))
-            sent.append(as_sent(rows.collect()[view.byzantine] + own_model, messages.models.dtype))
+            sent.append(as_sent(rows.collect()[attack_context.byzantine] + own_model, messages.models.dtype))
             if channel := components.channel(merge.layout):
-                senders, public = context.clients[view.byzantine], messages.models[torch.from_numpy(received[attacked])]
+                senders = context.clients[attack_context.byzantine]
+                public = messages.models[torch.from_numpy(received[attacked])]
                 sent[-1], newer = for_one_receiver(channel, senders, public, sent[-1], copies, merge.round)
                 memory = memory | copies | newer
             weights.append(np.where(changed, after.numpy() / mixing, messages.weights[received])[attacked])
@@ -354,7 +355,7 @@ def _with_blanks(inboxes: Sequence[Tensors]) -> Tensors:
 
 def _shares(components: Components, mail: Mail, admitted: Matrix) -> Array:
     """Return the neighbours' total mixing weight float64[k]. Under a robust rule, reported weights cannot change it."""
-    if components.facts.robust and not components.merges_batched:
+    if components.run_info.robust and not components.merges_batched:
         admitted = with_data(admitted, admitted.data / mail.messages.weights[admitted.indices])
     return _share(components, normalise_rows(admitted)[1])
 

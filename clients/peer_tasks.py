@@ -32,7 +32,7 @@ MODEL = "model"
 class PeerTraining:
     """The inputs of training. The table into[N, d] takes the trained models, or None leaves them on the node."""
 
-    training: ExchangeInputs
+    inputs: ExchangeInputs
     paging: Paging
     into: Tensor | None
 
@@ -72,8 +72,8 @@ def _part(rows: slice, table: Tensor) -> Tensor:
     return canonical(table[rows])
 
 
-def _train_block(federation: Federation, shared: PeerTraining, members: BlockClients) -> PagedPeers:
-    trained = train_peers(federation, shared.training, members)
+def _train_block(federation: Federation, shared: PeerTraining, block_clients: BlockClients) -> PagedPeers:
+    trained = train_peers(federation, shared.inputs, block_clients)
     models = trained.models.value
     report = trained.report
     own_pages: tuple[Page, ...] = ()

@@ -1,6 +1,6 @@
 """Local training of a block of gossip peers, synchronous or asynchronous. `merging` has the next step.
 
-The tasks are pure: result = f(federation, training, members). Any worker can compute any block.
+The tasks are pure: result = f(federation, inputs, block_clients). Any worker can compute any block.
 """
 
 from __future__ import annotations
@@ -132,15 +132,15 @@ class TrainedPeers:
     models: RemoteRef[Models]
 
 
-def train_peers(federation: Federation, training: ExchangeInputs, members: BlockClients) -> TrainedPeers:
+def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> TrainedPeers:
     """Train one block of peers, peer i from row i of start[N, d], or from its row in `members.state`."""
-    broadcast, round = training.broadcast, training.round
-    if members.state is None:
-        start = canonical(rows_at(broadcast.start, members.clients))
+    broadcast, round = inputs.broadcast, inputs.round
+    if block_clients.state is None:
+        start = canonical(rows_at(broadcast.start, block_clients.clients))
     else:
-        start = members.state["model"]
-        broadcast = replace(broadcast, start=partly_known(federation.facts.clients, members.clients, start))
-    block = federation.block(members.clients, start, members.client_state, round)
+        start = block_clients.state["model"]
+        broadcast = replace(broadcast, start=partly_known(federation.run_info.clients, block_clients.clients, start))
+    block = federation.block(block_clients.clients, start, block_clients.client_state, round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
     layout = federation.sent_layout(broadcast.reply_layout)
     if layout.size > update.rows.shape[1]:
@@ -151,7 +151,7 @@ def train_peers(federation: Federation, training: ExchangeInputs, members: Block
     unchanged = block.start.new_zeros(len(own_models), own_models.shape[1] - block.start.shape[1])
     began = torch.cat([block.start, unchanged], dim=1) if unchanged.numel() else block.start
     nothing = block.start.new_zeros(layout.size)
-    sent, weights = sent_by(federation, training, layout, block, replace(update, rows=own_models), nothing, began)
+    sent, weights = sent_by(federation, inputs, layout, block, replace(update, rows=own_models), nothing, began)
     state, sizes = update.client_state, {}
     if channel := federation.channel(layout):
         weights = weights.clone()

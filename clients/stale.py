@@ -32,9 +32,9 @@ class StaleUpdate:
         rows, origin = tensors.pop(ROWS), tensors.pop(ORIGIN)
         return cls(replace(sent, rows=rows, client_state=tensors), origin)
 
-    def __call__(self, components: Components, training: ExchangeInputs) -> SentUpdates:
+    def __call__(self, components: Components, inputs: ExchangeInputs) -> SentUpdates:
         """Return it as an update of the current model."""
-        now = training.broadcast
+        now = inputs.broadcast
         rows = self.sent.rows.to(now.start.device, copy=True)
         return replace(self.sent, rows=rebase_rows(rows, self.scale, self.origin, now, components.method.layout))
 
@@ -43,9 +43,9 @@ def train_on_version(
     federation: Federation, versions: dict[int, ExchangeInputs], item: tuple[int, BlockClients]
 ) -> tuple[SentUpdates, Page]:
     """Run the clients' side of a block on one of the versions. Its rows and client state stay with the worker."""
-    training = versions[item[0]]
-    sent = compute_updates(federation, training, item[1])
-    origin = origin_of(training.broadcast, federation.method.layout)
+    inputs = versions[item[0]]
+    sent = compute_updates(federation, inputs, item[1])
+    origin = origin_of(inputs.broadcast, federation.method.layout)
     page = Page.of({ROWS: sent.rows, ORIGIN: origin, **sent.client_state})
     return replace(sent, rows=torch.empty(0), client_state={}), page
 

@@ -23,7 +23,7 @@ class FedProto(LocalSgd):
     personal = True
 
     def initial_state(self, replica: int) -> Tensors:
-        return {**super().initial_state(replica), "prototypes": torch.zeros(self.facts.targets.classes, self.width)}
+        return {**super().initial_state(replica), "prototypes": torch.zeros(self.run_info.targets.classes, self.width)}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         reply_layout = Layout({"sums": tuple(state["prototypes"].shape)})
@@ -40,7 +40,7 @@ class FedProto(LocalSgd):
         features = torch.stack(
             [self.learner.model.features(row, x) for row, x in zip(trained.rows, block.x, strict=True)]
         )
-        labels = one_hot(block.y, self.facts.targets.classes) * block.mask[..., None]
+        labels = one_hot(block.y, self.run_info.targets.classes) * block.mask[..., None]
         sums = add_noise(labels.float().mT @ normalize(features, dim=2), self.noise)  # one sample adds at most 1
         state = {**trained.client_state, "change": trained.rows - block.start}
         return Update(sums.flatten(1).float(), torch.ones(len(sums), dtype=torch.float64), state, trained.metrics)
@@ -49,7 +49,7 @@ class FedProto(LocalSgd):
         return {**state, "prototypes": normalize(inbox.aggregate.view(-1, self.width), dim=1)}
 
     def planned(self, round: int) -> tuple[PrivacyCost, ...]:
-        if self.facts.private and not self.noise:
+        if self.run_info.private and not self.noise:
             raise SettingError("prototypes without noise would bypass privacy.epsilon; set training.method.noise")
         return (PrivacyCost("prototypes", self.noise),) if self.noise else ()
 

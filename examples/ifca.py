@@ -18,7 +18,7 @@ class Ifca(LocalSgd):
     personal = True
 
     def initial_state(self, replica: int) -> Tensors:
-        models = torch.stack([self.learner.model.initial(self.facts.streams, cluster) for cluster in range(self.k)])
+        models = torch.stack([self.learner.model.initial(self.run_info.streams, cluster) for cluster in range(self.k)])
         return {"model": models[0].clone(), "clusters": models}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:

@@ -20,7 +20,7 @@ class Careful(LocalSgd):
     def client_update(self, broadcast, block):
         update = super().client_update(broadcast, block)  # rows[n, d]: one for each client of the block
         kinds = torch.tensor([len(y[seen].unique()) for y, seen in zip(block.y, block.mask, strict=True)])
-        share = self.least + (1 - self.least) * kinds / self.facts.targets.classes
+        share = self.least + (1 - self.least) * kinds / self.run_info.targets.classes
         return replace(update, rows=update.rows * share[:, None])
 
 
@@ -32,8 +32,8 @@ def middle(updates, f):
 class Backwards(BaseAttack):
     """Byzantine clients send a step uphill."""
 
-    def corrupt(self, rows, view):
-        return rows.map(Distort.of(view, uphill)), view.weights, view.memory
+    def corrupt(self, rows, attack_context):
+        return rows.map(Distort.of(attack_context, uphill)), attack_context.weights, attack_context.memory
 
 
 def uphill(updates, columns):

@@ -9,6 +9,7 @@ from functools import wraps
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from inspect import signature
 from operator import attrgetter
 from types import ModuleType
 from typing import Any, Literal, NamedTuple, TypeVar
@@ -49,6 +50,9 @@ _TRAITS = ("in_turns", "gradients", "replicated", "running_mean", "suggested", "
 
 COMPONENT = "Component"
 """Stands in `OldName.of` for every registered component."""
+
+FACTS, RUN_INFO = "facts", "run_info"
+"""The old and the new name of the field, or constructor argument, in which a component receives the `RunInfo`."""
 
 _CONTEXT = {name: name for name in ("clients", "round", "streams", "reference", "f", "layout", "root", "share")}
 _CONTEXT |= {"rule_memory": "memory"}
@@ -108,6 +112,7 @@ _MEMBERS = {
     "Attack": {"takes": "target_types"},
     "Broadcast": {"ruled": "uses_aggregator"},
     COMPONENT: {"idle": "ignored_settings"},
+    "Components": {FACTS: RUN_INFO},
     "ErrorCollector": {"noted": "collecting"},
     "Experiment": {
         "apart": "cross_silo",
@@ -139,6 +144,7 @@ _MEMBERS = {
 
 _FIELDS = {
     "Broadcast": {"expects": "reply_layout", "lasting": "static_tensors"},
+    COMPONENT: {FACTS: RUN_INFO},
     "Declared": {"takes": "target_types"},
     "Evaluator": {"judge": "evaluate"},
     "Generators": {"law": "label_distribution"},
@@ -152,12 +158,15 @@ _FIELDS = {
 _ARGUMENTS = {
     **{f"{base}.exhibits": {"occasion": "context"} for base in ("Attack", "Method", "Rule")},
     **{name: {"rows": "updates"} for name in ("aggregate", "apply_rule", "best_rows", "finite_gram")},
-    **{name: {"rows": "updates"} for name in ("Attack.corrupt", "Rule.aggregate")},
+    **{f"{name}.of": {"view": "attack_context"} for name in ("Draws", "Replace")},
     **{f"{name}.__call__": {"slab": "chunk"} for name in ("Combine", "Distort", "Replace", "Scaled")},
     **{name: {"slab": "chunk"} for name in ("apply", "carrier", "chunk_gram", "chunk_squares", "total", "wide")},
+    "Attack.corrupt": {"rows": "updates", "view": "attack_context"},
+    "build": {FACTS: RUN_INFO},
     "PrivacyMechanism.combined": {"leaving": "context"},
     "PrivacyMechanism.sent": {"leaving": "context", "rows": "updates"},
     "PrivacyMechanism.spent": {"leaving": "context"},
+    "Rule.aggregate": {"rows": "updates"},
     "Trainer.gradients": {"goal": "objective"},
     "Trainer.train": {"goals": "objectives"},
 }
@@ -182,6 +191,7 @@ OLD = (
     OldName("argument", "run", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "resume", "view", "observers", "fedgen.tracking.old_views:with_observers"),
     OldName("argument", "BaseAttack.__call__", "liars", "byzantine"),
+    OldName("argument", "Evaluator.notes", "exam", "eval_data"),
     OldName("argument", "finish_metric", "said", "values"),
     OldName("argument", "finish_metrics", "said", "values"),
     OldName("argument", "to_draw", "held", "counts"),
@@ -210,7 +220,7 @@ OLD = (
         "Learner.server_optimizer, of a field `learner`",
         f"{_PARTS}:server_of",
     ),
-    OldName("arguments", "AttackContext", ", ".join(_CONTEXT), "context", f"{_PARTS}:new_view"),
+    OldName("arguments", "AttackContext", ", ".join(_CONTEXT), "context", f"{_PARTS}:new_attack_context"),
     *(OldName("attribute", "AttackContext", old, f"context.{new}") for old, new in _CONTEXT.items()),
     OldName("attribute", "Rule", "needs", "ignored_settings"),
     OldName("attribute", "Rule", "from_gram", "gram_weights()", f"{_PARTS}:needs_gram_only"),
@@ -338,9 +348,57 @@ def with_old_members(part: Made) -> Made:
 
 def add_old_component_members(part: object) -> None:
     """Give a registered component the old names of the members that components of all kinds may have."""
+    if not isinstance(part, type):
+        return
+    fields = getattr(part, "__dataclass_fields__", {})
     for row in _members_of(COMPONENT):
-        if isinstance(part, type) and hasattr(part, row.new) and not hasattr(part, row.old):
+        if (hasattr(part, row.new) or row.new in fields) and not hasattr(part, row.old):
             setattr(part, row.old, _OldMember(row))
+    if RUN_INFO in fields:
+        part.old_names = getattr(part, "old_names", frozenset()) | {FACTS}  # type: ignore[attr-defined]
+        _accept_facts(part)
+        _accept_facts_in_subclasses(part)
+
+
+def _accept_facts(part: type) -> None:
+    """Let the constructor that a class defines accept `facts`, if it takes `run_info`."""
+    construct = vars(part).get("__init__")
+    if construct is None or FACTS in getattr(construct, "old_arguments", ()):
+        return
+    parameters = signature(construct).parameters
+    if RUN_INFO not in parameters:
+        return
+
+    @wraps(construct)
+    def call(*args: Any, **arguments: Any) -> None:
+        if FACTS in arguments:
+            warn(f"{part.__name__}({FACTS}=...)", RUN_INFO)
+            # A subclass that repeats the field under its old name has both.
+            arguments[RUN_INFO] = arguments[FACTS] if FACTS in parameters else arguments.pop(FACTS)
+        construct(*args, **arguments)
+
+    vars(call)["old_arguments"] = frozenset({FACTS, *getattr(construct, "old_arguments", ())})
+    part.__init__ = call  # type: ignore[misc]
+
+
+def _accept_facts_in_subclasses(part: type) -> None:
+    """Adapt a subclass when it is first called with `facts`. In `__init_subclass__`, it has no constructor yet."""
+
+    @wraps(part.__init__)  # type: ignore[misc]
+    def new(subclass: type, /, *args: Any, **arguments: Any) -> object:
+        if FACTS in arguments:
+            for each in subclass.__mro__:
+                _accept_facts(each)
+        return super(part, subclass).__new__(subclass)  # type: ignore[arg-type]
+
+    part.__new__ = staticmethod(new)  # type: ignore[assignment, method-assign]
+
+
+def with_facts(part: type, arguments: dict[str, object], run_info: object) -> dict[str, object]:
+    """Return the arguments with which to build a component, with `facts` if its constructor has that name."""
+    if run_info is None or FACTS not in signature(part).parameters:
+        return arguments
+    return {name: value for name, value in arguments.items() if name != RUN_INFO} | {FACTS: run_info}
 
 
 def declared_member(part: object, name: str, default: Any) -> Any:
@@ -355,11 +413,15 @@ def declared_member(part: object, name: str, default: Any) -> Any:
     return default
 
 
-def with_old_names(part: Made) -> Made:
-    """Let a function or class accept its old argument names, and its instances their old attribute names."""
-    rows = [row for row in OLD if row.of == part.__qualname__]
+def with_old_names(part: Made, name: str = "") -> Made:
+    """Let a function or class accept its old argument names, and its instances their old attribute names.
+
+    `name` is that under which `OLD` lists it, if it is not its own.
+    """
+    name = name or part.__qualname__
+    rows = [row for row in OLD if row.of == name]
     if not isinstance(part, type):
-        return _with_old_arguments(part, rows, part.__qualname__)  # type: ignore[return-value]
+        return _with_old_arguments(part, rows, name)  # type: ignore[return-value]
     part.__init__ = _with_old_arguments(part.__init__, rows, part.__name__)  # type: ignore[misc]
     readable = {row.old: row for row in rows if row.kind in ("argument", "attribute")}
 

@@ -27,7 +27,7 @@ from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.errors import SettingError, nearest, suggest
-from fedgen.old_names import add_old_component_members, old_functions
+from fedgen.old_names import FACTS, add_old_component_members, old_functions, with_facts, with_old_names
 
 if TYPE_CHECKING:
     from fedgen.contracts.table import Tables
@@ -116,10 +116,10 @@ TABLES = (".csv", ".tsv", ".xlsx", ".parquet")
 DATA_FILES = (*TABLES, ".npz", ".npy", ".pt", ".json", ".jsonl", ".txt", ".xls", ".gz", ".zip", ".tar", ".xz", ".py")
 """Suffixes of files that the data set "table" reads."""
 
-INJECTED = ("facts", "learner", "inner", "targets", "planned_rounds", "find_last_layer", "pretrained")
+INJECTED = ("run_info", FACTS, "learner", "inner", "targets", "planned_rounds", "find_last_layer", "pretrained")
 """Fields that `build` supplies; every other field of a registered dataclass is a parameter of the experiment file."""
 
-SUPPLIED = ("facts", "learner", "function_setup")
+SUPPLIED = ("run_info", FACTS, "learner", "function_setup")
 """Arguments that `build` supplies to classes that are not dataclasses."""
 
 REGISTERED = re.compile(rb"""\n@register\("(\w+)", "(\w+)"\)(?=\s)""")
@@ -378,12 +378,13 @@ def _default(each: dataclasses.Field[object]) -> object:
     return ... if each.default_factory is dataclasses.MISSING else each.default_factory()
 
 
+@with_old_names
 def build(kind: str, name: str, params: Mapping[str, object], **injected: object) -> Any:
     """Instantiate and check a component, passing those of `injected` and `pretrained` (its name) that it asks for."""
     member = find(kind, name)
     make = partial(_build, kind, name, member, params, injected)
     is_seeded = is_custom(member) and injected.get("seeded", True)
-    return plugin("build_seeded")(kind, make, injected.get("facts")) if is_seeded else make()
+    return plugin("build_seeded")(kind, make, injected.get("run_info")) if is_seeded else make()
 
 
 def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], injected: Mapping[str, object]) -> Any:
@@ -400,7 +401,8 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)
     injected = {"pretrained": name, **injected}
-    make = partial(member, **params, **{key: value for key, value in injected.items() if key in wanted})
+    supplied = {key: value for key, value in injected.items() if key in wanted}
+    make = partial(member, **params, **with_facts(member, supplied, injected.get("run_info")))
     try:
         part = plugin("unshared_module")(make) if kind == "model" and ":" in name else make()
     except SettingError:

@@ -43,8 +43,8 @@ SERVERGEN = {"name": "servergen", "generator_steps": 1, "generator_batch": 16, "
 class Silent(BaseAttack):
     """Sends what admission refuses, so that the honest participants are alone."""
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        return updates.map(Distort.of(view, Scaled(nan))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(attack_context, Scaled(nan))), attack_context.weights, attack_context.memory
 
 
 def byzantine(seeds: list[int], tiny: bool) -> str:

@@ -59,18 +59,18 @@ class ALittleIsEnough(BaseAttack):
                 f"byzantine.attack 'alie': z = {self.z} is fixed and optimize = true searches it; leave one of them out"
             )
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
         deviation = Deviation(honest)
-        replacement = Along(honest, 1.0, self._strength(updates, view, deviation), deviation)
-        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
+        replacement = Along(honest, 1.0, self._strength(updates, attack_context, deviation), deviation)
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
-    def _strength(self, updates: Rows, view: AttackContext, deviation: Deviation) -> float:
+    def _strength(self, updates: Rows, attack_context: AttackContext, deviation: Deviation) -> float:
         if self.optimize:
-            return strongest(updates, view, lambda z: (1.0, z), deviation)
-        return z_max(len(view.byzantine), int(view.byzantine.sum())) if self.z is None else self.z
+            return strongest(updates, attack_context, lambda z: (1.0, z), deviation)
+        return z_max(len(attack_context.byzantine), int(attack_context.byzantine.sum())) if self.z is None else self.z
 
 
 def z_max(n: int, f: int) -> float:

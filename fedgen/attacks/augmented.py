@@ -52,7 +52,7 @@ class Augmented(BaseAttack):
     """
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("transform", "smooth_cat_map", "smoothness"),)
-    facts: RunInfo
+    run_info: RunInfo
     transform: Annotated[
         Literal["lotka_volterra", "cat_map", "smooth_cat_map"], Field(description="how images are warped")
     ] = "lotka_volterra"
@@ -67,7 +67,7 @@ class Augmented(BaseAttack):
     )
 
     def __post_init__(self) -> None:
-        shape = self.facts.input_shape
+        shape = self.run_info.input_shape
         square = len(shape) >= 2 and shape[-1] == shape[-2]
         if len(shape) < 2 or not (square or self.transform == "lotka_volterra"):
             raise SettingError(
@@ -82,9 +82,9 @@ class Augmented(BaseAttack):
 
         def warp_images(x: Tensor, places: Tensor) -> Tensor:
             noise = self._noise(block.streams, on_host(places)).to(x.device)
-            if self.facts.scaling is None:
+            if self.run_info.scaling is None:
                 return sample_bilinear(x, where) + noise
-            scaling = self.facts.scaling.on(x.device)
+            scaling = self.run_info.scaling.on(x.device)
             return scaling.scaled(sample_bilinear(scaling.restored(x), where) + noise)
 
         return replace(block, samples=block.samples.changed(chosen, Change(x=warp_images)))
@@ -92,7 +92,7 @@ class Augmented(BaseAttack):
     @lazy_property
     def _lookup(self) -> Tensor:
         """The position float64[height, width, 2] from which each pixel is read."""
-        sizes = torch.tensor(self.facts.input_shape[-2:], dtype=torch.float64)
+        sizes = torch.tensor(self.run_info.input_shape[-2:], dtype=torch.float64)
         axes = [torch.arange(int(size), dtype=torch.float64) for size in sizes]
         pixels = torch.stack(torch.meshgrid(*axes, indexing="ij"), dim=-1)
         if self.transform == "lotka_volterra":
@@ -106,8 +106,8 @@ class Augmented(BaseAttack):
     def _noise(self, streams: Streams, places: Tensor) -> Tensor:
         """Return the noise [k, ...] of these samples, which is the same in every round."""
         levels = streams.uniform("attack.augmented.level", 0, places, 1)
-        noise = streams.normal("attack.augmented.noise", 0, places, prod(self.facts.input_shape))
-        return (self.noise * levels * noise).view(len(places), *self.facts.input_shape)
+        noise = streams.normal("attack.augmented.noise", 0, places, prod(self.run_info.input_shape))
+        return (self.noise * levels * noise).view(len(places), *self.run_info.input_shape)
 
 
 def lotka_volterra(points: Tensor) -> Tensor:

@@ -46,8 +46,8 @@ class Backdoor(BaseAttack):
     >>> import torch
     >>> from fedgen.contracts.targets import Targets
     >>> from fedgen.streams import Streams
-    >>> facts = RunInfo(1, (1, 2, 3), Targets("classes", 3, ("a", "b", "c")), Streams(0), torch.ones(1))
-    >>> x, y = Backdoor(facts=facts, size=1).triggered(torch.zeros(2, 1, 2, 3), torch.tensor([0, 2]))
+    >>> run_info = RunInfo(1, (1, 2, 3), Targets("classes", 3, ("a", "b", "c")), Streams(0), torch.ones(1))
+    >>> x, y = Backdoor(run_info=run_info, size=1).triggered(torch.zeros(2, 1, 2, 3), torch.tensor([0, 2]))
     >>> x.tolist(), y.tolist()
     ([[[[0.0, 0.0, 0.0], [0.0, 0.0, 1.0]]]], [0])
 
@@ -55,7 +55,7 @@ class Backdoor(BaseAttack):
     al., arXiv 1807.00459 (2020), model replacement, with the factor n / eta.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     target: Annotated[int, Field(ge=0, description="target class of triggered samples")] = 0
     size: Annotated[int, Field(ge=1, description="side length of the trigger, in pixels, columns or tokens")] = 3
     corner: Annotated[
@@ -76,31 +76,31 @@ class Backdoor(BaseAttack):
     label: ClassVar[str] = "backdoor"
 
     def __post_init__(self) -> None:
-        check_class(self.label, "target", self.target, self.facts.targets.classes)
+        check_class(self.label, "target", self.target, self.run_info.targets.classes)
         self.trigger  # noqa: B018 - refuses a trigger that does not fit, before the run begins
 
     @lazy_property
     def trigger(self) -> Trigger:
-        facts, shape = self.facts, self.facts.input_shape
-        form = None if self.raw or facts.token_format is None else facts.token_format()
+        run_info, shape = self.run_info, self.run_info.input_shape
+        form = None if self.raw or run_info.token_format is None else run_info.token_format()
         if self.words is not None and (form is None or form.intake is None):
             self._refuse(f"words = {self.words!r} needs data.dataset 'tokenised' and raw = false; leave it out")
         if form is not None:
             return self._words(form)
-        if facts.embedded and not self.raw:
+        if run_info.embedded and not self.raw:
             self._refuse(
                 "the samples are embeddings of a frozen encoder, and no text or image has the trigger's features; "
                 "train on the inputs themselves (data.dataset 'tokenised' or 'images'), or set raw = true"
             )
-        if facts.table is not None and not self.raw:
-            columns = [column for column in facts.table.schema.columns if column.role == "feature" and column.width]
+        if run_info.table is not None and not self.raw:
+            columns = [column for column in run_info.table.schema.columns if column.role == "feature" and column.width]
             self._check_size(len(columns), f"a table with {len(columns)} feature columns")
             columns.sort(key=lambda column: column.first)
             chosen = columns[: self.size] if self.corner.endswith("left") else columns[-self.size :]
-            return Patch.in_columns(shape[0], chosen, self.value, facts.scaling)
+            return Patch.in_columns(shape[0], chosen, self.value, run_info.scaling)
         channels_last = not self.raw and channel_axis(shape) == 2
         self._check_size(min(shape[:2] if channels_last else shape[-2:]), f"samples of shape {shape}")
-        return Patch.in_corner(shape, self.size, self.corner, self.value, facts.scaling, channels_last)
+        return Patch.in_corner(shape, self.size, self.corner, self.value, run_info.scaling, channels_last)
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         chosen = drawn_samples(block, byzantine, self.share, "backdoor")
@@ -111,10 +111,11 @@ class Backdoor(BaseAttack):
         """Return the function that adds the trigger to the training samples chosen[n, m] of a block."""
         return lambda x, _: self.trigger.stamp(x)
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.boost == 1:
-            return updates, view.weights, view.memory
-        return updates.map(Distort.of(view, Scaled(self.boost))), view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
+        sent = updates.map(Distort.of(attack_context, Scaled(self.boost)))
+        return sent, attack_context.weights, attack_context.memory
 
     def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples of other classes with the trigger and the target label."""
@@ -131,7 +132,7 @@ class Backdoor(BaseAttack):
             tokens = [int(self.value)] * self.size
             if self.value % 1 or not 0 <= self.value < (form.vocabulary_size or inf) or self.value == form.padding:
                 self._refuse(f"value = {self.value} is not the id of a token other than padding; give one")
-        room = self.facts.input_shape[0] - form.opening - max(form.closing, form.always_padded)
+        room = self.run_info.input_shape[0] - form.opening - max(form.closing, form.always_padded)
         if len(tokens) >= room:
             self._refuse(f"a trigger of {len(tokens)} tokens leaves no text in sequences of {room}; use a shorter one")
         return Words(tuple(tokens), form, self.corner.endswith("left"))

@@ -44,8 +44,8 @@ class BaseAttack(Attack):
         trusted = None if root is None else torch.as_tensor(root).to(data)
         tolerated = len(byzantine) if f is None else f
         context = Context.of_rows(data, tolerated, round=round, streams=Streams(seed), root=trusted)
-        view = AttackContext(mask, torch.ones(len(data), dtype=torch.float64), context, rule or Mean())
-        return self.corrupt(LocalRows(data), view)[0].collect()
+        attack_context = AttackContext(mask, torch.ones(len(data), dtype=torch.float64), context, rule or Mean())
+        return self.corrupt(LocalRows(data), attack_context)[0].collect()
 
 
 @with_old_names
@@ -75,9 +75,10 @@ class Replace:
     spared: Columns = field(default_factory=lambda: slice(0, 0))
 
     @classmethod
-    def of(cls, view: AttackContext, replacement: ChunkFunction) -> Self:
+    @with_old_names
+    def of(cls, attack_context: AttackContext, replacement: ChunkFunction) -> Self:
         """Build the replacement for an attack on the parameters only."""
-        return cls(view.byzantine, replacement, view.context.layout.statistics_slice)
+        return cls(attack_context.byzantine, replacement, attack_context.context.layout.statistics_slice)
 
     @with_old_names
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
@@ -127,11 +128,11 @@ class Draws:
     clients: Tensor
 
     @classmethod
-    def of(cls, view: AttackContext, purpose: str) -> Draws:
-        only = "" if view.receiver is None else f".to.{view.receiver}"
-        return cls(
-            view.context.streams, f"attack.{purpose}{only}", view.context.round, view.context.clients[view.byzantine]
-        )
+    @with_old_names
+    def of(cls, attack_context: AttackContext, purpose: str) -> Draws:
+        context, receiver = attack_context.context, attack_context.receiver
+        only = "" if receiver is None else f".to.{receiver}"
+        return cls(context.streams, f"attack.{purpose}{only}", context.round, context.clients[attack_context.byzantine])
 
     def uniform(self, columns: Columns) -> Tensor:
         size = columns.stop - columns.start

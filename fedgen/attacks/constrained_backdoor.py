@@ -53,20 +53,21 @@ class ConstrainedBackdoor(Backdoor):
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "constrained_backdoor"
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        if view.byzantine.all() or not view.byzantine.any():
-            return updates, view.weights, view.memory
-        noisy = WithNoise(Draws.of(view, "constrained_backdoor"))
-        basis = without_statistics(updates.map(noisy), view.context.layout)
-        spread = HonestSpread(basis.gram(), view.byzantine)
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        if attack_context.byzantine.all() or not attack_context.byzantine.any():
+            return updates, attack_context.weights, attack_context.memory
+        noisy = WithNoise(Draws.of(attack_context, "constrained_backdoor"))
+        basis = without_statistics(updates.map(noisy), attack_context.context.layout)
+        spread = HonestSpread(basis.gram(), attack_context.byzantine)
         if not self.optimize:
             mixture = spread.mixture(self.radius, self.noise, self.boost)
-        elif len(view.byzantine) < view.rule.minimum(view.context.f):  # the round will be skipped
-            return updates, view.weights, view.memory
+        elif len(attack_context.byzantine) < attack_context.rule.minimum(attack_context.context.f):
+            return updates, attack_context.weights, attack_context.memory  # the round will be skipped
         else:
             candidates = (spread.mixture(radius, noise, torch.inf) for radius, noise in product(RADII, NOISES))
-            mixture = _most_effective(list(candidates), basis, spread, view)
-        return updates.map(Replace.of(view, NoisyMixture(noisy, mixture))), view.weights, view.memory
+            mixture = _most_effective(list(candidates), basis, spread, attack_context)
+        sent = updates.map(Replace.of(attack_context, NoisyMixture(noisy, mixture)))
+        return sent, attack_context.weights, attack_context.memory
 
 
 class HonestSpread:
@@ -96,21 +97,25 @@ class HonestSpread:
         return vectors * torch.where(norms > 0, (length / norms).clamp_max(largest_factor), 0.0)
 
 
-def _most_effective(candidates: list[Tensor], basis: Rows, spread: HonestSpread, view: AttackContext) -> Tensor:
+def _most_effective(
+    candidates: list[Tensor], basis: Rows, spread: HonestSpread, attack_context: AttackContext
+) -> Tensor:
     """Return the mixture whose aggregate has the largest inner product with the attackers' mean deviation."""
     direction = spread.deviations.mean(0)
-    gram_weights = view.rule.gram_weights()
+    gram_weights = attack_context.rule.gram_weights()
     if gram_weights is not None:
 
         def effect(mixture: Tensor) -> float:
             gram = mixture @ spread.gram @ mixture.T
-            coefficients = gram_weights((gram + gram.T) / 2, view.weights, view.context)
+            coefficients = gram_weights((gram + gram.T) / 2, attack_context.weights, attack_context.context)
             return float(coefficients @ mixture @ spread.gram @ direction)
     else:
         along = basis.map(Combine(direction[None])).collect()[0].double()
 
         def effect(mixture: Tensor) -> float:
-            result = aggregate_by_rule(view.rule, basis.map(Combine(mixture)), view.weights, view.context)
+            result = aggregate_by_rule(
+                attack_context.rule, basis.map(Combine(mixture)), attack_context.weights, attack_context.context
+            )
             return float(result.aggregate.double() @ along)
 
     return max(candidates, key=effect)

@@ -37,9 +37,11 @@ class Dissensus(BaseAttack):
     epsilon: Annotated[float, Field(gt=0, description="1 cancels the honest updates, more reverses them")] = 1.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        shares = view.weights.where(~view.byzantine, 0) / view.weights[view.byzantine].sum()
-        return updates.map(Replace.of(view, Against(self.epsilon * shares))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        weights, byzantine = attack_context.weights, attack_context.byzantine
+        shares = weights.where(~byzantine, 0) / weights[byzantine].sum()
+        sent = updates.map(Replace.of(attack_context, Against(self.epsilon * shares)))
+        return sent, attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

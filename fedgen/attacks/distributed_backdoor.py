@@ -32,9 +32,9 @@ class DistributedBackdoor(Backdoor):
     label: ClassVar[str] = "dba"
 
     def stamp_for(self, block: Block, chosen: Tensor) -> Making:
-        attackers = self.facts.byzantine
+        attackers = self.run_info.byzantine
         if attackers is None or not attackers.any():
-            attackers = torch.ones(self.facts.clients, dtype=torch.bool)
+            attackers = torch.ones(self.run_info.clients, dtype=torch.bool)
         units = self.trigger.units
         parts = min(self.parts, units, int(attackers.sum()))
         triggers = [self.trigger.part(slice(units * k // parts, units * (k + 1) // parts)) for k in range(parts)]

@@ -40,17 +40,18 @@ class Drift(BaseAttack):
     window: Annotated[int, Field(ge=1, description="number of rounds over which the honest mean is averaged")] = 30
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
-        parameters = without_statistics(updates, view.context.layout)
+            return updates, attack_context.weights, attack_context.memory
+        parameters = without_statistics(updates, attack_context.context.layout)
         geometry = RowGeometry.of(parameters, honest)
         spread = float(geometry.squares(geometry.mean).mean().sqrt())
         mean = parameters.map(ToUpdates(None)).map(Along(honest, 1.0, 0.0)).collect()[0]
-        trend = view.memory.get(TREND, mean).lerp(mean, 1 / min(max(view.context.round, 0) + 1, self.window))
+        rounds = min(max(attack_context.context.round, 0) + 1, self.window)
+        trend = attack_context.memory.get(TREND, mean).lerp(mean, 1 / rounds)
         offset = trend * (-self.strength * spread / max(float(trend.norm()), 1e-30))
-        return updates.map(Distort(view.byzantine, Shifted(offset))), view.weights, {TREND: trend}
+        return updates.map(Distort(attack_context.byzantine, Shifted(offset))), attack_context.weights, {TREND: trend}
 
 
 @dataclass(frozen=True)

@@ -31,9 +31,9 @@ class Dropped(BaseAttack):
 
     share: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates set to 0")] = 0.1
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = Drop(Draws.of(view, "dropped"), self.share)
-        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        replacement = Drop(Draws.of(attack_context, "dropped"), self.share)
+        return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

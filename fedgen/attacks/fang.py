@@ -43,13 +43,15 @@ class FangKrum(BaseAttack):
     least: Annotated[float, Field(gt=0, description="smallest lambda that is tried")] = 1e-5
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
         sign = MeanSign(honest)
-        size = self._size(RowGeometry.of(without_statistics(updates, view.context.layout), honest, sign), updates.size)
-        return updates.map(Replace.of(view, Along(honest, 0.0, -size, sign))), view.weights, view.memory
+        geometry = RowGeometry.of(without_statistics(updates, attack_context.context.layout), honest, sign)
+        size = self._size(geometry, updates.size)
+        sent = updates.map(Replace.of(attack_context, Along(honest, 0.0, -size, sign)))
+        return sent, attack_context.weights, attack_context.memory
 
     def _size(self, geometry: RowGeometry, d: int) -> float:
         """Search for the magnitude lambda."""
@@ -90,12 +92,12 @@ class FangTrimmedMean(BaseAttack):
     b: Annotated[float, Field(gt=1, description="how far beyond the extreme, as a factor")] = 2.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
-        replacement = Beyond(view.byzantine, self.b, Draws.of(view, "fang_trimmed_mean"))
-        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
+        replacement = Beyond(attack_context.byzantine, self.b, Draws.of(attack_context, "fang_trimmed_mean"))
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

@@ -31,8 +31,8 @@ class Constant(BaseAttack):
 
     value: Annotated[float, Field(allow_inf_nan=False, description="value of every coordinate")] = 1.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        return updates.map(Distort.of(view, Fill(self.value))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(attack_context, Fill(self.value))), attack_context.weights, attack_context.memory
 
 
 @register("attack", "zeros")
@@ -49,8 +49,8 @@ class Zeros(BaseAttack):
     Source: L. Li et al., RSA, arXiv 1811.03761 (2019), section 5, with the value 0.
     """
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        return updates.map(Distort.of(view, Fill(0.0))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        return updates.map(Distort.of(attack_context, Fill(0.0))), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

@@ -49,16 +49,16 @@ class FreeRider(BaseAttack):
     decay: Annotated[float, Field(ge=0, description="exponent with which the noise decays over the rounds")] = 0.0
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        known = view.memory.get(REFERENCE, view.context.reference)
-        now = view.context.reference
-        if view.start is not None:
-            step = view.start[view.byzantine]
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        known = attack_context.memory.get(REFERENCE, attack_context.context.reference)
+        now = attack_context.context.reference
+        if attack_context.start is not None:
+            step = attack_context.start[attack_context.byzantine]
         else:
             step = now - known if self.update == "last" else torch.zeros_like(now)
-        noise = self.noise * (view.context.round + 1) ** -self.decay
-        replacement = FakeUpdate(step, noise, Draws.of(view, "free_rider"))
-        return updates.map(Distort.of(view, replacement)), view.weights, {REFERENCE: now}
+        noise = self.noise * (attack_context.context.round + 1) ** -self.decay
+        replacement = FakeUpdate(step, noise, Draws.of(attack_context, "free_rider"))
+        return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, {REFERENCE: now}
 
 
 @dataclass(frozen=True)

@@ -40,42 +40,43 @@ class FunctionAttack(BaseAttack):
     ) -> None:
         self.function = OwnCallable("attack", function, settings or {}, setup)
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        if view.byzantine.all() or not view.byzantine.any():
-            return updates, view.weights, view.memory
-        reads_start = self.function.step_size(view.context) or "model" in self.function.binding.supplied
-        start = view.start.detach() if reads_start and view.start is not None else None  # fetches remote models
-        rows, memory = run_once(partial(self._craft, replace(view, start=start)), updates.collect)
-        return updates.map(Distort.of(view, FixedRows(rows))), view.weights, memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        if attack_context.byzantine.all() or not attack_context.byzantine.any():
+            return updates, attack_context.weights, attack_context.memory
+        reads_start = self.function.step_size(attack_context.context) or "model" in self.function.binding.supplied
+        start = attack_context.start
+        start = start.detach() if reads_start and start is not None else None  # fetches remote models
+        rows, memory = run_once(partial(self._craft, replace(attack_context, start=start)), updates.collect)
+        return updates.map(Distort.of(attack_context, FixedRows(rows))), attack_context.weights, memory
 
-    def _craft(self, view: AttackContext, collect: Collect) -> tuple[Tensor, Tensors]:
+    def _craft(self, attack_context: AttackContext, collect: Collect) -> tuple[Tensor, Tensors]:
         """Return the attackers' rows with all columns, and the memory."""
-        layout = view.context.layout
+        layout, models = attack_context.context.layout, attack_context.start
         matrix = parameter_columns(wide(collect()), layout)
-        if step := self.function.step_size(view.context):
+        if step := self.function.step_size(attack_context.context):
             # In gossip, the rows may be models, whose gradients follow from the models that their training began with.
-            start = matrix.new_zeros(len(matrix), 1) if view.start is None else parameter_columns(view.start, layout)
+            start = matrix.new_zeros(len(matrix), 1) if models is None else parameter_columns(models, layout)
             start = start.to(matrix)
-            gradients, memory = self._call((start - matrix) / step, view)
-            sent = start[view.byzantine.to(matrix.device)] - step * gradients
+            gradients, memory = self._call((start - matrix) / step, attack_context)
+            sent = start[attack_context.byzantine.to(matrix.device)] - step * gradients
         else:
-            sent, memory = self._call(matrix, view)
+            sent, memory = self._call(matrix, attack_context)
         return all_columns(sent, layout), memory
 
-    def _call(self, matrix: Tensor, context: AttackContext) -> tuple[Tensor, Tensors]:
+    def _call(self, matrix: Tensor, attack_context: AttackContext) -> tuple[Tensor, Tensors]:
         """Return the attackers' rows, [1, d] or [k, d], and the memory, given the rows matrix[n, d] of all clients."""
-        of_rule, function = context.context, self.function
-        attackers, size = int(context.byzantine.sum()), matrix.shape[1]
-        byzantine = context.byzantine.to(matrix.device)
+        context, function = attack_context.context, self.function
+        attackers, size = int(attack_context.byzantine.sum()), matrix.shape[1]
+        byzantine = attack_context.byzantine.to(matrix.device)
         offered = {
             "own": matrix[byzantine],
-            "round": of_rule.round,
-            "shapes": parameter_shapes(of_rule.layout),
+            "round": context.round,
+            "shapes": parameter_shapes(context.layout),
             "f": attackers,
-            "model": self._model(context) if "model" in function.binding.supplied else None,
+            "model": self._model(attack_context) if "model" in function.binding.supplied else None,
         }
-        seed = of_rule.streams.seed_for("attack.function", context.receiver or 0, of_rule.round)
-        result, memory = function(matrix[~byzantine], offered, context.memory, seed)
+        seed = context.streams.seed_for("attack.function", attack_context.receiver or 0, context.round)
+        result, memory = function(matrix[~byzantine], offered, attack_context.memory, seed)
         sent = function.as_tensor(result, matrix.device)
         if sent.shape not in ((size,), (1, size), (attackers, size)) or sent.is_complex():
             raise FedgenError(
@@ -84,11 +85,11 @@ class FunctionAttack(BaseAttack):
             )
         return sent.to(matrix.dtype).reshape(-1, size), memory
 
-    def _model(self, context: AttackContext) -> nn.Module | None:
+    def _model(self, attack_context: AttackContext) -> nn.Module | None:
         """Return the model that the rows are differences from, or else the mean of the attackers' models."""
-        of_rule = context.context
-        row = of_rule.reference if context.start is None else context.start[context.byzantine].mean(0)
-        return self.function.setup.module_at(row, of_rule.layout)
+        context, start = attack_context.context, attack_context.start
+        row = context.reference if start is None else start[attack_context.byzantine].mean(0)
+        return self.function.setup.module_at(row, context.layout)
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,9 @@ class Garbage(BaseAttack):
         Field(description="what is sent"),
     ] = "nan"
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.kind in WEIGHTS:
-            return updates, torch.where(view.byzantine, WEIGHTS[self.kind], view.weights), view.memory
-        return updates.map(Distort(view.byzantine, Fill(NUMBERS[self.kind]))), view.weights, view.memory
+            weights = torch.where(attack_context.byzantine, WEIGHTS[self.kind], attack_context.weights)
+            return updates, weights, attack_context.memory
+        sent = updates.map(Distort(attack_context.byzantine, Fill(NUMBERS[self.kind])))
+        return sent, attack_context.weights, attack_context.memory

@@ -44,9 +44,10 @@ class InnerProductManipulation(BaseAttack):
     ] = False
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
-        epsilon = strongest(updates, view, lambda factor: (-factor, 0.0)) if self.optimize else self.epsilon
-        return updates.map(Replace.of(view, Along(honest, -epsilon, 0.0))), view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
+        epsilon = strongest(updates, attack_context, lambda factor: (-factor, 0.0)) if self.optimize else self.epsilon
+        sent = updates.map(Replace.of(attack_context, Along(honest, -epsilon, 0.0)))
+        return sent, attack_context.weights, attack_context.memory

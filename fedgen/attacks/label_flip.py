@@ -32,8 +32,8 @@ class LabelFlip(BaseAttack):
     >>> from fedgen.streams import Streams
     >>> y = torch.tensor([[0, 1, 2], [0, 1, 2]])
     >>> block = Block(torch.arange(2), torch.zeros(2, 1), Samples.of(y, y), torch.tensor([3, 3]), {}, 0, Streams(0))
-    >>> facts = SimpleNamespace(targets=SimpleNamespace(classes=3))
-    >>> LabelFlip(facts=facts).poison(block, torch.tensor([True, False])).y
+    >>> run_info = SimpleNamespace(targets=SimpleNamespace(classes=3))
+    >>> LabelFlip(run_info=run_info).poison(block, torch.tensor([True, False])).y
     tensor([[2, 1, 0],
             [0, 1, 2]])
 
@@ -41,7 +41,7 @@ class LabelFlip(BaseAttack):
     M. Fang et al., arXiv 1911.11815 (2020), experiments.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     source: Annotated[int | None, Field(ge=0, description="class that is relabelled; default: all classes")] = None
     target: Annotated[int | None, Field(ge=0, description="new label of `source`")] = None
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
@@ -59,7 +59,7 @@ class LabelFlip(BaseAttack):
                 "changes; give two classes"
             )
         for name, number in (("source", self.source), ("target", self.target)):
-            check_class("label_flip", name, number, self.facts.targets.classes)
+            check_class("label_flip", name, number, self.run_info.targets.classes)
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         samples = block.samples.changed(byzantine[:, None] & block.mask, Change(y=lambda y, _: self._flip_labels(y)))
@@ -73,7 +73,7 @@ class LabelFlip(BaseAttack):
 
     def _flip_labels(self, y: Tensor) -> Tensor:
         if self.source is None or self.target is None:
-            return self.facts.targets.classes - 1 - y
+            return self.run_info.targets.classes - 1 - y
         return y.masked_fill(y == self.source, self.target)
 
 

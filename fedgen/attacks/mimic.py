@@ -41,34 +41,34 @@ class Mimic(BaseAttack):
     tracked over the rounds of a warm-up; here it is that of the round in which v is chosen.
     """
 
-    facts: RunInfo | None = None
+    run_info: RunInfo | None = None
     client: Annotated[int | None, Field(ge=0, description="client to copy; default: chosen automatically")] = None
     omniscient: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        if self.client is not None and self.facts is not None and self.client >= self.facts.clients:
+        if self.client is not None and self.run_info is not None and self.client >= self.run_info.clients:
             raise SettingError(
-                f"byzantine.attack 'mimic': client = {self.client}, but there are {self.facts.clients} clients, "
+                f"byzantine.attack 'mimic': client = {self.client}, but there are {self.run_info.clients} clients, "
                 "numbered from 0"
             )
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
-        place = self._victim_row(view, honest)
+            return updates, attack_context.weights, attack_context.memory
+        place = self._victim_row(attack_context, honest)
         if place is None:
-            place = farthest(without_statistics(updates, view.context.layout), honest)
-        memory = {VICTIM: view.context.clients[place].reshape(1)}
-        return updates.map(Replace.of(view, CopyRow(place))), view.weights, memory
+            place = farthest(without_statistics(updates, attack_context.context.layout), honest)
+        memory = {VICTIM: attack_context.context.clients[place].reshape(1)}
+        return updates.map(Replace.of(attack_context, CopyRow(place))), attack_context.weights, memory
 
-    def _victim_row(self, view: AttackContext, honest: Tensor) -> int | None:
+    def _victim_row(self, attack_context: AttackContext, honest: Tensor) -> int | None:
         """Return the row of the client to copy, or None if it is absent or Byzantine."""
-        known = view.memory.get(VICTIM)
+        known = attack_context.memory.get(VICTIM)
         client = self.client if known is None or self.client is not None else int(known)
         if client is None:
             return None
-        found = ((view.context.clients == client) & honest).nonzero().flatten()
+        found = ((attack_context.context.clients == client) & honest).nonzero().flatten()
         return int(found[0]) if len(found) else None
 
 

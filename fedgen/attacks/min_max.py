@@ -39,17 +39,18 @@ class BoundedAttack(BaseAttack):
         |mean + gamma p - g_i|^2 = excess[h] + 2 gamma linear_terms[h] + gamma^2 square, with square > 0.
         """
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
+            return updates, attack_context.weights, attack_context.memory
         statistics: dict[str, ChunkFunction | None] = {"unit": None, "std": Deviation(honest), "sign": MeanSign(honest)}
         statistic = statistics[self.perturbation]
         along, across = self._sent_factors(
-            RowGeometry.of(without_statistics(updates, view.context.layout), honest, statistic), statistic is None
+            RowGeometry.of(without_statistics(updates, attack_context.context.layout), honest, statistic),
+            statistic is None,
         )
         replacement = Along(honest, along, across, statistic)
-        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
     def _sent_factors(self, geometry: RowGeometry, unit: bool) -> tuple[float, float]:
         """Return the coefficients (along, across) of the mean and of the statistic row."""

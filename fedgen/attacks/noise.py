@@ -31,9 +31,9 @@ class Gaussian(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="standard deviation of every coordinate")] = 1.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = GaussianNoise(Draws.of(view, "gaussian"), self.scale)
-        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        replacement = GaussianNoise(Draws.of(attack_context, "gaussian"), self.scale)
+        return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @register("attack", "uniform")
@@ -70,9 +70,9 @@ class Uniform(BaseAttack):
             return -1.0, 0.0
         return 0.0 if self.low is None else self.low, 1.0 if self.high is None else self.high
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = UniformNoise(Draws.of(view, "uniform"), *self._bounds())
-        return updates.map(Distort.of(view, replacement)), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        replacement = UniformNoise(Draws.of(attack_context, "uniform"), *self._bounds())
+        return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

@@ -138,13 +138,13 @@ Strengthened = Callable[[float], tuple[float, float]]
 
 
 def strongest(
-    updates: Rows, view: AttackContext, replacement: Strengthened, statistic: ChunkFunction | None = None
+    updates: Rows, attack_context: AttackContext, replacement: Strengthened, statistic: ChunkFunction | None = None
 ) -> float:
     """Return the strength that moves the rule's aggregate farthest from the honest mean; one pass for a Gram rule."""
-    honest = ~view.byzantine
-    updates = without_statistics(updates, view.context.layout)
-    rule, context = view.rule, view.context
-    if len(honest) < rule.minimum(view.context.f):
+    honest = ~attack_context.byzantine
+    updates = without_statistics(updates, attack_context.context.layout)
+    rule, context = attack_context.rule, attack_context.context
+    if len(honest) < rule.minimum(attack_context.context.f):
         return 1.0  # the round will be skipped
     gram_weights = rule.gram_weights()
     if gram_weights is not None:
@@ -155,15 +155,15 @@ def strongest(
         def displacement(strength: float) -> float:
             along, across = replacement(strength)
             row = along * mean + across * other
-            coefficients = gram_weights(geometry.sent(row), view.weights, context)
+            coefficients = gram_weights(geometry.sent(row), attack_context.weights, context)
             away = geometry.aggregate(coefficients, row) - mean
             return geometry.inner(away, away)
     else:
         centre = updates.map(Along(honest, 1.0, 0.0)).collect()[0].double()
 
         def displacement(strength: float) -> float:
-            sent = updates.map(Replace.of(view, Along(honest, *replacement(strength), statistic)))
-            aggregate = aggregate_by_rule(rule, sent, view.weights, context).aggregate
+            sent = updates.map(Replace.of(attack_context, Along(honest, *replacement(strength), statistic)))
+            aggregate = aggregate_by_rule(rule, sent, attack_context.weights, context).aggregate
             return float((aggregate.double() - centre).square().sum())
 
     return maximum(displacement)

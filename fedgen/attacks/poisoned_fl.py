@@ -46,11 +46,11 @@ class PoisonedFL(BaseAttack):
     window: Annotated[int, Field(ge=1, description="rounds between two tests of the attack's success")] = 50
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        context, memory = view.context, view.memory
-        if not view.byzantine.any():
-            return updates, view.weights, memory
-        start = None if view.start is None else view.start[view.byzantine]
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        context, memory = attack_context.context, attack_context.memory
+        if not attack_context.byzantine.any():
+            return updates, attack_context.weights, memory
+        start = None if attack_context.start is None else attack_context.start[attack_context.byzantine]
         model = context.reference if start is None else start.mean(0)
         signs = context.streams.uniform("attack.poisoned_fl", 0, torch.tensor([0]), updates.size)[0].sub(0.5).sign()
         signs[context.layout.statistics_slice] = 0
@@ -59,18 +59,21 @@ class PoisonedFL(BaseAttack):
         if memory:
             change = (model - memory["model"]) / max(1, context.round - int(memory["round"]))
         if not (change * signs).any():
-            change = updates.map(ToUpdates(view.start)).map(Along(view.byzantine, 1.0, 0.0)).collect()[0]
+            changes = updates.map(ToUpdates(attack_context.start))
+            change = changes.map(Along(attack_context.byzantine, 1.0, 0.0)).collect()[0]
         change = change * signs.abs()
-        test = self._test_success(model, signs, view)
+        test = self._test_success(model, signs, attack_context)
         sizes = (change - change.norm() * _unit(memory["update"]) if memory else change).abs()
         update = float(test["scale"]) * change.norm() * signs * _unit(sizes)
-        replacement = FakeUpdate(update if start is None else start + update, 0.0, Draws.of(view, "poisoned_fl"))
+        replacement = FakeUpdate(
+            update if start is None else start + update, 0.0, Draws.of(attack_context, "poisoned_fl")
+        )
         memory = {"model": model, "round": torch.tensor([context.round]), "update": update, **test}
-        return updates.map(Distort.of(view, replacement)), view.weights, memory
+        return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, memory
 
-    def _test_success(self, model: Tensor, signs: Tensor, view: AttackContext) -> Tensors:
+    def _test_success(self, model: Tensor, signs: Tensor, attack_context: AttackContext) -> Tensors:
         """Return c, and the model and round of the last test, after the test of this round if one is due."""
-        memory, round = view.memory, view.context.round
+        memory, round = attack_context.memory, attack_context.context.round
         scale = float(memory["scale"]) if memory else self.scale
         if memory:
             if round - int(memory["tested_round"]) < self.window:

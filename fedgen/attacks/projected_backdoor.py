@@ -38,17 +38,17 @@ class ProjectedBackdoor(Backdoor):
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "pgd_backdoor"
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
-        changes = without_statistics(updates.map(ToUpdates(view.start)), view.context.layout)
-        allowed = self.allowed_columns(changes, view)
-        norms = (changes if allowed is None else changes.map(Masked(view.byzantine, allowed))).norms()
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
+        changes = without_statistics(updates.map(ToUpdates(attack_context.start)), attack_context.context.layout)
+        allowed = self.allowed_columns(changes, attack_context)
+        norms = (changes if allowed is None else changes.map(Masked(attack_context.byzantine, allowed))).norms()
         radius = self.radius or (float(norms[honest].quantile(0.5)) if honest.any() else torch.inf)
         factors = torch.where(self.boost * norms > radius, radius / norms, self.boost)
-        replacement = Projected(view.start, factors, allowed)
-        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
+        replacement = Projected(attack_context.start, factors, allowed)
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
-    def allowed_columns(self, updates: Rows, view: AttackContext) -> Tensor | None:
+    def allowed_columns(self, updates: Rows, attack_context: AttackContext) -> Tensor | None:
         """Return bool[d], the coordinates that the attackers may change, or None for all."""
         return None
 
@@ -71,8 +71,8 @@ class Neurotoxin(ProjectedBackdoor):
     avoided: Annotated[float, Field(gt=0, lt=1, description="fraction of the coordinates that are left alone")] = 0.05
     label: ClassVar[str] = "neurotoxin"
 
-    def allowed_columns(self, updates: Rows, view: AttackContext) -> Tensor | None:
-        honest, layout = ~view.byzantine, view.context.layout
+    def allowed_columns(self, updates: Rows, attack_context: AttackContext) -> Tensor | None:
+        honest, layout = ~attack_context.byzantine, attack_context.context.layout
         if not honest.any():
             return None
         sizes = updates.map(Along(honest, 1.0, 0.0)).collect()[0].abs()

@@ -30,8 +30,9 @@ class SignFlip(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="factor of the flipped update")] = 1.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        return updates.map(Distort.of(view, Scaled(-self.scale))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        sent = updates.map(Distort.of(attack_context, Scaled(-self.scale)))
+        return sent, attack_context.weights, attack_context.memory
 
 
 @register("attack", "scaling")
@@ -50,5 +51,6 @@ class Scaling(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="factor of the update")] = 30.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        return updates.map(Distort.of(view, Scaled(self.scale))), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        sent = updates.map(Distort.of(attack_context, Scaled(self.scale)))
+        return sent, attack_context.weights, attack_context.memory

@@ -28,9 +28,10 @@ class FalseStatistics(BaseAttack):
 
     scale: Annotated[float, Field(allow_inf_nan=False, description="factor of the statistics that are sent")] = -100.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = ScaledPart(self.scale, view.context.layout.statistics_slice)
-        return updates.map(Distort(view.byzantine, replacement)), view.weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        replacement = ScaledPart(self.scale, attack_context.context.layout.statistics_slice)
+        sent = updates.map(Distort(attack_context.byzantine, replacement))
+        return sent, attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)

@@ -51,34 +51,37 @@ class Veiled(BaseAttack):
     ] = False
     omniscient: ClassVar[bool] = True
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        honest = ~view.byzantine
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        honest = ~attack_context.byzantine
         if not honest.any():
-            return updates, view.weights, view.memory
-        geometry = RowGeometry.of(without_statistics(updates, view.context.layout), honest)
+            return updates, attack_context.weights, attack_context.memory
+        geometry = RowGeometry.of(without_statistics(updates, attack_context.context.layout), honest)
         length = sqrt(max(geometry.inner(geometry.mean, geometry.mean), 0.0))
         distance = sqrt(float(geometry.squares(geometry.mean).mean()))
         strength, shared = (
-            self._search_strength(geometry, length, distance, view) if length else (self.strength, self.shared)
+            self._search_strength(geometry, length, distance, attack_context)
+            if length
+            else (self.strength, self.shared)
         )
         push = strength * distance * sqrt(shared) / length if length else 0.0
         veil = strength * distance * sqrt((1 - shared) / updates.size)
-        replacement = Pushed(honest, 1 - push, veil, Draws.of(view, "veiled"))
-        return updates.map(Replace.of(view, replacement)), view.weights, view.memory
+        replacement = Pushed(honest, 1 - push, veil, Draws.of(attack_context, "veiled"))
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
     def _search_strength(
-        self, geometry: RowGeometry, length: float, distance: float, view: AttackContext
+        self, geometry: RowGeometry, length: float, distance: float, attack_context: AttackContext
     ) -> tuple[float, float]:
         """Search (strength, shared) on inner products, taking the attackers' noise to be orthogonal."""
-        coefficients_of = view.rule.gram_weights()
-        if not self.optimize or coefficients_of is None or len(geometry.honest) < view.rule.minimum(view.context.f):
+        coefficients_of = attack_context.rule.gram_weights()
+        needed = attack_context.rule.minimum(attack_context.context.f)
+        if not self.optimize or coefficients_of is None or len(geometry.honest) < needed:
             return self.strength, self.shared
-        attackers = view.byzantine.double()
+        attackers = attack_context.byzantine.double()
 
         def displacement(strength: float, shared: float) -> float:
             sent = (1 - strength * distance * sqrt(shared) / length) * geometry.mean
             veils = torch.diag(attackers * (strength * distance) ** 2 * (1 - shared))
-            coefficients = coefficients_of(geometry.sent(sent) + veils, view.weights, view.context)
+            coefficients = coefficients_of(geometry.sent(sent) + veils, attack_context.weights, attack_context.context)
             away = geometry.aggregate(coefficients, sent) - geometry.mean
             return geometry.inner(away, away)
 

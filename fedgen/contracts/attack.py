@@ -66,18 +66,18 @@ class Attack:
         """
         return block
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         """Replace the rows of the Byzantine clients after training (model poisoning).
 
         Args:
             updates: The rows that the clients would send if all were honest.
-            view: The knowledge of the attacker.
+            attack_context: The knowledge of the attacker.
 
         Returns:
             The rows and the weights as they are sent, and the attack's memory for the next round. The memory must be
             empty if the attack sees one block at a time.
         """
-        return updates, view.weights, view.memory
+        return updates, attack_context.weights, attack_context.memory
 
     def forger(self) -> Callable[[bytes], bytes] | None:
         """Provide a function that tampers with the encoded message of a Byzantine client.

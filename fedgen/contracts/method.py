@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from torch import Tensor
@@ -103,6 +104,11 @@ class EvalData:
     client_state: Tensors = field(default_factory=dict)
 
 
+@partial(with_old_names, name="Evaluator.notes")
+def _no_notes(state: Tensors, eval_data: EvalData) -> Sequence[str]:
+    return ()
+
+
 @with_old_members
 @dataclass(frozen=True)
 class Evaluator:
@@ -123,7 +129,7 @@ class Evaluator:
     lower_is_better: Mapping[str, bool]
     client_state: frozenset[str] = frozenset()
     generators: Callable[[Tensors, Tensors], GeneratorState | None] = lambda state, client_state: None
-    notes: Callable[[Tensors, EvalData], Sequence[str]] = lambda state, exam: ()
+    notes: Callable[[Tensors, EvalData], Sequence[str]] = _no_notes
     first_only: frozenset[str] = frozenset()
 
 
@@ -422,7 +428,7 @@ class Method(OldMethod, ABC):
 @with_old_members
 @dataclass(frozen=True)
 class RunInfo:
-    """Information about the run that a method, rule or attack receives if it has a field `facts`.
+    """Information about the run that a method, rule or attack receives if it has a field `run_info`.
 
     Methods and their wrappers may also have a field `learner` (fedgen/training/learner.py).
 

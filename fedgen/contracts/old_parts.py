@@ -116,24 +116,24 @@ def _split_diagnostics(table: Mapping[str, Tensor], scalar: int, others: str) ->
     )
 
 
-VIEW = (
+ATTACK_SIGNATURE = (
     *("byzantine", "clients", "weights", "round", "streams", "reference", "rule", "f", "memory", "layout"),
     *("rule_memory", "root", "share", "receiver"),
 )
-"""The arguments of the old view of an attack."""
+"""The old constructor arguments of `AttackContext`."""
 
 IN_CONTEXT = {
     row.old: row.new.removeprefix("context.") for row in OLD if (row.kind, row.of) == ("attribute", "AttackContext")
 }
-"""Old attribute of a view -> attribute of its context."""
+"""Old attribute of an `AttackContext` -> attribute of its context."""
 
 
-def new_view(view: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
+def new_attack_context(attack_context: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
     """Translate the old constructor arguments of `AttackContext`; return None if they are current."""
     context_of = _load_contract("Context")
 
     if len(args) > 2 and not isinstance(args[2], context_of):
-        arguments = {**dict(zip(VIEW, args, strict=False)), **arguments}
+        arguments = {**dict(zip(ATTACK_SIGNATURE, args, strict=False)), **arguments}
     elif not IN_CONTEXT.keys() & arguments.keys():
         return None
     known = {IN_CONTEXT[name]: arguments.pop(name) for name in list(arguments) if name in IN_CONTEXT}
@@ -316,16 +316,16 @@ class OldLearner:
         return _with_mixin(self._trainer, Training)
 
 
-def with_learner(facts: Info, learner: Any) -> Info:
-    vars(facts)["_old_learner"] = OldLearner(learner.model, learner.trainer, learner.server_optimizer)
-    return facts
+def with_learner(run_info: Info, learner: Any) -> Info:
+    vars(run_info)["_old_learner"] = OldLearner(learner.model, learner.trainer, learner.server_optimizer)
+    return run_info
 
 
-def new_run_info(facts: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
+def new_run_info(run_info: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:
     """Translate the old constructor arguments of `RunInfo`; return None if they are current."""
     with_classes = {**dict(zip(LEARNER_SIGNATURE, args, strict=False)), **arguments}
     if isinstance(with_classes.get("classes"), int):
-        return _without_learner(facts, with_classes)
+        return _without_learner(run_info, with_classes)
     return _with_table({**dict(zip(TABLE_SIGNATURE, args, strict=False)), **arguments})
 
 
@@ -340,23 +340,23 @@ def _with_table(arguments: dict[str, Any]) -> dict[str, Any] | None:
     return {**arguments, "table": _load_contract("TableInfo")(**of_table) if has_schema else None}
 
 
-def schema_of(facts: Any) -> object:
-    return facts.table and facts.table.schema
+def schema_of(run_info: Any) -> object:
+    return run_info.table and run_info.table.schema
 
 
-def suggested_of(facts: Any) -> object:
-    return facts.table and facts.table.suggested
+def suggested_of(run_info: Any) -> object:
+    return run_info.table and run_info.table.suggested
 
 
-def draft_of(facts: Any) -> object:
-    return facts.table and facts.table.draft
+def draft_of(run_info: Any) -> object:
+    return run_info.table and run_info.table.draft
 
 
-def _without_learner(facts: object, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def _without_learner(run_info: object, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Translate the arguments of `LEARNER_SIGNATURE`, and keep the learner on the object."""
     from fedgen.contracts.targets import Targets
 
-    vars(facts)["_old_learner"] = OldLearner(arguments["model"], arguments["trainer"], arguments["server_optimizer"])
+    vars(run_info)["_old_learner"] = OldLearner(arguments["model"], arguments["trainer"], arguments["server_optimizer"])
     names = tuple(map(str, range(arguments["classes"])))
     return {
         "clients": arguments["clients"],
@@ -367,21 +367,21 @@ def _without_learner(facts: object, arguments: Mapping[str, Any]) -> dict[str, A
     }
 
 
-def model_of(facts: object) -> object:
-    return _old_learner(facts).model
+def model_of(run_info: object) -> object:
+    return _old_learner(run_info).model
 
 
-def trainer_of(facts: object) -> object:
-    return _old_learner(facts).trainer
+def trainer_of(run_info: object) -> object:
+    return _old_learner(run_info).trainer
 
 
-def server_of(facts: object) -> object:
+def server_of(run_info: object) -> object:
     mark_used("federation.server_optimizer")
-    return _old_learner(facts).optimizer
+    return _old_learner(run_info).optimizer
 
 
-def _old_learner(facts: object) -> OldLearner:
-    held: OldLearner = vars(facts).get("_old_learner", OldLearner())
+def _old_learner(run_info: object) -> OldLearner:
+    held: OldLearner = vars(run_info).get("_old_learner", OldLearner())
     if held.optimizer is None:
         raise AttributeError("this RunInfo has no learner; a field `learner` of a method gets it")
     return held

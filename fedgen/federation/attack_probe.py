@@ -41,8 +41,8 @@ def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int
         seed_global_generators(0)
         rows[HONEST] = torch.randn(layout.size)
         context = Context.of_rows(rows, 1, layout, round=round)
-        view = AttackContext(byzantine, torch.ones(HONEST + 1).double(), context, rule)
-        return deepcopy(attack).corrupt(LocalRows(rows), view)[0].collect()[HONEST].nan_to_num()
+        attack_context = AttackContext(byzantine, torch.ones(HONEST + 1).double(), context, rule)
+        return deepcopy(attack).corrupt(LocalRows(rows), attack_context)[0].collect()[HONEST].nan_to_num()
 
     try:
         with own_global_generators():

@@ -42,6 +42,7 @@ from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
 from fedgen.machine.seeding import seed_hooks, seeded
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
 from fedgen.privacy.release import MechanismContext
@@ -57,6 +58,7 @@ from fedgen.training.learner import Learner
 from fedgen.training.watched import watch_learner
 
 
+@with_old_members
 class Components:
     """The model, method, rule and other components that every participant builds identically.
 
@@ -72,7 +74,7 @@ class Components:
         experiment: The experiment, with every "auto" resolved that affects the result.
         learner: The model, the trainer and the server optimiser.
         participants: Samples the cohort of each round, and knows the Byzantine clients.
-        facts: The `RunInfo` that components receive.
+        run_info: The `RunInfo` that components receive.
         method, rule, privacy_mechanism, attack, compressor, selection: The components, inside their wrappers.
         inner_rule: The rule without its wrappers.
         function_setup: What a rule or an attack that is a function needs from the run.
@@ -139,7 +141,7 @@ class Components:
         self.participants = Participants(self.experiment, counts, self.streams)
         # 3. The components.
         privacy = experiment.privacy
-        facts = RunInfo(
+        run_info = RunInfo(
             clients=experiment.data.clients,
             input_shape=example_data.input_shape,
             targets=example_data.targets,
@@ -161,30 +163,30 @@ class Components:
             gossip=experiment.federation.mode == "gossip",
             noisy_updates=privacy.release.name != "none" or (privacy.epsilon is not None and not privacy.per_sample),
         )
-        self.facts = with_learner(facts, self.learner)
-        supplied = {"facts": self.facts}
+        self.run_info = with_learner(run_info, self.learner)
+        supplied = {"run_info": self.run_info}
         aggregation = experiment.aggregation
         attack = experiment.byzantine.attack
-        self.method = _method_of(experiment, self.facts, self.learner, counts)
+        self.method = _method_of(experiment, self.run_info, self.learner, counts)
         self.function_setup = function_setup(experiment, self.declared, self.learner, counts)
         of_functions = {"function_setup": self.function_setup}
         rule = registry.build("rule", aggregation.rule.name, aggregation.rule.params, **supplied, **of_functions)
         self.inner_rule: Rule = rule
         self.rule: Rule = _wrapped(rule, "rule_wrapper", aggregation.wrappers, supplied)
-        self.privacy_mechanism = release_of(experiment, self.facts, self.method, self.learner, self.participants)
+        self.privacy_mechanism = release_of(experiment, self.run_info, self.method, self.learner, self.participants)
         if isinstance(self.privacy_mechanism, PerSample):  # the method has declared how many steps share the noise
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
-            self.method = _method_of(experiment, with_learner(self.facts, self.learner), self.learner, counts)
-        attackers_facts = with_learner(replace(facts, byzantine=self.byzantine), self.learner)
+            self.method = _method_of(experiment, with_learner(self.run_info, self.learner), self.learner, counts)
+        attackers_run_info = with_learner(replace(run_info, byzantine=self.byzantine), self.learner)
         self.attack: Attack = registry.build(
-            "attack", attack.name, attack.params, facts=attackers_facts, **of_functions
+            "attack", attack.name, attack.params, run_info=attackers_run_info, **of_functions
         )
         compression = experiment.training.compression
         self.compressor: Compressor = registry.build("compression", compression.name, compression.params, **supplied)
         selection = experiment.federation.selection
         self.selection: Selection = registry.build("selection", selection.name, selection.params, **supplied)
         if self.custom:  # a built-in method calls custom optimisers, losses and the like
-            seed_hooks("method", self.method, self.facts)
+            seed_hooks("method", self.method, self.run_info)
 
     def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators for custom code that runs outside the hooks."""
@@ -220,7 +222,9 @@ class Components:
         share: float = 1.0,
     ) -> Context:
         f = self.experiment.aggregation.f
-        return Context(reference, layout, clients, f, memory or {}, round, self.streams, root, share, self.facts.robust)
+        return Context(
+            reference, layout, clients, f, memory or {}, round, self.streams, root, share, self.run_info.robust
+        )
 
     @property
     def tolerated(self) -> tuple[str, int]:
@@ -240,7 +244,7 @@ class Components:
             layout=layout,
             round=round,
             cohort=self.experiment.data.clients if everyone else self.experiment.cohort_size,
-            rounds=self.facts.rounds,
+            rounds=self.run_info.rounds,
             streams=self.streams,
             summed=reduce == "sum",
             derives=reduce == "derive",
@@ -354,10 +358,10 @@ def _token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], Toke
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
 
 
-def _method_of(experiment: Experiment, facts: RunInfo, learner: Learner, counts: Tensor) -> Method:
-    chosen, supplied = experiment.training.effective_method, {"facts": facts, "learner": learner}
+def _method_of(experiment: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
+    chosen, supplied = experiment.training.effective_method, {"run_info": run_info, "learner": learner}
     inner = registry.build("method", chosen.name, chosen.params, **supplied)
-    inner = with_functions(experiment, inner, facts, learner, counts)
+    inner = with_functions(experiment, inner, run_info, learner, counts)
     method: Method = _wrapped(inner, "wrapper", experiment.training.wrappers, supplied)
     return method
 

@@ -42,7 +42,9 @@ def fit_of(experiment: Experiment) -> Fit | None:
     return Fit(function, experiment.data.augment_dataset, _guarantee_against_extras(experiment) or unread)
 
 
-def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learner: Learner, counts: Tensor) -> Method:
+def with_functions(
+    experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
+) -> Method:
     """Wrap a method for `training.fit` and `training.server`, if they are set. counts[N] are the clients' samples."""
     training = experiment.training
     function = function_of("training.server", training.server, "model", "replies", "context")
@@ -50,7 +52,7 @@ def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learne
     if function is not None:
         method = registry.plugin("with_server_function")(
             inner=inner,
-            facts=facts,
+            run_info=run_info,
             learner=learner,
             function=function,
             counts=counts,
@@ -59,7 +61,7 @@ def with_functions(experiment: Experiment, inner: Method, facts: RunInfo, learne
             watches=any(map(SettingValues(experiment, "", {}, {}).is_set, OF_AGGREGATE)),
         )
     elif training.fit:
-        method = registry.plugin("with_personal_models")(inner=inner, facts=facts, learner=learner)
+        method = registry.plugin("with_personal_models")(inner=inner, run_info=run_info, learner=learner)
     return method
 
 

@@ -121,12 +121,14 @@ def with_noise(learner: Learner, multiplier: float) -> Learner:
 
 
 def release_of(
-    experiment: Experiment, facts: RunInfo, method: Method, learner: Learner, participants: Participants
+    experiment: Experiment, run_info: RunInfo, method: Method, learner: Learner, participants: Participants
 ) -> PrivacyMechanism:
     """Return the privacy mechanism that the experiment names, or one calibrated to its target epsilon."""
     section = experiment.privacy
     if section.epsilon is None:
-        named: PrivacyMechanism = registry.build("release", section.release.name, section.release.params, facts=facts)
+        named: PrivacyMechanism = registry.build(
+            "release", section.release.name, section.release.params, run_info=run_info
+        )
         return named
     spent = own_noise(experiment, method)
     if section.unit == "sample":
@@ -139,9 +141,9 @@ def release_of(
             multiplier=multiplier_for(section.epsilon, section.delta, steps.rate, times, spent), rate=steps.rate
         )
     rate = experiment.cohort_size / experiment.data.clients
-    multiplier = multiplier_for(section.epsilon, section.delta, rate, max(1, facts.rounds))
+    multiplier = multiplier_for(section.epsilon, section.delta, rate, max(1, run_info.rounds))
     return PerParticipant(
-        facts=facts,
+        run_info=run_info,
         clip=section.clip,
         multiplier=multiplier * method.aggregates**0.5,
         rate=rate,
@@ -149,12 +151,12 @@ def release_of(
     )
 
 
-def check_schema_declared(experiment: Experiment, facts: RunInfo, method: Method) -> None:
+def check_schema_declared(experiment: Experiment, run_info: RunInfo, method: Method) -> None:
     """Raise SettingError, with a draft, if the experiment asks for an epsilon and its schema depends on the rows."""
     asked = asks_for_epsilon(experiment, SimpleNamespace(method=method))
-    if asked and facts.table is not None:
+    if asked and run_info.table is not None:
         without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
-        registry.tables().check_declared(facts, asked, without)
+        registry.tables().check_declared(run_info, asked, without)
 
 
 def most_rounds(experiment: Experiment, participants: Participants) -> int:

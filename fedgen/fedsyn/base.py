@@ -65,7 +65,7 @@ Decay = Annotated[
 class Generative(Method):
     """Base class of methods that train a GAN. Class statistics from a setup exchange are state, named like buffers."""
 
-    facts: RunInfo
+    run_info: RunInfo
     learner: Learner
     classifiers: Annotated[
         tuple[str, ...],
@@ -97,14 +97,14 @@ class Generative(Method):
 
     @property
     def classes(self) -> int:
-        return self.facts.targets.outputs
+        return self.run_info.targets.outputs
 
     @property
     def known(self) -> Tensor:
         """The label counts int64[clients, classes], or ones if they are private or unknown."""
-        if self.facts.class_counts is None or self.facts.private or self.facts.noisy_updates:
-            return torch.ones(self.facts.clients, self.classes, dtype=torch.int64)
-        return self.facts.class_counts
+        if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
+            return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
+        return self.run_info.class_counts
 
     @lazy_property
     def common(self) -> frozenset[str]:
@@ -116,13 +116,13 @@ class Generative(Method):
 
     @property
     def setup(self) -> GaussianSetup:
-        return GaussianSetup(self.learner.model.skeleton, self.facts)
+        return GaussianSetup(self.learner.model.skeleton, self.run_info)
 
     def constants(self, tensors: Tensors) -> Tensors:
         return {name: tensors[name] for name in sorted(self.common)}
 
     def check_new_run(self) -> None:
-        x = torch.rand(2, *self.facts.input_shape, generator=torch.Generator().manual_seed(0))
+        x = torch.rand(2, *self.run_info.input_shape, generator=torch.Generator().manual_seed(0))
         if (embed := self.judge.embedding(x)) is not None:
             embed(x)  # a missing or unsuitable encoder fails now, rather than after training
 
@@ -182,7 +182,7 @@ class Generative(Method):
 
     def label_distribution_of(self, block: Block) -> Tensor:
         """Return each client's label frequencies [n, classes]; uniform if they are private or unknown."""
-        if self.facts.private or self.facts.class_counts is None:
+        if self.run_info.private or self.run_info.class_counts is None:
             return torch.full((len(block.counts), self.classes), 1 / self.classes, device=block.start.device)
         counts = torch.zeros(len(block.counts), self.classes, device=block.start.device)
         counts.scatter_add_(1, block.y, block.mask.float())
@@ -191,7 +191,7 @@ class Generative(Method):
     @lazy_property
     def first(self) -> Tensor:
         """The initial model [d] of replica 0."""
-        return self.learner.model.initial(self.facts.streams, 0)
+        return self.learner.model.initial(self.run_info.streams, 0)
 
     def local_parameters(self, block: Block, columns: slice) -> Tensor:
         """Return each client's local network [n, p], which starts as replica 0's."""
@@ -218,7 +218,7 @@ class Generative(Method):
     @lazy_property
     def judge(self) -> SampleEvaluator:
         encoder = None if self.encoder is None else Choice.model_validate(self.encoder)
-        scaling = self.facts.scaling
+        scaling = self.run_info.scaling
         return SampleEvaluator(classifiers=self.classifiers, samples=self.judged, encoder=encoder, scaling=scaling)
 
     def state_evaluator(self) -> Evaluator:
@@ -229,7 +229,7 @@ class Generative(Method):
 
     def _draw(self, generators: Generators, count: int) -> tuple[Tensor, Tensor]:
         """Draw the samples [count, ...] and labels [count] that are evaluated."""
-        seed = self.facts.streams.seed_for("judged")
+        seed = self.run_info.streams.seed_for("judged")
         labels = generators.labels(count, seed)
         return generators.draw(self.learner.model, labels, seed), labels
 
@@ -277,7 +277,7 @@ class Generative(Method):
         exhibits: list[ReportItem] = [Text("generated-words", "Generated samples", words, section=SECTION)]
         if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
             exhibits += membership_items(generators, context)
-        seed = self.facts.streams.seed_for("judged")
+        seed = self.run_info.streams.seed_for("judged")
         if is_image(dataset.input_shape):
             exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))
         if context.last:
@@ -285,7 +285,7 @@ class Generative(Method):
                 samples, labels = self._draw(generators, self.judge.wanted(context.samples))
                 exhibits.append(baseline_table(self.classifiers, context))
                 exhibits.append(class_table(self.judge, samples, labels, dataset))
-            if not self.facts.cross_silo:  # the server of a cross-silo run has no training samples
+            if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
                 exhibits += copying_items(self._draw(generators, SEARCHED)[0], dataset)
         return exhibits
 

@@ -29,7 +29,7 @@ class GaussianSetup:
     """Pools the clients' class means and principal axes into the buffers of a GAN with a `GaussianGenerator`."""
 
     gan: nn.Module
-    facts: RunInfo
+    run_info: RunInfo
 
     @property
     def exchange(self) -> StatisticsExchange:
@@ -38,8 +38,8 @@ class GaussianSetup:
             encoding=LowRank(classes, features, min(latent, features), samples_per_axis=SAMPLES_PER_AXIS),
             classes=classes,
             minimum_count=MINIMUM_COUNT,
-            bound=BOUND if self.facts.robust else None,
-            by_class=self.facts.robust,
+            bound=BOUND if self.run_info.robust else None,
+            by_class=self.run_info.robust,
             needs_rows=False,
             noise=None,
             phase=PHASE,
@@ -63,6 +63,6 @@ class GaussianSetup:
 
     def notes(self) -> list[str]:
         """Name the classes that every client withholds."""
-        withheld = describe_withheld(self.facts, MINIMUM_COUNT)
+        withheld = describe_withheld(self.run_info, MINIMUM_COUNT)
         consequence = "the generator learns these without a Gaussian of their own, which takes longer"
         return [f"{withheld}; {consequence}"] if withheld else []

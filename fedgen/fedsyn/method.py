@@ -73,7 +73,7 @@ class FedSyn(Generative):
         return self.with_label_distribution(self.part(self.travels))
 
     def initial_training_state(self, replica: int) -> Tensors:
-        row = self.learner.model.initial(self.facts.streams, replica)
+        row = self.learner.model.initial(self.run_info.streams, replica)
         label_distribution = row.new_full((self.classes,), 1 / self.classes)
         state = initial_server_state(
             self.learner.server_optimizer, torch.cat([row[self.travels], label_distribution]), self.layout
@@ -121,7 +121,7 @@ class FedSyn(Generative):
     def trained(self, state: Tensors, client_state: Tensors) -> Generators:
         rows, known = self._local_generators(client_state) if self.scattered else (state[EMA][None], None)
         layout = self.part(self.objective(GENERATOR).columns)
-        return Generators(rows, layout, self.known.sum(0), None, known, self.facts.scaling, self.constants(state))
+        return Generators(rows, layout, self.known.sum(0), None, known, self.run_info.scaling, self.constants(state))
 
     def _local_generators(self, client_state: Tensors) -> tuple[Tensor, Tensor | None]:
         """Return the clients' trained generators [k, p] and label counts [k, classes], or else replica 0's."""

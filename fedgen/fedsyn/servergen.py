@@ -98,7 +98,7 @@ class ServerGen(Generative):
             )
 
     def initial_training_state(self, replica: int) -> Tensors:
-        row = self.learner.model.initial(self.facts.streams, replica)
+        row = self.learner.model.initial(self.run_info.streams, replica)
         model = row[self.objective(GENERATOR).columns].clone()
         fresh = self.learner.trainer.optimizer.state(model[None])
         kept = {OPTIMIZER + name: value for name, value in fresh.items()}
@@ -135,7 +135,7 @@ class ServerGen(Generative):
         clients = inbox.clients
         if inbox.root is not None:
             rows = torch.cat([rows, inbox.root[None].to(rows)])
-            clients = torch.cat([clients, torch.tensor([self.facts.clients])])
+            clients = torch.cat([clients, torch.tensor([self.run_info.clients])])
         discriminators, sent_distributions = rows.split([self.sent.size - self.classes, self.classes], 1)
         distributions = on_host(valid_distribution(sent_distributions))
         count = len(inbox.clients)
@@ -160,12 +160,12 @@ class ServerGen(Generative):
             jury = Jury(rows, self.part(self.objective(DISCRIMINATOR).columns), counts, self.keep)
         label_distribution = self.known.sum(0)
         return Generators(
-            state[EMA][None], self.layout, label_distribution, jury, None, self.facts.scaling, self.constants(state)
+            state[EMA][None], self.layout, label_distribution, jury, None, self.run_info.scaling, self.constants(state)
         )
 
     def _jury(self, row: Tensor) -> Tensors:
         """Create the state [clients, sent] of each client's last discriminator and reported label counts."""
-        return {} if self.keep == 1 else {JURY: row.new_zeros(self.facts.clients, self.sent.size)}
+        return {} if self.keep == 1 else {JURY: row.new_zeros(self.run_info.clients, self.sent.size)}
 
     def _whole(self, generator: Tensor, discriminators: Tensor) -> Tensor:
         """Assemble model rows [n, d] from generator[p] or [n, p], and discriminators[n, q]."""
@@ -186,14 +186,14 @@ class ServerGen(Generative):
         step: int,
     ) -> Tensor:
         """Return the generator's gradients [n, p] against discriminators[n, q], each on its own label distribution."""
-        streams, generator = self.facts.streams, state["model"]
+        streams, generator = self.run_info.streams, state["model"]
         if not len(clients):
             return generator.new_zeros(0, len(generator))
         uniform = streams.uniform(f"labels.{step}", round, clients, self.generator_batch).double()
         bounds = distributions.cumsum(1)
         y = torch.searchsorted(bounds, uniform * bounds[:, -1:], right=True).clamp_max(self.classes - 1)
         words = streams.words(f"generator.{step}", round, clients, 1)[:, 0]
-        gradients = partial(_generator_gradients, self.facts.input_shape, words.tolist())
+        gradients = partial(_generator_gradients, self.run_info.input_shape, words.tolist())
         tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": y.to(discriminators.device)}
         tensors |= self.constants(state)
         return gradients(self.learner, tensors) if inbox.on_gpu is None else inbox.on_gpu(gradients, tensors)

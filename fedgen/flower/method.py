@@ -107,7 +107,7 @@ class FlowerClients(LocalSgd):
             module = module_at(model, block.start[row])
             config = {**flatten_config(self.config), "server-round": block.round + 1}
             state = messages.records_of(read_tree(block.client_state, row))
-            context = messages.context_of(client, self.facts.clients, state, run_config)
+            context = messages.context_of(client, self.run_info.clients, state, run_config)
             with model.guard_frozen(f"the Flower app {self.app!r}", module):
                 sent = module.state_dict()
                 reply = messages.train(app, sent, config, context, block.streams.seed_for("fit", client, block.round))
@@ -195,7 +195,7 @@ class FlowerApp(LocalSgd):
             torch.set_grad_enabled(True)
             torch.set_default_dtype(torch.float32)
         if "client" not in self._loaded:
-            with importing(self.client_app, self.facts.streams.seed_for("import", 0), afresh=True):
+            with importing(self.client_app, self.run_info.streams.seed_for("import", 0), afresh=True):
                 self._loaded["client"] = load_component("the ClientApp", self.client_app)
         return self._loaded["client"]
 
@@ -204,7 +204,7 @@ class FlowerApp(LocalSgd):
         from fedgen.flower.loading import importing, load_component
 
         self.load_client()
-        with importing(self.server_app, self.facts.streams.seed_for("import", 1), afresh=False):
+        with importing(self.server_app, self.run_info.streams.seed_for("import", 1), afresh=False):
             return load_component("the ServerApp", self.server_app, server=True)
 
     def start_server(self) -> Any:

@@ -85,25 +85,27 @@ class Ggeur(GgeurParameters):
     @lazy_property
     def encoding(self) -> Upload:
         rank = min(self.rank, self.features)
-        return upload_of(self.upload, self.facts.targets.classes, self.features, getattr(torch, self.precision), rank)
+        return upload_of(
+            self.upload, self.run_info.targets.classes, self.features, getattr(torch, self.precision), rank
+        )
 
     @lazy_property
     def exchange(self) -> StatisticsExchange:
         noise = None
         if self.epsilon is not None and self.clip is not None and isinstance(self.encoding, SumsUpload):
-            facts = self.facts
-            finest = STEP if facts.min_clients_per_sum else 0.0
+            run_info = self.run_info
+            finest = STEP if run_info.min_clients_per_sum else 0.0
             budget = self.epsilon, self.delta, self.clip
-            noise = NoisySums(self.encoding, *budget, facts.noise_shares, facts.shows_rows, finest)
+            noise = NoisySums(self.encoding, *budget, run_info.noise_shares, run_info.shows_rows, finest)
         return StatisticsExchange(
             encoding=self.encoding,
-            classes=self.facts.targets.classes,
+            classes=self.run_info.targets.classes,
             minimum_count=self.minimum_count,
-            bound=self.bound if self.pooling == "bounded" or self.facts.robust else None,
-            by_class=self.facts.robust,
+            bound=self.bound if self.pooling == "bounded" or self.run_info.robust else None,
+            by_class=self.run_info.robust,
             needs_rows=self.prototypes > 0,
             noise=noise,
-            repeatable=self.facts.repeatable_noise,
+            repeatable=self.run_info.repeatable_noise,
         )
 
     @property
@@ -116,7 +118,7 @@ class Ggeur(GgeurParameters):
         return super().common | {*self._geometry, TRUSTED}
 
     def initial_state(self, replica: int) -> Tensors:
-        classes = self.facts.targets.classes
+        classes = self.run_info.targets.classes
         features = self.features
         blocks = 1 if self.upload == "second_moment" else classes
         rows = min(self.rank, features) if self.upload == "low_rank" else features
@@ -125,10 +127,10 @@ class Ggeur(GgeurParameters):
             MEANS: torch.zeros(classes, features),
             ROOTS: torch.zeros(blocks, rows, features),
             REMAINDERS: torch.zeros(blocks),
-            TRUSTED: torch.zeros(self.facts.clients),
+            TRUSTED: torch.zeros(self.run_info.clients),
         }
         if self.prototypes:
-            state[PROTOTYPES] = torch.full((self.facts.clients, classes, features), torch.nan)
+            state[PROTOTYPES] = torch.full((self.run_info.clients, classes, features), torch.nan)
         inner = self.inner.initial_state(replica)
         return {**inner, **{name: value.to(inner["model"].device) for name, value in state.items()}}
 
@@ -163,7 +165,7 @@ class Ggeur(GgeurParameters):
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
         """Include the generated samples, assuming that the server accepts the statistics of all participants."""
-        if (class_counts := self.facts.class_counts) is not None:
+        if (class_counts := self.run_info.class_counts) is not None:
             sent = (class_counts >= (1 if self.epsilon else self.minimum_count)).long()
             has_centre = sent.any(0) & ((class_counts > 0) | (self.mode == "centred"))
             lacking = (torch.tensor(self.target) - class_counts).clamp_min(0) * has_centre
@@ -173,7 +175,7 @@ class Ggeur(GgeurParameters):
     def augmented(self, tensors: Tensors, block: Block) -> Block:
         """Return the block with generated samples after the real ones."""
         parts = self.augmentations(tensors, block)
-        x = pad_sequence([part.x.view(-1, *self.facts.input_shape) for part in parts], batch_first=True)
+        x = pad_sequence([part.x.view(-1, *self.run_info.input_shape) for part in parts], batch_first=True)
         y = pad_sequence([part.y for part in parts], batch_first=True)
         samples = Samples.of(x, y)
         return replace(block, samples=samples, counts=torch.tensor([len(part.y) for part in parts]))
@@ -191,10 +193,10 @@ class Ggeur(GgeurParameters):
 
     def _augment(self, client: int, samples: Samples, places: Tensor, tensors: Tensors) -> AugmentedSet:
         x, y = samples.take(places)
-        others = tensors[PROTOTYPES][torch.arange(self.facts.clients) != client] if self.prototypes else None
+        others = tensors[PROTOTYPES][torch.arange(self.run_info.clients) != client] if self.prototypes else None
         x = self._flat_embeddings(x)
         # How many samples a client lacks reveals how many it has: under a target epsilon all get the same number more.
-        real_count = len(y) if self.facts.private else 0
+        real_count = len(y) if self.run_info.private else 0
         generated = augment(
             x[real_count:],
             y[real_count:],
@@ -203,7 +205,7 @@ class Ggeur(GgeurParameters):
             centre=MODES[self.mode][0],
             prototypes=others,
             per_prototype=self.prototypes,
-            seed=self.facts.streams.seed_for("ggeur", client),
+            seed=self.run_info.streams.seed_for("ggeur", client),
         )
         self._clip(generated.x[generated.real :])
         if not real_count:
@@ -236,7 +238,7 @@ class Ggeur(GgeurParameters):
             MEANS: geometry.means,
             ROOTS: geometry.roots,
             REMAINDERS: geometry.remainders,
-            TRUSTED: torch.zeros(self.facts.clients).index_fill(0, pool.clients, 1.0),
+            TRUSTED: torch.zeros(self.run_info.clients).index_fill(0, pool.clients, 1.0),
         }
         if self.prototypes:
             new[PROTOTYPES] = torch.full(state[PROTOTYPES].shape, torch.nan).index_copy(0, pool.clients, pool.means)
@@ -277,21 +279,21 @@ class Ggeur(GgeurParameters):
         if self.exchange.noise is not None:  # fewer participants add less noise
             privacy = compose_epsilon(self.exchange.noise.spent(int(state[TRUSTED].sum())), self.delta), self.delta
         uploads = Uploads(
-            clients=self.facts.clients,
+            clients=self.run_info.clients,
             size_bytes=size_bytes(self.encoding),
-            dense_bytes=dense_bytes(self.facts.targets.classes, self.features),
+            dense_bytes=dense_bytes(self.run_info.targets.classes, self.features),
             left_out=(state[TRUSTED] == 0).nonzero().flatten().tolist(),
             privacy=privacy,
-            simulated=self.facts.repeatable_noise,
+            simulated=self.run_info.repeatable_noise,
         )
-        changes = changes_of(self._before_and_after(state, context), self.facts.targets.classes)
+        changes = changes_of(self._before_and_after(state, context), self.run_info.targets.classes)
         return [*inner, *exhibits_of(changes, uploads, context)]
 
     def _before_and_after(self, state: Tensors, context: ReportContext) -> Iterator[tuple[AugmentedSet, Tensor | None]]:
         """Yield the samples of the first clients, with the domains of the real ones."""
         tensors = self.broadcast(state, 0).tensors
         domain = context.dataset.domain
-        for client in range(min(self.facts.clients, MOST_CLIENTS)):
+        for client in range(min(self.run_info.clients, MOST_CLIENTS)):
             block = context.block(torch.tensor([client]))
             (places,) = places_of(block)
             (augmented,) = self.augmentations(tensors, block)

@@ -32,7 +32,7 @@ class GgeurParameters(MethodWrapper):
         unless("start", "lda", "shrinkage"),
         without("epsilon", "delta", "clip"),
     )
-    facts: RunInfo
+    run_info: RunInfo
     mode: Annotated[
         Literal["centred", "code", "paper"],
         Field(
@@ -101,7 +101,7 @@ class GgeurParameters(MethodWrapper):
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def __post_init__(self) -> None:
-        classes = self.facts.targets.classes
+        classes = self.run_info.targets.classes
         if not isinstance(self.target, int) and len(self.target) != classes:
             raise SettingError(
                 f"training.wrappers 'ggeur': target has {len(self.target)} numbers for {classes} classes; "
@@ -117,7 +117,7 @@ class GgeurParameters(MethodWrapper):
 
     def notes(self) -> Sequence[str]:
         """Add the classes that every participant withholds. Under noise, none is withheld."""
-        withheld = "" if self.epsilon is not None else describe_withheld(self.facts, self.minimum_count)
+        withheld = "" if self.epsilon is not None else describe_withheld(self.run_info, self.minimum_count)
         head = "" if self.start == "none" else ", and the closed-form head never predicts them"
         note = (
             f"training.wrappers 'ggeur': {withheld}; they are withheld, so no samples of them are generated{head}; "
@@ -137,4 +137,4 @@ class GgeurParameters(MethodWrapper):
 
     @property
     def features(self) -> int:
-        return prod(self.facts.input_shape)
+        return prod(self.run_info.input_shape)

@@ -107,9 +107,9 @@ class StatisticsExchange:
         return StatisticsPool(trusted.statistics, inbox.clients[list(trusted.means)], means)
 
 
-def describe_withheld(facts: RunInfo, minimum_count: int) -> str:
+def describe_withheld(run_info: RunInfo, minimum_count: int) -> str:
     """Name the classes that have samples, but too few at every client; "" if there is none or counts are unknown."""
-    counts, names = facts.class_counts, facts.targets.names
+    counts, names = run_info.class_counts, run_info.targets.names
     withheld = [] if counts is None else ((counts < minimum_count).all(0) & counts.any(0)).nonzero().flatten().tolist()
     if not withheld:
         return ""

@@ -146,24 +146,24 @@ class SeededHook:
         return SeededFunction(function, self._kind, (self._seed, self._name))
 
 
-def seed_hooks(kind: str, part: T, facts: RunInfo | None) -> T:
+def seed_hooks(kind: str, part: T, run_info: RunInfo | None) -> T:
     """Make the hooks of a component seed the generators, and return it."""
     for name in HOOKS[kind] if hasattr(part, "__dict__") else ():
-        is_secret = facts is not None and facts.cross_silo and name in MAY_ADD_NOISE
+        is_secret = run_info is not None and run_info.cross_silo and name in MAY_ADD_NOISE
         if hasattr(type(part), name) and name not in vars(part) and not is_secret:
-            vars(part)[name] = SeededHook(part, name, kind, facts.streams.seed if facts else 0)
+            vars(part)[name] = SeededHook(part, name, kind, run_info.streams.seed if run_info else 0)
     return part
 
 
-def build_seeded(kind: str, make: Callable[[], T], facts: RunInfo | None) -> T:
+def build_seeded(kind: str, make: Callable[[], T], run_info: RunInfo | None) -> T:
     """Create a custom component with seeded generators, and seed its hooks. Models are seeded elsewhere."""
     kind = WRAPPED_KINDS.get(kind, kind)
     if kind not in HOOKS:
         return make()
-    with seeded(kind, facts.streams.seed if facts else 0):
+    with seeded(kind, run_info.streams.seed if run_info else 0):
         part = make()
     may_be_given = kind in ("metric", "loss")  # as an object of the user's, which must not change
-    return seed_hooks(kind, copy(part) if may_be_given else part, facts)
+    return seed_hooks(kind, copy(part) if may_be_given else part, run_info)
 
 
 @dataclass(frozen=True)

@@ -96,12 +96,12 @@ class ServerContext(FunctionContext):
 class WithPersonalModels(MethodWrapper):
     """Evaluates and exports the models that `training.fit` has assigned to `context.personal_model`."""
 
-    facts: RunInfo
+    run_info: RunInfo
     learner: Learner
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         update = self.inner.client_update(broadcast, block)
-        if self.facts.gossip and self.facts.noisy_updates and HAS_PERSONAL in update.client_state:
+        if self.run_info.gossip and self.run_info.noisy_updates and HAS_PERSONAL in update.client_state:
             raise FedgenError(
                 "training.fit assigns context.personal_model, which has no noise, but the privacy guarantee of gossip "
                 "includes the model that a peer exports; keep its state_dict() in context.state, or remove [privacy]"
@@ -164,7 +164,7 @@ class WithServerFunction(WithPersonalModels):
         context = ServerContext(round, device, decode_tree(as_bytes(state[STATE]), device), {}, model, state["model"])
         watcher = OverwriteWatcher(module) if self.watches and round == 0 and not is_debugging() else None
         with model.guard_frozen("training.server", module), own_global_generators():
-            seed_global_generators(self.facts.streams.seed_for("server", 0, round))
+            seed_global_generators(self.run_info.streams.seed_for("server", 0, round))
             with watcher or nullcontext():
                 returned = self._call(module, replies, context)
         if watcher and watcher.has_overwritten_all:

@@ -25,7 +25,7 @@ class FedDyn(LocalSgd):
     client: w_i <- steps on f_i(w) - g_i w + alpha / 2 |w - start|^2;  row = w_i - start;  g_i <- g_i - alpha * row
     server: h <- h - alpha * sum of p_i over S * aggregate;  model <- model + aggregate - h / alpha
 
-    S: clients admitted, p_i: the weight of client i over that of all clients (facts.weights).  g_i is client state
+    S: clients admitted, p_i: the weight of client i over that of all clients (run_info.weights).  g_i is client state
     "slope", h state "slope"; both begin at 0.
 
     Under a robust rule, clients also send g_i, and h <- h + sum of p_i over S * (aggregate of g_i - h). A sum of
@@ -46,7 +46,7 @@ class FedDyn(LocalSgd):
         return {**state, SLOPE: torch.zeros_like(state["model"][self.layout.parameters])}
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        appended = {SLOPE: state[SLOPE].shape[-1:]} if self.facts.robust else {}
+        appended = {SLOPE: state[SLOPE].shape[-1:]} if self.run_info.robust else {}
         return Broadcast(state["model"], self.layout.extended(**appended))
 
     @property
@@ -58,14 +58,14 @@ class FedDyn(LocalSgd):
         trained = replace(self.learner.trainer, proximal=self.alpha).train(block, control=-own)
         moved = trained.rows.sub_(block.start)
         state = {**trained.client_state, SLOPE: own - self.alpha * moved[:, self.layout.parameters]}
-        rows = torch.cat([moved, state[SLOPE]], 1) if self.facts.robust else moved
+        rows = torch.cat([moved, state[SLOPE]], 1) if self.run_info.robust else moved
         return Update(rows, block.counts.double(), state, trained.metrics)
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         parameters = self.layout.parameters
-        share = inbox.share(self.facts.weights)
+        share = inbox.share(self.run_info.weights)
         update, sent_slope = inbox.aggregate.tensor_split([self.layout.size], dim=-1)
-        if self.facts.robust:
+        if self.run_info.robust:
             slope = torch.lerp(state[SLOPE], sent_slope, share)
         else:
             slope = state[SLOPE] - self.alpha * share * update[..., parameters]

@@ -26,7 +26,7 @@ class Scaffold(LocalSgd):
     c <- c + sum of p_i over S * aggregate of the second half, so that c = sum of p_i c_i over all clients, for the mean
 
     K: steps of the client in this round, S: clients admitted, p_i: the weight of client i over that of all clients
-    (facts.weights).  c is state "control", c_i client state.  A client that was never admitted has c_i = 0.
+    (run_info.weights).  c is state "control", c_i client state.  A client that was never admitted has c_i = 0.
 
     Under a robust rule or with noisy updates, clients send c_i+ itself, and c <- c + sum of p_i over S * (aggregate -
     c). A sum of changes would accumulate the noise, or the rule's error, which an attacker controls, without bound.
@@ -40,7 +40,7 @@ class Scaffold(LocalSgd):
 
     @property
     def _sends_values(self) -> bool:
-        return self.facts.robust or self.facts.noisy_updates
+        return self.run_info.robust or self.run_info.noisy_updates
 
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)
@@ -74,6 +74,6 @@ class Scaffold(LocalSgd):
         update, change = inbox.aggregate.tensor_split([self.layout.size], dim=-1)
         if self._sends_values:
             change = change - state[CONTROL]
-        share = inbox.share(self.facts.weights)
+        share = inbox.share(self.run_info.weights)
         stepping = apply_server_optimizer(self.learner.server_optimizer, state, update, self.layout)
         return {**stepping, CONTROL: state[CONTROL] + share * change}

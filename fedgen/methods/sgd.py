@@ -26,7 +26,7 @@ class LocalSgd(Method):
     arXiv 2003.00295 (2021), algorithm 1.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     learner: Learner
     modes: ClassVar[frozenset[str]] = frozenset({"star", "gossip"})
 
@@ -35,7 +35,7 @@ class LocalSgd(Method):
         return self.learner.model.layout
 
     def initial_state(self, replica: int) -> Tensors:
-        model = self.learner.model.initial(self.facts.streams, replica)
+        model = self.learner.model.initial(self.run_info.streams, replica)
         return initial_server_state(self.learner.server_optimizer, model, self.layout)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:

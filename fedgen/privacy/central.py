@@ -27,7 +27,7 @@ class Central(PrivacyMechanism):
     Source: H. B. McMahan et al., Learning differentially private recurrent language models, ICLR 2018.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     clip: Annotated[float, Field(gt=0, description="clipping norm (L2) of an update")] = 1.0
     multiplier: Annotated[float, Field(ge=0, description="noise multiplier, relative to one weighted update")] = 1.0
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
@@ -39,9 +39,9 @@ class Central(PrivacyMechanism):
     def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
         if context.round < 0:
             return aggregate
-        server = torch.tensor([self.facts.clients])
+        server = torch.tensor([self.run_info.clients])
         purpose = f"central.{context.aggregates}" if context.aggregates else "central"
-        normal = normal_of(self.facts, purpose, context.round, server, aggregate.shape[-1])
+        normal = normal_of(self.run_info, purpose, context.round, server, aggregate.shape[-1])
         deviation = self.multiplier * self.clip * context.largest
         return add_noise(aggregate, deviation, None if normal is None else normal[0]).to(aggregate)
 

@@ -23,14 +23,14 @@ class Local(PrivacyMechanism):
     g_i <- g_i min(1, clip / |g_i|) + multiplier clip z_i, where z_i is standard normal.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     clip: Annotated[float, Field(gt=0, description="clipping norm (L2) of an update")] = 1.0
     multiplier: Annotated[float, Field(ge=0, description="noise multiplier, relative to the clipping norm")] = 1.0
 
     def sent(self, updates: Tensor, context: MechanismContext) -> Tensor:
         if context.round < 0 or context.derived:  # the noise has been added
             return updates
-        normal = normal_of(self.facts, "local", context.round, context.clients, updates.shape[1])
+        normal = normal_of(self.run_info, "local", context.round, context.clients, updates.shape[1])
         finite = updates.nan_to_num(0.0, 0.0, 0.0)  # no noise would hide that a number is not finite
         return add_noise(clip_rows(finite, self.clip), self.multiplier * self.clip, normal).to(updates)
 

@@ -18,15 +18,15 @@ from fedgen.privacy.accountant import multiplier_for
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
 
 
-def normal_of(facts: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:
+def normal_of(run_info: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:
     """Return standard normal noise [n, size] from the seeded streams, or None if the system's entropy is used."""
-    return facts.streams.normal(purpose, round, clients, size) if facts.repeatable_noise else None
+    return run_info.streams.normal(purpose, round, clients, size) if run_info.repeatable_noise else None
 
 
-def words_of(facts: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Words64:
+def words_of(run_info: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Words64:
     """Return random uint64[n, size] from the system's entropy, or from the streams if the noise is repeatable."""
-    if facts.repeatable_noise:
-        return facts.streams.words(purpose, round, clients, 2 * size).view("uint64")
+    if run_info.repeatable_noise:
+        return run_info.streams.words(purpose, round, clients, 2 * size).view("uint64")
     return system_words(len(clients) * size).reshape(-1, size)
 
 
@@ -106,7 +106,7 @@ class PerParticipant(PrivacyMechanism):
     Source: H. B. McMahan et al., Learning differentially private recurrent language models, ICLR 2018, algorithm 1.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     clip: float
     multiplier: float
     rate: float
@@ -126,8 +126,8 @@ class PerParticipant(PrivacyMechanism):
     def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
         if context.round < 0:
             return aggregate
-        server = torch.tensor([self.facts.clients])
-        normal = normal_of(self.facts, f"participants.{context.aggregates}", context.round, server, len(aggregate))
+        server = torch.tensor([self.run_info.clients])
+        normal = normal_of(self.run_info, f"participants.{context.aggregates}", context.round, server, len(aggregate))
         total = aggregate.double() * (1.0 if context.summed else float(context.weights.sum()))
         sent = add_noise(total, self.multiplier * self.clip, None if normal is None else normal[0])
         return (sent / self.divisor).to(aggregate)

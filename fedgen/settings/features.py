@@ -356,7 +356,7 @@ NO_LABELLED_IMAGES = feature(
 
 def _is_robust(setup: ExperimentSetup) -> bool:
     with suppress(Undecided):
-        return bool(setup.built("facts").robust)
+        return bool(setup.built("run_info").robust)
     return setup["aggregation.scope"] == "all" and bool(NONLINEAR.find(setup))
 
 

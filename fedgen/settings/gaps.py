@@ -110,7 +110,7 @@ def gaps_of(experiment: Any, built: object, with_schema: bool = True) -> list[st
 
 def _of_samples(setup: f.ExperimentSetup) -> Iterator[str]:
     """Yield the gaps of a custom encoder, and of classes that are read from labels."""
-    source, dataset, held = setup["data.dataset"], setup.built("dataset"), setup.built("facts").class_counts
+    source, dataset, held = setup["data.dataset"], setup.built("dataset"), setup.built("run_info").class_counts
     if source.name != "sites" and setup.built("fits_custom_encoder"):
         yield "data.dataset.encoder: it is given the training samples; write it as a torch.nn.Module"
     reads_classes = registry.registered_as("dataset", source.name) in c.READS_CLASSES

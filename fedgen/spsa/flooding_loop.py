@@ -85,7 +85,7 @@ class Flooding(Gossip):
             return super().run_round(session, evaluate)
         if round == 0 and federation.method.setup_rounds:  # which may have replaced the model of all peers
             state = method.on_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
-            state["model"] = state["model"].repeat(federation.facts.clients, 1)
+            state["model"] = state["model"].repeat(federation.run_info.clients, 1)
             run_state.state = self.adopt(federation, state) if session.pool.remote else state
         state, clock = run_state.state, Stopwatch()
         # 1. The peers that are online measure derivatives at their own weights; attacks and admission act on them.

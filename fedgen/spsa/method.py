@@ -78,7 +78,7 @@ class Spsa(Method):
     Gossip needs that form, and floods the messages (fedgen/spsa/flooding_loop.py).
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     learner: Learner
     shared: Annotated[
         bool, Field(description="all clients measure the same directions, and aggregation.rule combines the results")
@@ -166,23 +166,23 @@ class Spsa(Method):
             raise SettingError(
                 f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions out"
             )
-        if (still := standstill(self._eps_schedule, self.facts.rounds)) is not None:
+        if (still := standstill(self._eps_schedule, self.run_info.rounds)) is not None:
             raise SettingError(
                 f"training.method.eps_schedule reaches 0 in round {still}, where the finite difference is undefined; "
-                f"let it span all federation.rounds = {self.facts.rounds}"
+                f"let it span all federation.rounds = {self.run_info.rounds}"
             )
 
     @property
     def commutes(self) -> bool:
-        return self.facts.gossip if self.commutative is None else self.commutative
+        return self.run_info.gossip if self.commutative is None else self.commutative
 
     @property
     def modes(self) -> frozenset[str]:
-        return frozenset({"gossip" if self.facts.gossip and not self.facts.cross_silo else "star"})
+        return frozenset({"gossip" if self.run_info.gossip and not self.run_info.cross_silo else "star"})
 
     @property
     def common(self) -> frozenset[str]:
-        return frozenset(KNOWN if self.facts.gossip else ())
+        return frozenset(KNOWN if self.run_info.gossip else ())
 
     @property
     def layout(self) -> Layout:
@@ -190,7 +190,7 @@ class Spsa(Method):
 
     @lazy_property
     def _eps_schedule(self) -> Schedule:
-        schedule: Schedule = build_nested("schedule", self.eps_schedule, planned_rounds=self.facts.rounds)
+        schedule: Schedule = build_nested("schedule", self.eps_schedule, planned_rounds=self.run_info.rounds)
         return schedule
 
     @lazy_property
@@ -198,8 +198,8 @@ class Spsa(Method):
         trainer = self.learner.trainer
         schedule = self._eps_schedule
         return Recipe(
-            seed=self.facts.streams.seed,
-            counts=np.ones(1) if self.shared else self.facts.weights.numpy(),
+            seed=self.run_info.streams.seed,
+            counts=np.ones(1) if self.shared else self.run_info.weights.numpy(),
             code=CODES[self.code],
             lr=lambda step: _round_portably(trainer.optimizer_of(step).lr),
             eps=lambda step: _round_portably(self.eps * schedule.factor(step)),
@@ -224,8 +224,8 @@ class Spsa(Method):
 
     @lazy_property
     def form(self) -> LogFormat:
-        senders = 1 if self.shared else self.facts.clients
-        return LogFormat(senders, self.samples, self.code, 0 if self.facts.gossip else self.hash_every)
+        senders = 1 if self.shared else self.run_info.clients
+        return LogFormat(senders, self.samples, self.code, 0 if self.run_info.gossip else self.hash_every)
 
     @lazy_property
     def probe(self) -> Probe:
@@ -235,8 +235,8 @@ class Spsa(Method):
         return GroupedProbe(trainer.model) if self.shared else StackedProbe(trainer.model)
 
     def initial_state(self, replica: int) -> Tensors:
-        state = self.first_state(self.learner.model.initial(self.facts.streams, replica))
-        return self.on_grid(state) if self.facts.gossip else state
+        state = self.first_state(self.learner.model.initial(self.run_info.streams, replica))
+        return self.on_grid(state) if self.run_info.gossip else state
 
     def on_grid(self, state: Tensors) -> Tensors:
         """Choose the grid for the start model [d] of a state, and round the model to it in place."""
@@ -289,10 +289,10 @@ class Spsa(Method):
     @property
     def _sends_floats(self) -> bool:
         """Whether rows hold the values of the quantised derivatives, on which simulated attacks act."""
-        return self.shared and not self.facts.cross_silo
+        return self.shared and not self.run_info.cross_silo
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
-        if not self.facts.gossip:
+        if not self.run_info.gossip:
             return self._measure(broadcast.tensors, broadcast.start, block)
         if isinstance(self.probe, StackedProbe):
             return self._measure(broadcast.tensors, block.start, block)
@@ -340,7 +340,7 @@ class Spsa(Method):
         rows = as_received(self.recipe, inbox.updates.collect())
         root = None if inbox.root is None else as_received(self.recipe, inbox.root[None])[0].to(rows.device)
         aggregation = inbox.derive(Derived(rows, derivatives_layout(self.recipe), rows.new_zeros(self.samples), root))
-        message = aggregate_message(self.recipe, aggregation.aggregate, inbox.share(self.facts.weights))
+        message = aggregate_message(self.recipe, aggregation.aggregate, inbox.share(self.run_info.weights))
         sender, numbers = torch.from_numpy(message.clients), LocalRows(torch.from_numpy(message.numbers))
         return replace(inbox, clients=sender, weights=torch.ones(1, dtype=torch.float64), updates=numbers)
 
@@ -404,7 +404,7 @@ class Spsa(Method):
             raise FedgenError("the sums of the pool lead to other weights than the log: this is a bug in fedgen")
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
-        if not context.last or self.facts.gossip:
+        if not context.last or self.run_info.gossip:
             return []
         weights, grid = state["model"][self.layout.parameters], Grid(float(state["unit"]))
         warning = self.near_limit(weights, grid)

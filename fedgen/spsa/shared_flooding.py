@@ -24,7 +24,7 @@ from fedgen.spsa.shared import aggregate_message, derivatives_layout
 
 def check_quorum(components: Components) -> None:
     """Refuse a bound f with which f silent peers would stop all training."""
-    peers, section = components.facts.clients, components.experiment.aggregation
+    peers, section = components.run_info.clients, components.experiment.aggregation
     if peers - section.f < (needed := components.quorum(0).needed):
         raise SettingError(
             f"aggregation.rule {within(section.rule, section.wrappers)} needs {needed} messages of a round to tolerate "
@@ -38,7 +38,7 @@ def decide_round(components: Components, recipe: Recipe, round: int, origins: Ar
     senders = torch.from_numpy(origins)
     context = components.context(torch.zeros(recipe.samples), derivatives_layout(recipe), senders, round)
     rows = LocalRows(torch.tensor(derivatives, dtype=torch.float32), components.slice_width)
-    return decide(components.rule, rows, components.facts.weights[senders], context, components.limits())
+    return decide(components.rule, rows, components.run_info.weights[senders], context, components.limits())
 
 
 def message_of(components: Components, recipe: Recipe, decision: Decision) -> Received:
@@ -50,7 +50,7 @@ def message_of(components: Components, recipe: Recipe, decision: Decision) -> Re
             f"{type(components.rule).__name__}.aggregate returns a memory, but peers aggregate a round again whenever "
             'one of its messages arrives; choose a rule without memory, or set federation.mode = "star"'
         )
-    share = float(decision.weights.sum() / components.facts.weights.sum())
+    share = float(decision.weights.sum() / components.run_info.weights.sum())
     return aggregate_message(recipe, decision.aggregation.aggregate, share)
 
 

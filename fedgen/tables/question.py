@@ -18,8 +18,8 @@ from torch import Tensor
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import Traits
-from fedgen.contracts.targets import TargetKind
 from fedgen.contracts.table import TableQuery
+from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError, suggest
 from fedgen.exhibits import ReportItem, Table
 from fedgen.ggeur.setup_exchange import places_of, take_to_host
@@ -240,7 +240,7 @@ class Question(TableQuery, Method):
     SettingError if the samples are not rows of a table, or the columns do not fit the question.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     ask: Annotated[Asked, Field(description="statistic to compute")] = "count"
     columns: Annotated[tuple[str, ...], Field(strict=False, description="columns of the statistic")] = ()
     where: Annotated[
@@ -261,16 +261,16 @@ class Question(TableQuery, Method):
     setup_protected: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        if self.facts.table is None:
+        if self.run_info.table is None:
             raise SettingError(
                 f"training.method 'question' is about rows of a table, and the data set is none; set "
-                f"{place_of_table(self.facts.cross_silo)}"
+                f"{place_of_table(self.run_info.cross_silo)}"
             )
         _ = self.summary, self.conditions
 
     def check_new_run(self) -> None:
         if self.private:
-            check_declared(self.facts, "training.method 'question'", "leave its epsilon out")
+            check_declared(self.run_info, "training.method 'question'", "leave its epsilon out")
 
     @property
     def private(self) -> bool:
@@ -278,7 +278,7 @@ class Question(TableQuery, Method):
 
     @property
     def schema(self) -> Schema:
-        return schema_of(self.facts.table)
+        return schema_of(self.run_info.table)
 
     @lazy_property
     def summary(self) -> Summary:
@@ -305,12 +305,12 @@ class Question(TableQuery, Method):
     @property
     def each(self) -> bool:
         """Whether the answer of every participant is reported, beside that of all."""
-        return not self.facts.min_clients_per_sum and (self.facts.cross_silo or not self.private)
+        return not self.run_info.min_clients_per_sum and (self.run_info.cross_silo or not self.private)
 
     @property
     def layout(self) -> Layout:
         """The sums of all and, where they are reported, of each participant."""
-        return Layout({"answers": (1 + self.facts.clients * self.each, self.summary.size)}, torch.float64)
+        return Layout({"answers": (1 + self.run_info.clients * self.each, self.summary.size)}, torch.float64)
 
     def initial_state(self, replica: int) -> Tensors:
         return {"model": torch.zeros(self.layout.size, dtype=torch.float64)}
@@ -329,14 +329,14 @@ class Question(TableQuery, Method):
             np.stack([self._sums(*take_to_host(block.samples, places)) for places in places_of(block)])
         )
         if self.private:
-            normal = normal_of(self.facts, "question", block.round, block.clients, rows.shape[1])
+            normal = normal_of(self.run_info, "question", block.round, block.clients, rows.shape[1])
             deviation = self._multiplier * self.summary.sensitivity / sqrt(self._noise_shares)
-            rows = add_noise(rows, deviation, normal, STEP if self.facts.min_clients_per_sum else 0.0)
+            rows = add_noise(rows, deviation, normal, STEP if self.run_info.min_clients_per_sum else 0.0)
         return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
 
     def _sums(self, x: Tensor, y: Tensor) -> Array:
         """Return one participant's sums over the rows that satisfy the conditions."""
-        features = (x if self.facts.scaling is None else self.facts.scaling.restored(x)).numpy()
+        features = (x if self.run_info.scaling is None else self.run_info.scaling.restored(x)).numpy()
         cells = cells_of(self.schema, features, y.numpy())
         selected = np.ones(len(y), np.bool_)
         for condition in self.conditions:
@@ -353,7 +353,7 @@ class Question(TableQuery, Method):
     @property
     def _noise_shares(self) -> int:
         """The number of participants whose noise shares add up to the full noise."""
-        return 1 if self.facts.shows_rows else self.facts.noise_shares
+        return 1 if self.run_info.shows_rows else self.run_info.noise_shares
 
     def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         return (PrivacyCost("the answer", self._multiplier),) if self.private and round < 0 else ()
@@ -361,7 +361,7 @@ class Question(TableQuery, Method):
     def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         if not self.private:
             return ()
-        participation = 1.0 if self.facts.shows_rows else len(inbox.clients) / self.facts.noise_shares
+        participation = 1.0 if self.run_info.shows_rows else len(inbox.clients) / self.run_info.noise_shares
         return (PrivacyCost("the answer", self._multiplier * sqrt(participation)),) if participation else ()
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
@@ -380,7 +380,7 @@ class Question(TableQuery, Method):
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         answers = self.layout.view(on_host(state["model"]))["answers"].numpy()
-        participants = ["all", *(context.names or map(str, range(self.facts.clients)))][: len(answers)]
+        participants = ["all", *(context.names or map(str, range(self.run_info.clients)))][: len(answers)]
         lines = [
             (name, *line)
             for name, sums in zip(participants, answers, strict=True)

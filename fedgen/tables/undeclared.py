@@ -11,13 +11,13 @@ MOST_NAMED = 5
 """The maximum number of columns that a message names."""
 
 
-def check_declared(facts: RunInfo, guarantee: str, without: str) -> None:
+def check_declared(run_info: RunInfo, guarantee: str, without: str) -> None:
     """Raise SettingError if anything but a range was inferred from the data, before there was any noise.
 
     `guarantee` names the setting that gives the target epsilon, and `without` says how to do without it.
     """
-    assert facts.table is not None
-    schema, draft, place = schema_of(facts.table), facts.table.draft, place_of_schema(facts.cross_silo)
+    assert run_info.table is not None
+    schema, draft, place = schema_of(run_info.table), run_info.table.draft, place_of_schema(run_info.cross_silo)
     if not schema.declared:
         used = [column for column in schema.columns if column.role in ("feature", "target")]
         lines = f":\n\n{draft()}\n`fedgen describe TABLE --out people.schema.toml` writes them" if draft else ""

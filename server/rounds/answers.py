@@ -66,13 +66,13 @@ class ExchangeResults:
     sums: StripeSums | None
 
 
-def collect_results(session: Session, training: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
+def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     federation, pool = session.federation, session.pool
-    size = training.broadcast.reply_layout.size
+    size = inputs.broadcast.reply_layout.size
     width = session.transport.chunk_width(size, federation.slice_width)
-    training = replace(training, stripe=width if pool.nodes else 0)
-    collected = ResultCollector(session, training, blocks)
+    inputs = replace(inputs, stripe=width if pool.nodes else 0)
+    collected = ResultCollector(session, inputs, blocks)
     if pool.nodes:
         collected.train_in_groups()
     else:
@@ -95,8 +95,8 @@ def collect_results(session: Session, training: ExchangeInputs, blocks: list[Ten
 class ResultCollector:
     """The results of the blocks of one exchange by their number, as they arrive."""
 
-    def __init__(self, session: Session, training: ExchangeInputs, blocks: list[Tensor]) -> None:
-        self._session, self._training, self._blocks = session, training, blocks
+    def __init__(self, session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> None:
+        self._session, self._inputs, self._blocks = session, inputs, blocks
         self._sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
         self._tree = TreeSum(len(blocks))
         self._held: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)
@@ -106,11 +106,11 @@ class ResultCollector:
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
         session = self._session
-        results = train(session, train_block, self._training, self._blocks, session.members_of)
+        results = train(session, train_block, self._inputs, self._blocks, session.members_of)
         for number in range(len(self._blocks)):
             result = next(results)
             if not isinstance(result, BlockFailure):
-                self._tree.add(Subtree(0, number), summand(self._training, result))
+                self._tree.add(Subtree(0, number), summand(self._inputs, result))
                 self._chunks.append(([number], result.chunks))
             self.results[number] = result if isinstance(result, BlockFailure) else result.report
             del result  # frees its sum before the next block is computed
@@ -123,12 +123,12 @@ class ResultCollector:
         costs = self._costs()
         holders = [session.node_of(block) if session.pool.remote else "" for block in blocks]
         most_blocks = self._most_blocks(all(holders))
-        if self._training.summed:
+        if self._inputs.summed:
             groups = groups_of(costs, len(workers), most_blocks)
             subtrees = {number: group for group in groups for number in group.leaves(len(blocks))}
             plans = [[at for at in group.leaves(len(blocks)) if at not in self.results] for group in groups]
         else:
-            if not (session.federation.facts.gossip and session.pool.remote):  # peers stay at home
+            if not (session.federation.run_info.gossip and session.pool.remote):  # peers stay at home
                 holders = in_ranges(costs, workers, holders)
             subtrees = {}
             nodes = {number: node for number, node in enumerate(holders) if number not in self.results}
@@ -143,7 +143,7 @@ class ResultCollector:
         """The most blocks of a plan. Client state that is not on the nodes takes the coordinator's memory."""
         if not (self._is_small or self._session.pool.remote):
             return 1
-        reply_layout, clients = self._training.broadcast.reply_layout, max(self._sizes, default=1)
+        reply_layout, clients = self._inputs.broadcast.reply_layout, max(self._sizes, default=1)
         state_bytes = clients * self._session.run_state.clients.row_bytes
         row_bytes = 0 if self._is_small else clients * reply_layout.size * reply_layout.dtype.itemsize
         most = PLAN_BYTES // max(1, state_bytes + row_bytes)
@@ -151,13 +151,13 @@ class ResultCollector:
 
     @property
     def _is_tiny(self) -> bool:
-        reply_layout = self._training.broadcast.reply_layout
+        reply_layout = self._inputs.broadcast.reply_layout
         return reply_layout.size * reply_layout.dtype.itemsize <= TINY_ROW_BYTES
 
     @property
     def _is_small(self) -> bool:
         """Whether the result of a group is no larger than that of a block."""
-        return self._training.summed or self._is_tiny
+        return self._inputs.summed or self._is_tiny
 
     def _costs(self) -> Array:
         federation = self._session.federation
@@ -173,14 +173,14 @@ class ResultCollector:
         has_large_state = not self._is_tiny or federation.method.kept_rows > 0
         stays = has_large_state and (same_blocks or row_bytes >= OWN_PAGE_BYTES)
         paging = Paging.of(self._blocks, row_bytes) if stays else None
-        if transport.resident and not stays and federation.facts.clients * row_bytes > IN_MEMORY_BYTES:
+        if transport.resident and not stays and federation.run_info.clients * row_bytes > IN_MEMORY_BYTES:
             paging = Paging(1, max(self._sizes, default=1))  # else every worker would keep all of it
-        training = self._training
+        inputs = self._inputs
         return GroupTraining(
-            training,
+            inputs,
             len(self._blocks),
             paging=paging,
-            holds_sum=training.summed and transport.holds_sum(training.broadcast.reply_layout.size),
+            holds_sum=inputs.summed and transport.holds_sum(inputs.broadcast.reply_layout.size),
             holds_rows=not self._is_small,
             resident=transport.resident,
         )
@@ -188,7 +188,7 @@ class ResultCollector:
     def _train(self, costs: Array, holders: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
         session, blocks = self._session, self._blocks
         nodes = [most_common(holders[number] for number in plan) for plan in plans]
-        if self._training.summed:
+        if self._inputs.summed:
             of_block = costs.tolist()
             nodes = in_ranges(
                 np.array([sum(of_block[number] for number in plan) for plan in plans]), session.pool.nodes, nodes
@@ -200,8 +200,8 @@ class ResultCollector:
             [sum(self._sizes[number] for number in plan) for plan in plans],
         )
         shared = self._group_training()
-        stripes = len(columns_of(self._training.broadcast.reply_layout.size, self._training.stripe))
-        if shared.holds_rows and self._training.stripe * 4 * items.sizes[0] >= OWN_PAGE_BYTES:
+        stripes = len(columns_of(self._inputs.broadcast.reply_layout.size, self._inputs.stripe))
+        if shared.holds_rows and self._inputs.stripe * 4 * items.sizes[0] >= OWN_PAGE_BYTES:
             readers = round_robin(stripes, session.pool.nodes)
             items.readers = lambda result: zip(result.chunks, readers, strict=True)
         pages = shared.paging.pages * max(map(len, plans)) if shared.paging else 0
@@ -220,7 +220,7 @@ class ResultCollector:
 
     def rows(self, width: int) -> Rows:
         """The admitted rows in the order of their blocks, from chunks of that width."""
-        reply_layout, slice_width = self._training.broadcast.reply_layout, self._session.federation.slice_width
+        reply_layout, slice_width = self._inputs.broadcast.reply_layout, self._session.federation.slice_width
         plans = sorted((plan, chunks) for plan, chunks in self._chunks if chunks)
         if not plans:
             return LocalRows(torch.empty(0, reply_layout.size, dtype=reply_layout.dtype), slice_width)
@@ -235,15 +235,15 @@ class ResultCollector:
 
     def sums(self, weights: Tensor) -> StripeSums | None:
         """Complete the sum of all blocks, given the admitted weights[n]. Return None if there is no sum."""
-        reduction = self._training.reduction
+        reduction = self._inputs.reduction
         if not isinstance(reduction, Sum):
             return None
         weight = float(weights.sum()) if reduction.weighted else None
         if not self._held:
             total = self._tree.total()
             return None if total is None else StripeSums.of(total, weight)
-        summation = Summation(len(self._blocks), self._training.broadcast.reply_layout.size, weight)
-        what = f"{round_name(self._training.round)}: the updates could not be added"
+        summation = Summation(len(self._blocks), self._inputs.broadcast.reply_layout.size, weight)
+        what = f"{round_name(self._inputs.round)}: the updates could not be added"
         return self._session.transport.sum(self._held, summation, what)
 
 

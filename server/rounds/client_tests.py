@@ -62,7 +62,7 @@ def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingStat
     results = session.evaluated(measure_clients, items, Measuring(round + 1, session.shared_state(state)))
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
-            blank = torch.full((federation.facts.clients,), torch.nan, dtype=torch.float64)
+            blank = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)
             values.setdefault(name, blank)[clients] = value
     return values
 

@@ -42,7 +42,7 @@ class RowDerivation:
     limits: Limits
     slice_width: int
     refuse: Callable[[int, str], None]
-    release: PrivacyMechanism
+    privacy_mechanism: PrivacyMechanism
     mechanism_context: MechanismContext
     honest_among: Callable[[Decision], HonestMean | None]
     noisy: bool = False
@@ -66,9 +66,9 @@ class RowDerivation:
             root=derived.root,
         )
         mechanism_context = replace(self.mechanism_context, layout=derived.layout, derived=True, aggregates=self.calls)
-        if self.release.fixed_divisor is not None and not len(self.weights):
+        if self.privacy_mechanism.fixed_divisor is not None and not len(self.weights):
             return self._apply_release(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
-        rows = LocalRows(apply_to_sent(self.release, derived.rows, mechanism_context), self.slice_width)
+        rows = LocalRows(apply_to_sent(self.privacy_mechanism, derived.rows, mechanism_context), self.slice_width)
         decision = decide(self.rule, rows, self.weights, context, self.limits, self.rejected)
         assert decision.admission is not None
         reasons = decision.admission.of(self.context.clients)
@@ -112,7 +112,7 @@ class RowDerivation:
 
     def _apply_release(self, made: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
         self.calls += 1
-        return replace(made, aggregate=self.release.combined(made.aggregate, mechanism_context))
+        return replace(made, aggregate=self.privacy_mechanism.combined(made.aggregate, mechanism_context))
 
     def _refuse(self, reasons: dict[int, str]) -> None:
         for client, reason in reasons.items():
@@ -155,10 +155,10 @@ def derivation_of(
         limits=federation.limits(),
         slice_width=federation.slice_width,
         refuse=partial(note_rejected, session),
-        release=federation.privacy_mechanism,
+        privacy_mechanism=federation.privacy_mechanism,
         mechanism_context=context_of(session, broadcast, context.clients, weights),
         honest_among=partial(honest_among, federation),
-        noisy=federation.facts.noisy_updates,
+        noisy=federation.run_info.noisy_updates,
         rejected=rejected,
     )
 

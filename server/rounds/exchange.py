@@ -139,12 +139,12 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     """
     federation = session.federation
     _check_protections(session, broadcast)
-    training = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
-    results = collect_results(session, training, blocks)
+    inputs = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
+    results = collect_results(session, inputs, blocks)
     if federation.privacy_mechanism.fixed_divisor is not None and not len(results.clients):
         return _empty_outcome(session, broadcast, results)
-    outcome_of = _summed_outcome if training.summed else _rows_outcome
-    return _with_extras(outcome_of(session, training, results))
+    outcome_of = _summed_outcome if inputs.summed else _rows_outcome
+    return _with_extras(outcome_of(session, inputs, results))
 
 
 def _check_protections(session: Session, broadcast: Broadcast) -> None:
@@ -155,7 +155,7 @@ def _check_protections(session: Session, broadcast: Broadcast) -> None:
             "[privacy] adds noise to aggregates, and training.method asks for the updates of individual clients; set "
             "privacy.epsilon with unit = 'sample', or privacy.release = 'local'"
         )
-    if federation.facts.robust and not (broadcast.uses_aggregator or broadcast.screened):
+    if federation.run_info.robust and not (broadcast.uses_aggregator or broadcast.screened):
         raise FedgenError(
             f"training.method or one of its wrappers uses reduce = {broadcast.reduce!r} in phase {broadcast.phase!r}, "
             'which bypasses aggregation.rule; use reduce = "aggregate", declare screened = True if the method bounds '
@@ -182,7 +182,7 @@ def _empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResu
     )
 
 
-def _summed_outcome(session: Session, training: ExchangeInputs, results: ExchangeResults) -> Outcome:
+def _summed_outcome(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
     """Build the outcome of updates that the blocks have summed."""
     federation = session.federation
 
@@ -191,8 +191,8 @@ def _summed_outcome(session: Session, training: ExchangeInputs, results: Exchang
             raise TooFewRows("the sum of the updates could not be unmasked")
         return Aggregation(results.sums.aggregate)
 
-    combine = with_release(session, training.broadcast, results.clients, results.weights, aggregation)
-    quorum = _effective_quorum(training, federation.quorum(len(results.clients), len(results.rejected)))
+    combine = with_release(session, inputs.broadcast, results.clients, results.weights, aggregation)
+    quorum = _effective_quorum(inputs, federation.quorum(len(results.clients), len(results.rejected)))
     expected = federation.privacy_mechanism.fixed_divisor
     return Outcome(
         inbox=Inbox(results.clients, results.weights, updates=None, combine=combine, f=quorum.f, expected=expected),
@@ -200,27 +200,27 @@ def _summed_outcome(session: Session, training: ExchangeInputs, results: Exchang
         reports=results.reports,
         rejected=results.rejected,
         failed=results.failed,
-        honest=_honest_of_sums(session, training, results),
+        honest=_honest_of_sums(session, inputs, results),
     )
 
 
-def _honest_of_sums(session: Session, training: ExchangeInputs, results: ExchangeResults) -> HonestMean | None:
+def _honest_of_sums(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> HonestMean | None:
     if results.sums is None or results.sums.honest is None:
         return None
-    weight = results.weights[~session.federation.byzantine_among(results.clients, training.round)].sum()
+    weight = results.weights[~session.federation.byzantine_among(results.clients, inputs.round)].sum()
     if not weight > 0:
         return None
-    return HonestMean(LocalRows(results.sums.honest[None]), 1 / weight[None], training.broadcast.reply_layout)
+    return HonestMean(LocalRows(results.sums.honest[None]), 1 / weight[None], inputs.broadcast.reply_layout)
 
 
-def _rows_outcome(session: Session, training: ExchangeInputs, results: ExchangeResults) -> Outcome:
+def _rows_outcome(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
     """Build the outcome of updates that stay with the workers, after an omniscient attack and network faults."""
     federation, run_state = session.federation, session.run_state
-    broadcast = training.broadcast
+    broadcast = inputs.broadcast
     # Memories are about training updates; setup exchanges neither see nor change them.
     has_memories = broadcast.phase == "train"
     attack_memory, rule_memory = (run_state.attack_memory, run_state.rule_memory) if has_memories else ({}, {})
-    root = _root(session, training)
+    root = _root(session, inputs)
     root_row = None if root is None else root.row
     context = federation.context(
         broadcast.reference, broadcast.reply_layout, results.clients, run_state.round, memory=rule_memory, root=root_row
@@ -230,10 +230,10 @@ def _rows_outcome(session: Session, training: ExchangeInputs, results: ExchangeR
     limits = None
     crafted: dict[int, int] = {}
     expected = federation.quorum(len(weights), len(results.rejected))
-    view = attack_context_of(federation, replace(context, f=expected.f), weights, memory=attack_memory)
-    if federation.attack.omniscient and bool(view.byzantine.any()):
-        rows, weights, attack_memory = apply_attack(federation, rows, view)
-        rows, crafted = _resend(session, broadcast, results, rows, view.byzantine)
+    attack_context = attack_context_of(federation, replace(context, f=expected.f), weights, memory=attack_memory)
+    if federation.attack.omniscient and bool(attack_context.byzantine.any()):
+        rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
+        rows, crafted = _resend(session, broadcast, results, rows, attack_context.byzantine)
         limits = federation.limits(broadcast.changes)
     # 2. The network loses or delays messages.
     lost = federation.participants.lost(results.clients, run_state.round)
@@ -250,7 +250,7 @@ def _rows_outcome(session: Session, training: ExchangeInputs, results: ExchangeR
         note_rejected(session, client, reason)
     return Outcome(
         inbox=_inbox(session, broadcast, decision),
-        quorum=_effective_quorum(training, decision.quorum),
+        quorum=_effective_quorum(inputs, decision.quorum),
         reports=results.reports,
         rejected=results.rejected | rejected,
         failed=results.failed,
@@ -278,9 +278,9 @@ def _resend(
     return tables.put(updates, byzantine.nonzero().flatten(), resent[ROWS]), resent_sizes(attackers, resent)
 
 
-def _effective_quorum(training: ExchangeInputs, quorum: Quorum) -> Quorum:
+def _effective_quorum(inputs: ExchangeInputs, quorum: Quorum) -> Quorum:
     """Return the quorum of an exchange. One row is enough if no rule is applied."""
-    return quorum if training.broadcast.uses_aggregator else replace(quorum, f=quorum.asked, needed=1)
+    return quorum if inputs.broadcast.uses_aggregator else replace(quorum, f=quorum.asked, needed=1)
 
 
 def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
@@ -320,14 +320,14 @@ def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[
     return function(federation.learner, tensors)
 
 
-def _root(session: Session, training: ExchangeInputs) -> RootUpdate | None:
+def _root(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
-    if session.federation.root is None or not training.broadcast.uses_aggregator:
+    if session.federation.root is None or not inputs.broadcast.uses_aggregator:
         return None
     server = session.federation.server
-    state = session.run_state.clients.take(server) if training.broadcast.reduce == "derive" else {}
+    state = session.run_state.clients.take(server) if inputs.broadcast.reduce == "derive" else {}
     try:
-        (root,) = session.pool.map(train_root, [BlockClients(server, state)], training)
+        (root,) = session.pool.map(train_root, [BlockClients(server, state)], inputs)
         if not isinstance(root, BlockFailure):
             return root
         reason = root.reason
@@ -336,6 +336,6 @@ def _root(session: Session, training: ExchangeInputs) -> RootUpdate | None:
     except Exception as error:
         reason = format_exception(error)
     raise FedgenError(
-        f"{round_name(training.round)}: the server could not train on its root samples: {reason}"
+        f"{round_name(inputs.round)}: the server could not train on its root samples: {reason}"
         f"{session.custom_code_hint(reason)}"
     )

@@ -73,7 +73,7 @@ def finish_round(
     clock.lap("evaluate")
     result.commit(run_state)
     run_state.state, run_state.ledger, run_state.round = result.state, ledger, round + 1
-    if download := session.federation.download_bytes(round) * session.federation.facts.clients:
+    if download := session.federation.download_bytes(round) * session.federation.run_info.clients:
         details["bytes"] = replace(details["bytes"], down=details["bytes"].down + download)
     last = bool(by_peer) and session.is_last(round, metrics)
     return RoundRecord(

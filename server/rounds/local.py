@@ -37,7 +37,7 @@ class LocalLoop(StarLoop):
         session.tallies = {}
         for clients, result in zip(blocks, session.evaluated(evaluate_own_models, items, measuring), strict=True):
             for name, value in result.metrics.items():
-                values.setdefault(name, torch.zeros(federation.facts.clients, dtype=torch.float64))[clients] = value
+                values.setdefault(name, torch.zeros(federation.run_info.clients, dtype=torch.float64))[clients] = value
             for name, tally in result.tallies.items():
                 session.tallies[name] = session.tallies.get(name, 0) + tally
         return summary(session, values) | evaluate_clients(session, state, kept)
@@ -46,11 +46,13 @@ class LocalLoop(StarLoop):
         """Write nothing: the clients' models are in the checkpoint."""
 
 
-def evaluate_own_models(federation: Federation, measuring: Measuring, members: BlockClients) -> PeersMetrics:
+def evaluate_own_models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> PeersMetrics:
     """Evaluate the models of a block of clients on all held-out sets, with the tallies of the test set."""
-    block = federation.block(members.clients, measuring.state["model"], members.client_state, measuring.round)
+    block = federation.block(
+        block_clients.clients, measuring.state["model"], block_clients.client_state, measuring.round
+    )
     models = {"model": canonical(federation.method.personalised_models(block))}
-    everyone = torch.arange(len(members.clients))
+    everyone = torch.arange(len(block_clients.clients))
     results = [
         evaluate_peers(federation, models, PeersPart(number, slice(None), everyone[:0] if number else everyone, models))
         for number in range(len(federation.evaluations))

@@ -87,7 +87,7 @@ class Session:
 
     def members_of(self, clients: Tensor) -> BlockClients:
         """A block with the state that its clients keep, and with their own models if they flood their messages."""
-        floods = self.federation.facts.gossip and not self.federation.experiment.merges_models
+        floods = self.federation.run_info.gossip and not self.federation.experiment.merges_models
         models = {"model": select_rows(self.run_state.state["model"], clients)} if floods else None
         return BlockClients(clients, self.run_state.clients.handles(clients), models)
 

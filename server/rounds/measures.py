@@ -72,7 +72,7 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
     Under a robust rule, the median replaces the mean if the reports are not `trusted`, and for the metric that stops
     the run. Outside simulations, nothing is reported if a target epsilon forbids it.
     """
-    if session.federation.facts.private and not session.federation.facts.repeatable_noise:
+    if session.federation.run_info.private and not session.federation.run_info.repeatable_noise:
         return {}
     experiment = session.federation.experiment
     means: Metrics = {}
@@ -88,7 +88,7 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
         if len(values) == 0:
             means[name] = None
             continue
-        if session.federation.facts.robust and (not trusted or name == experiment.federation.stop.on):
+        if session.federation.run_info.robust and (not trusted or name == experiment.federation.stop.on):
             mean = float(values.nanmedian())
         else:
             mean = float((values * weights).sum() / weights.sum() if weighted else values.mean())

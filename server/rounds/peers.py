@@ -185,9 +185,9 @@ def _train_blocks(
 ) -> Iterator[tuple[BlockReport, Models] | BlockFailure]:
     """Yield each block's result. Its models have no rows if a worker has written them into own_models[N, d]."""
     pool = session.pool
-    training = ExchangeInputs(session.run_state.round, broadcast)
+    inputs = ExchangeInputs(session.run_state.round, broadcast)
     if not pool.remote and not is_common(own_models):
-        for result in train(session, train_peers, training, blocks, session.members_of, keep=1):
+        for result in train(session, train_peers, inputs, blocks, session.members_of, keep=1):
             yield result if isinstance(result, BlockFailure) else (result.report, pool.fetch(result.models))
         return
 
@@ -196,9 +196,9 @@ def _train_blocks(
 
     row_bytes = own_models.nbytes // len(own_models)
     paging = Paging.of(blocks, row_bytes)
-    shared = PeerTraining(training, paging, own_models)
+    shared = PeerTraining(inputs, paging, own_models)
     if pool.remote:
-        shared = PeerTraining(replace(training, broadcast=replace(broadcast, start=torch.empty(0))), paging, None)
+        shared = PeerTraining(replace(inputs, broadcast=replace(broadcast, start=torch.empty(0))), paging, None)
     early = pool.remote and paging.rows == 1 and session.federation.experiment.gossip.clock == "rounds"
     changes = session.federation.experiment.compresses or bool(session.federation.experiment.byzantine.clients)
     pages = paging.pages * (2 + changes)  # of a block's models, client state and, if they differ, messages
@@ -301,10 +301,10 @@ def _corrupt(
     nothing = start.new_zeros(layout.size)
     context = federation.context(nothing, layout, trained, run_state.round, memory=run_state.rule_memory)
     began = _widen_rows(tables, start, trained, layout.size)
-    view = attack_context_of(
+    attack_context = attack_context_of(
         federation, context, torch.from_numpy(weights)[trained], memory=run_state.attack_memory, start=began
     )
-    rows, scaled, memory = apply_attack(federation, tables.rows(sent, trained), view)
+    rows, scaled, memory = apply_attack(federation, tables.rows(sent, trained), attack_context)
     attacked = tables.table(rows.map(AsSent(layout.dtype)), trained)
     changed = weights.copy()
     changed[trained.numpy()] = scaled.numpy()

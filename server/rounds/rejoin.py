@@ -57,7 +57,7 @@ def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
 def _answers_needed(federation: Components, degree: int) -> int:
     """Return how many neighbours a peer asks. With f = 0, a robust rule is assumed to face a quarter of them."""
     f = federation.experiment.aggregation.f or max(1, (degree - 1) // 4)
-    return 2 * f + 1 if federation.facts.robust else 1
+    return 2 * f + 1 if federation.run_info.robust else 1
 
 
 def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:
@@ -68,8 +68,8 @@ def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Ten
     layout = federation.method.layout
     equal = torch.ones(len(there), dtype=torch.float64)
     context = federation.context(models.new_zeros(layout.size), layout, there, round)
-    view = attack_context_of(federation, context, equal, start=select_rows(models, there))
-    attacked = apply_attack(federation, tables.rows(models, there), view)[0]
+    attack_context = attack_context_of(federation, context, equal, start=select_rows(models, there))
+    attacked = apply_attack(federation, tables.rows(models, there), attack_context)[0]
     return tables.table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
 
 

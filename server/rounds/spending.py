@@ -95,7 +95,7 @@ def overspent(session: Session) -> str:
 
 def draws_noise(federation: Federation, round: int) -> bool:
     """Return whether repeating this exchange would draw new noise. Sites repeat their stored answers."""
-    if federation.facts.repeatable_noise or (
+    if federation.run_info.repeatable_noise or (
         federation.experiment.cross_silo and not federation.privacy_mechanism.linear
     ):
         return False
@@ -115,5 +115,5 @@ def _charge_ledger(
     context = replace(context, aggregates=aggregates, steps=steps if run_state.round >= 0 else 0)
     spent = [*by_method, *check_return_type(release.spent(context), tuple, release, "spent")]
     if release.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
-        payers = torch.arange(federation.facts.clients)
+        payers = torch.arange(federation.run_info.clients)
     return run_state.ledger.with_charges([replace(each, times=each.times * session.tries) for each in spent], payers)

@@ -197,7 +197,7 @@ def _skip_reason(session: Session, outcome: Outcome) -> str:
 
 def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Outcome, logged: int) -> Traffic:
     """Count a row up per client, the broadcast (for replicas, the `logged` bytes) down, and static tensors once."""
-    federation, clients = session.federation, session.federation.facts.clients
+    federation, clients = session.federation, session.federation.run_info.clients
     senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
     sizes = message_sizes(outcome, broadcast, federation.method.layout)
     up = sum(sizes.values()) if sizes else row_bytes(broadcast, federation.method.layout) * senders

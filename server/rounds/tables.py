@@ -191,7 +191,7 @@ def homes(components: Components, workers: Sequence[str]) -> list[str]:
     peers = components.experiment.data.clients
     if len(set(workers)) < 2:
         return [workers[0] if workers else ""] * peers
-    if not components.facts.gossip:
+    if not components.run_info.gossip:
         return [workers[client % len(workers)] for client in range(peers)]
     blocks = components.cohort(0, everyone=True)
     block_of = np.empty(peers, np.int64)

@@ -146,7 +146,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return f"{skipped} of {format_count(len(trained), 'round')} had too few updates and changed nothing"
     if experiment.byzantine.clients and experiment.byzantine.attack.name != "none":
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause"
-    if not trained and not federation.facts.private:
+    if not trained and not federation.run_info.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
     if federation.declared.traits.local:
         return "each client has learned only from its own samples, which data.client_test evaluates"

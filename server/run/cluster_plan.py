@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
-import torch
-
 from fedgen.basics.amounts import human_bytes
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.remote import Remote
@@ -153,7 +151,7 @@ def _needs_with_store(
     striped = max(share, 1 / stripes)  # the part of all columns that the busiest node reduces
     attackers = int(federation.byzantine.sum()) if federation.attack.omniscient and experiment.compresses else 0
     if federation.declared.traits.replicated and round >= 0:
-        peers = 2 * clients * model if federation.facts.gossip else 0
+        peers = 2 * clients * model if federation.run_info.gossip else 0
         return Needs(on_host * 2 * model, data, peers, clients * row, (1 + len(nodes)) * clients * row)
     if experiment.federation.mode == "gossip" and broadcast.reduce == "aggregate":
         sent = federation.sent_layout(broadcast.reply_layout).size * layout.dtype.itemsize

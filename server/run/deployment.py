@@ -76,7 +76,7 @@ class Deployment:
         if not begins or federation.declared.traits.own_server:  # whose data and model are unknown
             return
         experiment = federation.experiment
-        check_schema_declared(experiment, federation.facts, federation.method)
+        check_schema_declared(experiment, federation.run_info, federation.method)
         check_test_categories(experiment, federation.dataset)
         if refusals := [problem.message for problem in problems_with_earlier_runs(federation) if problem.refuses]:
             raise SettingError("\n".join(refusals))

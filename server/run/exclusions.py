@@ -36,7 +36,7 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     ]
     if not often:
         return ""
-    if federation.facts.cross_silo:  # nobody knows which sites are honest
+    if federation.run_info.cross_silo:  # nobody knows which sites are honest
         whom = f"{join_words(often)}; if such a site is honest, the model has learned less from its data"
     else:
         whom = f"honest clients, so the model has learned less from their data: {join_words(often)}"

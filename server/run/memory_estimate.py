@@ -102,7 +102,7 @@ class WorkerMemory:
         if self.federation.declared.traits.replicated:
             phases = self._replica_phases()
         else:
-            phases = self._gossip_phases() if self.federation.facts.gossip else self._server_phases()
+            phases = self._gossip_phases() if self.federation.run_info.gossip else self._server_phases()
         return self._lasting() + max(phases, key=Counter.total)
 
     def host(self) -> Parts:
@@ -112,7 +112,7 @@ class WorkerMemory:
         rows = min(clients, cohort * max(1, experiment.federation.rounds)) + cohort  # a round's old and new state
         is_copied = cohort < clients and self._model < OWN_PAGE_BYTES and clients * self._model <= IN_MEMORY_BYTES
         parts = _parts(client_state=(rows if is_copied else ceil(rows / self.workers)) * self._kept)
-        if self.federation.declared.traits.replicated and not self.federation.facts.gossip:
+        if self.federation.declared.traits.replicated and not self.federation.run_info.gossip:
             parts += _parts(weights=self._model)  # the snapshot from which the replica can be rebuilt
         if self._on_gpu and experiment.runtime.collective_backend == "gloo":
             parts += _parts(transit=self._in_transit())
@@ -128,7 +128,7 @@ class WorkerMemory:
 
     def _replica_phases(self) -> list[Parts]:
         """SPSA perturbs the module's own weights. Without Triton, that takes about nine copies of a chunk."""
-        peers = _parts(peers=self.federation.facts.gossip * 3 * self._own_clients * self._model)
+        peers = _parts(peers=self.federation.run_info.gossip * 3 * self._own_clients * self._model)
         perturbing = _parts(slice=self._on_gpu * 9 * min(self._model, PERTURBED_BYTES))
         step = _parts(activations=self.passes.step_bytes if self.passes else 0)
         return [peers + phase for phase in (perturbing, step, self._evaluation(1))]
@@ -223,7 +223,7 @@ class WorkerMemory:
         """Return the bytes that a rank sends and receives in its largest exchange."""
         if self.workers < 2 or self.federation.declared.traits.replicated:
             return 0
-        if self.federation.facts.gossip:
+        if self.federation.run_info.gossip:
             return 2 * self._neighbours * self._model
         if self._is_summed:
             return 2 * ceil(self._own_clients / self._block).bit_count() * self._sum
@@ -251,7 +251,7 @@ class WorkerMemory:
 
     @property
     def _is_summed(self) -> bool:
-        return not self.federation.facts.gossip and self.federation.sums_rows(self.broadcast)
+        return not self.federation.run_info.gossip and self.federation.sums_rows(self.broadcast)
 
     @property
     def _cohort(self) -> int:

@@ -116,7 +116,7 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
 def _remedies(use: Use, federation: Federation, workers: int, place: str) -> list[str]:
     """Return the changes that make this use smaller in this experiment."""
     experiment = federation.experiment
-    is_collective, is_gossip = experiment.runtime.is_collective, federation.facts.gossip
+    is_collective, is_gossip = experiment.runtime.is_collective, federation.run_info.gossip
     fewer = "lower data.clients" if is_gossip else "lower federation.cohort"
     more_workers = ["raise runtime.workers" if place == "GPU" else "add nodes"] if is_collective else []
     other_transport = ['set runtime.transport = "object_store"'] if is_collective else []

@@ -40,7 +40,7 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     if not (count := sum(record.honest_rejected or 0 for record in records)):
         return ""
     members = members_of(federation.experiment.federation.mode)
-    whose = "" if federation.facts.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
+    whose = "" if federation.run_info.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
     words = f"{format_count(count, f'update{whose} was', f'updates{whose} were')} rejected"
     for event in read_lines(folder / EVENTS):
         if event.get("event") == "rejected" and _is_honest(federation, event):

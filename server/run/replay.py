@@ -65,14 +65,14 @@ def replay(
     experiment = recorded.experiment({})
     federation = recorded.federation(experiment)
     recorded.check(federation)
-    if federation.method.setup_rounds and federation.facts.gossip:
+    if federation.method.setup_rounds and federation.run_info.gossip:
         raise SettingError(f"{folder} cannot be replayed: its peers start from an exchange that the log does not hold")
     if federation.method.setup_rounds and not from_checkpoint:
         raise SettingError(
             f"the start model of {folder} comes from exchanges before the first round, which {file_names.UPDATES} does "
             "not hold; begin at a checkpoint: --from-checkpoint"
         )
-    if from_checkpoint and federation.facts.gossip:
+    if from_checkpoint and federation.run_info.gossip:
         raise SettingError(
             "--from-checkpoint: the peers of a checkpoint differ by the messages in flight; leave it out"
         )
@@ -89,7 +89,7 @@ def replay(
     sha256 = _digest(federation, folder, state)
     rounds_run, ended_in = _end(folder)
     # Gossip peers agree only after the drain of a run that has ended.
-    if last == rounds_run - 1 and sha256 != ended_in and (not federation.facts.gossip or _has_ended(folder)):
+    if last == rounds_run - 1 and sha256 != ended_in and (not federation.run_info.gossip or _has_ended(folder)):
         raise FedgenError(
             f"the log leads to another model than the run had after round {last}: {file_names.UPDATES} is not of this "
             "run, or was made by another version of fedgen"
@@ -101,7 +101,7 @@ def replay(
 
 def _digest(federation: Federation, folder: Path, state: Tensors) -> str:
     """Return the hash that the run has if it ends with this state's model; in gossip, at every honest peer."""
-    loaded = checkpoint.load_newest(folder) if federation.facts.gossip else None
+    loaded = checkpoint.load_newest(folder) if federation.run_info.gossip else None
     if loaded is None:
         return checkpoint.digest(state)
     stored = loaded[0].state

@@ -125,7 +125,7 @@ class ResidentLoop(Loop):
         finally:
             self._backlog.blocks = 0
         _repeat(session, report.calls)
-        self._mirror(run_state, report, session.federation.facts.clients)
+        self._mirror(run_state, report, session.federation.run_info.clients)
         session.tallies = report.tallies
         mark_used(*report.used)
         return report.record

@@ -250,7 +250,7 @@ class Runner:
         self._usage.split(0.0)  # what the workers did between the rounds
         record = deterministic_if_possible(lambda: self._attempt(session, due))
         # A noisy result may be released only once, so it is saved before it is reported.
-        at_once = run_state.ledger is not before and not self.federation.facts.repeatable_noise
+        at_once = run_state.ledger is not before and not self.federation.run_info.repeatable_noise
         with self._usage.outside_rounds("logs and observers"):
             self._suggest_transport(journal, sum(record.seconds.values()))
             self._commit(session, record, at_once)

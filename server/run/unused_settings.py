@@ -60,13 +60,13 @@ class UnusedSettings:
         federation, traits = self._federation, self._federation.declared.traits
         if traits.replicated or traits.alternating or traits.own_data or traits.one_shot:
             return
-        simulated = not federation.facts.cross_silo  # sites do not report what they use
+        simulated = not federation.run_info.cross_silo  # sites do not report what they use
         if simulated and (names := self._names([*METHOD, "training.fit"])):
             keys = [
                 key for key in KEYS.values() if key != "training.epochs" or federation.experiment.training.epochs != 1
             ]
             yield self._entry(keys, names, "use {them} in your code")
-        if (simulated or not federation.facts.gossip) and (names := self._names(METHOD)):
+        if (simulated or not federation.run_info.gossip) and (names := self._names(METHOD)):
             aggregated = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())
             yield self._entry(aggregated, names, "read inbox.aggregate or call inbox.derive")
             yield self._entry(["federation.server_optimizer"], names, "call apply_server_optimizer")

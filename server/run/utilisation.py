@@ -50,7 +50,7 @@ def stripe_note(federation: Federation, workers: int) -> str:
     """Return a note if the collective transport leaves the rule on a large model to few workers, else ""."""
     experiment, size = federation.experiment, federation.method.layout.size
     slices = ceil(size / federation.slice_width)
-    transposes = experiment.runtime.is_collective and not (federation.rule.linear or federation.facts.gossip)
+    transposes = experiment.runtime.is_collective and not (federation.rule.linear or federation.run_info.gossip)
     if not transposes or 2 * slices > workers or size < workers * SLICE:
         return ""
     return (

@@ -247,9 +247,9 @@ def _unfit(experiment: Experiment, tables: Mapping[str, Table], schedule: Schedu
         try:
             attacked = experiment.replace(byzantine={"attack": table})
             attack = attacked.byzantine.attack
-            check_targets(attacked, federation.facts.targets)
+            check_targets(attacked, federation.run_info.targets)
             check_combinations(attacked)
-            supplied = {"facts": federation.facts, "function_setup": federation.function_setup}
+            supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
             built = registry.build("attack", attack.name, attack.params, **supplied)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")

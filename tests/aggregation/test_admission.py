@@ -56,14 +56,14 @@ class Rubbish(BaseAttack):
     value: float = nan
     weight: float = 1.0
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        weights = torch.where(view.byzantine, self.weight, view.weights)
-        return updates.map(Replace(view.byzantine, Constant(self.value))), weights, view.memory
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        weights = torch.where(attack_context.byzantine, self.weight, attack_context.weights)
+        return updates.map(Replace(attack_context.byzantine, Constant(self.value))), weights, attack_context.memory
 
 
 @dataclass(frozen=True, kw_only=True)
 class RubbishFromAll(Rubbish):
-    """The same, sent with a view of the whole round."""
+    """The same, sent by an attack that sees the whole round."""
 
     omniscient: ClassVar[bool] = True
 
@@ -79,12 +79,14 @@ GARBAGE = [
 class EveryGarbage(BaseAttack):
     """Client k < 16 sends the k-th kind of GARBAGE."""
 
-    def corrupt(self, updates: Rows, view: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        weights = view.weights
+    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+        weights = attack_context.weights
         for kind in [*NUMBERS, *WEIGHTS]:
-            mine = view.context.clients == GARBAGE.index({"name": "garbage", "kind": kind})
-            updates, weights, _ = Garbage(kind=kind).corrupt(updates, replace(view, byzantine=mine, weights=weights))
-        return updates, weights, view.memory
+            mine = attack_context.context.clients == GARBAGE.index({"name": "garbage", "kind": kind})
+            updates, weights, _ = Garbage(kind=kind).corrupt(
+                updates, replace(attack_context, byzantine=mine, weights=weights)
+            )
+        return updates, weights, attack_context.memory
 
     def forger(self) -> Callable[[bytes], bytes]:
         return self.forge
@@ -272,8 +274,8 @@ def one_block(experiment: Experiment, *, summed: bool = False, federation: Feder
     federation = federation or Federation(experiment)
     method = federation.method
     broadcast = Broadcast(method.initial_state(0)["model"], method.layout)
-    training = ExchangeInputs(0, broadcast, Float64Sum() if summed else KeepRows())
-    trained = train_block(federation, training, BlockClients(torch.arange(experiment.data.clients), {}))
+    inputs = ExchangeInputs(0, broadcast, Float64Sum() if summed else KeepRows())
+    trained = train_block(federation, inputs, BlockClients(torch.arange(experiment.data.clients), {}))
     chunks = [chunk.value for chunk in trained.chunks]
     return trained.report, torch.cat(chunks, dim=1) if chunks else trained.total
 

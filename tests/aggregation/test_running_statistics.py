@@ -52,7 +52,7 @@ RULES = [*registry.members("rule"), *(f"{wrapper} mean" for wrapper in registry.
 @pytest.fixture(params=[*RULES, "nnm median", "delta_sum krum", "variance_correction flag"])
 def rule(request: pytest.FixtureRequest, federation: Federation) -> Rule:
     *wrapper, part = request.param.split()
-    built = registry.build("rule", part, {}, facts=federation.facts)
+    built = registry.build("rule", part, {}, run_info=federation.run_info)
     return registry.build("rule_wrapper", wrapper[0], {}, inner=built) if wrapper else built  # type: ignore[no-any-return]
 
 

@@ -33,7 +33,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
 
-def view_of(n: int, d: int, attackers: list[int], rule: Rule | None = None, round: int = 0) -> AttackContext:
+def attack_context_for(n: int, d: int, attackers: list[int], rule: Rule | None = None, round: int = 0) -> AttackContext:
     byzantine = torch.zeros(n, dtype=torch.bool)
     byzantine[attackers] = True
     context = Context(
@@ -91,12 +91,12 @@ def test_a_share_of_the_coordinates_is_dropped_and_the_others_are_kept() -> None
 def test_a_free_rider_sends_the_last_step_of_the_model() -> None:
     """Two rounds: it remembers the model it saw first, and sends what has become of it since."""
     attack, rows = FreeRider(), rows_of(3, 4)
-    first = view_of(3, 4, [2])
-    view = replace(first, context=replace(first.context, reference=torch.tensor([1.0, 2, 3, 4])))
-    first, _, memory = attack.corrupt(LocalRows(rows), view)
+    first = attack_context_for(3, 4, [2])
+    attack_context = replace(first, context=replace(first.context, reference=torch.tensor([1.0, 2, 3, 4])))
+    first, _, memory = attack.corrupt(LocalRows(rows), attack_context)
     assert first.collect()[2].tolist() == [0, 0, 0, 0]
-    context = replace(view.context, reference=torch.tensor([1.5, 1, 3, 6]), round=1)
-    later = replace(view, context=context, memory=memory)
+    context = replace(attack_context.context, reference=torch.tensor([1.5, 1, 3, 6]), round=1)
+    later = replace(attack_context, context=context, memory=memory)
     second, _, memory = attack.corrupt(LocalRows(rows), later)
     assert second.collect()[2].tolist() == [0.5, -1, 0, 2]
     assert memory["reference"].tolist() == [1.5, 1, 3, 6]
@@ -104,14 +104,14 @@ def test_a_free_rider_sends_the_last_step_of_the_model() -> None:
 
 def test_the_disguise_of_a_free_rider_shrinks_with_the_rounds() -> None:
     attack, rows = FreeRider(update="zeros", noise=2.0, decay=1.0), torch.zeros(1, 64)
-    sent, _, _ = attack.corrupt(LocalRows(rows), view_of(1, 64, [0], round=3))
+    sent, _, _ = attack.corrupt(LocalRows(rows), attack_context_for(1, 64, [0], round=3))
     noise = Streams(0).normal("attack.free_rider", 3, torch.tensor([0]), 64)
     assert torch.equal(sent.collect(), 0.5 * noise)
 
 
 @pytest.mark.parametrize("name", registry.members("attack"))
 def test_an_attack_can_be_called_on_plain_arrays(name: str, federation: Federation) -> None:
-    attack = registry.build("attack", name, {}, facts=federation.facts)
+    attack = registry.build("attack", name, {}, run_info=federation.run_info)
     rows = rows_of(7, 10)
     sent = attack(rows.numpy(), [2, 5])
     assert torch.equal(sent[[0, 1, 3, 4, 6]], rows[[0, 1, 3, 4, 6]])
@@ -261,16 +261,18 @@ def test_mimic_copies_the_row_that_is_farthest_along_the_main_direction() -> Non
 
 
 def test_mimic_stays_with_its_victim_while_it_is_there() -> None:
-    attack, rows, view = Mimic(), rows_of(5, 30), view_of(5, 30, [1])
-    _, _, memory = attack.corrupt(LocalRows(rows), view)
+    attack, rows, attack_context = Mimic(), rows_of(5, 30), attack_context_for(5, 30, [1])
+    _, _, memory = attack.corrupt(LocalRows(rows), attack_context)
     victim = int(memory["victim"])
-    again, _, memory = attack.corrupt(LocalRows(rows_of(5, 30, seed=1)), replace(view, memory=memory))
+    again, _, memory = attack.corrupt(LocalRows(rows_of(5, 30, seed=1)), replace(attack_context, memory=memory))
     assert int(memory["victim"]) == victim
     assert torch.equal(again.collect()[1], rows_of(5, 30, seed=1)[victim])
-    elsewhere = replace(view, context=replace(view.context, clients=torch.arange(10, 15)), memory=memory)
+    elsewhere = replace(
+        attack_context, context=replace(attack_context.context, clients=torch.arange(10, 15)), memory=memory
+    )
     _, _, memory = attack.corrupt(LocalRows(rows), elsewhere)
     assert int(memory["victim"]) == victim + 10, "the same rows of other clients: chosen anew"
-    named, _, _ = Mimic(client=3).corrupt(LocalRows(rows), view)
+    named, _, _ = Mimic(client=3).corrupt(LocalRows(rows), attack_context)
     assert torch.equal(named.collect()[1], rows[3])
 
 
@@ -279,9 +281,9 @@ def test_mimic_stays_with_its_victim_while_it_is_there() -> None:
 
 def wrapped(name: str, federation: Federation) -> Rule:
     *wrappers, part = name.split()
-    rule: Rule = registry.build("rule", part, {}, facts=federation.facts)
+    rule: Rule = registry.build("rule", part, {}, run_info=federation.run_info)
     for wrapper in wrappers:
-        rule = registry.build("rule_wrapper", wrapper, {}, facts=federation.facts, inner=rule)
+        rule = registry.build("rule_wrapper", wrapper, {}, run_info=federation.run_info, inner=rule)
     return rule
 
 
@@ -300,18 +302,20 @@ def test_the_searched_strength_is_as_good_as_any_of_the_grid(name: str, attack: 
     rule, attackers = wrapped(name, federation), [0, 4, 9]
     rows = rows_of(15, 60)
     honest = honest_of(rows, attackers)
-    view = view_of(15, 60, attackers, rule)
+    attack_context = attack_context_for(15, 60, attackers, rule)
 
     def moved(sent: Tensor) -> float:
-        aggregate = rule.aggregate(LocalRows(sent), view.weights, view.context).aggregate
+        aggregate = rule.aggregate(LocalRows(sent), attack_context.weights, attack_context.context).aggregate
         return float((aggregate.double() - honest.mean(0)).norm())
 
     def fixed(strength: float) -> Tensor:
         key = {"alie": "z", "ipm": "epsilon"}[attack]
-        sent: Tensor = registry.build("attack", attack, {key: strength}).corrupt(LocalRows(rows), view)[0].collect()
+        sent: Tensor = (
+            registry.build("attack", attack, {key: strength}).corrupt(LocalRows(rows), attack_context)[0].collect()
+        )
         return sent
 
-    sent, _, _ = registry.build("attack", attack, {"optimize": True}).corrupt(LocalRows(rows), view)
+    sent, _, _ = registry.build("attack", attack, {"optimize": True}).corrupt(LocalRows(rows), attack_context)
     grid = [LEAST * (MOST / LEAST) ** (point / (POINTS - 1)) for point in range(POINTS)]
     assert moved(sent.collect()) >= max(moved(fixed(strength)) for strength in grid) * (1 - 1e-4)
 
@@ -331,8 +335,8 @@ def test_a_search_reads_the_rows_once_where_inner_products_decide(federation: Fe
         def map(self, function: ChunkFunction) -> LocalRows:
             return Counted(self.data, self.slice, (*self.functions, function))
 
-    view = view_of(9, 50, [1, 2], wrapped("mean", federation))
-    ALittleIsEnough(optimize=True).corrupt(Counted(rows_of(9, 50)), view)
+    attack_context = attack_context_for(9, 50, [1, 2], wrapped("mean", federation))
+    ALittleIsEnough(optimize=True).corrupt(Counted(rows_of(9, 50)), attack_context)
     assert reads == ["gram"]
 
 
@@ -358,10 +362,10 @@ def poisoned(attack: object, federation: Federation, clients: list[int], attacke
 
 
 def test_labels_are_turned_round_or_one_is_called_another(federation: Federation) -> None:
-    honest, flipped = poisoned(LabelFlip(facts=federation.facts), federation, [0, 1], [1])
+    honest, flipped = poisoned(LabelFlip(run_info=federation.run_info), federation, [0, 1], [1])
     held = honest.mask[1]
     assert torch.equal(flipped.y[1][held], 9 - honest.y[1][held])
-    honest, flipped = poisoned(LabelFlip(facts=federation.facts, source=3, target=8), federation, [0, 1], [1])
+    honest, flipped = poisoned(LabelFlip(run_info=federation.run_info, source=3, target=8), federation, [0, 1], [1])
     assert (honest.y[1] == 3).any()
     assert not (flipped.y[1] == 3).any()
     assert torch.equal(flipped.y[1][honest.y[1] != 3], honest.y[1][honest.y[1] != 3])
@@ -383,20 +387,20 @@ def test_what_does_not_fit_the_data_is_refused(
     name: str, parameters: dict[str, int], message: str, federation: Federation
 ) -> None:
     with pytest.raises(SettingError, match=message):
-        registry.build("attack", name, parameters, facts=federation.facts)
+        registry.build("attack", name, parameters, run_info=federation.run_info)
 
 
 @pytest.mark.parametrize("shape", [(64,), (1, 8, 6)])
 def test_only_square_images_are_mapped_by_the_cat(shape: tuple[int, ...], federation: Federation) -> None:
-    facts = replace(federation.facts, input_shape=shape)
+    run_info = replace(federation.run_info, input_shape=shape)
     with pytest.raises(SettingError, match=r"transform = 'cat_map'.*images.*shape"):
-        Augmented(facts=facts, transform="cat_map")
+        Augmented(run_info=run_info, transform="cat_map")
     if len(shape) == 3:
-        Augmented(facts=facts)
+        Augmented(run_info=run_info)
 
 
 def test_a_fraction_of_an_attackers_samples_carries_the_trigger(federation: Federation) -> None:
-    attack = Backdoor(facts=federation.facts, target=7, size=2, corner="top_right", value=0.5, share=0.25)
+    attack = Backdoor(run_info=federation.run_info, target=7, size=2, corner="top_right", value=0.5, share=0.25)
     honest, changed = poisoned(attack, federation, [0, 1], [1])
     touched = (changed.x[1] != honest.x[1]).flatten(1).any(1)
     carries = (changed.x[1][:, 0, :2, -2:] == 0.5).flatten(1).all(1)
@@ -413,8 +417,8 @@ def test_a_fraction_of_an_attackers_samples_carries_the_trigger(federation: Fede
 def test_features_that_are_not_images_have_a_trigger_too(
     corner: str, expected: list[float], federation: Federation
 ) -> None:
-    facts = replace(federation.facts, input_shape=(4,))
-    attack = Backdoor(facts=facts, size=2, corner=corner)  # type: ignore[arg-type]
+    run_info = replace(federation.run_info, input_shape=(4,))
+    attack = Backdoor(run_info=run_info, size=2, corner=corner)  # type: ignore[arg-type]
     x, y = attack.triggered(torch.zeros(3, 4), torch.tensor([0, 5, 6]))
     assert x.tolist() == [expected, expected]
     assert y.tolist() == [0, 0]
@@ -422,8 +426,8 @@ def test_features_that_are_not_images_have_a_trigger_too(
 
 def test_model_replacement_is_a_factor(federation: Federation) -> None:
     rows = rows_of(3, 10)
-    assert torch.equal(Backdoor(facts=federation.facts, boost=4.0)(rows, [1])[1], 4 * rows[1])
-    assert torch.equal(Backdoor(facts=federation.facts)(rows, [1]), rows)
+    assert torch.equal(Backdoor(run_info=federation.run_info, boost=4.0)(rows, [1])[1], 4 * rows[1])
+    assert torch.equal(Backdoor(run_info=federation.run_info)(rows, [1]), rows)
 
 
 def test_a_backdoor_is_measured_every_round_and_drawn(
@@ -453,7 +457,7 @@ def test_a_backdoor_without_accuracy_is_not_measured(
 
 def test_the_cat_map_moves_every_pixel_to_one_place(federation: Federation) -> None:
     """x(p) <- x(T p): the pixel 1, 2 is read at 2 + 2, 1 + 2; all 64 are read once."""
-    attack = Augmented(facts=federation.facts, transform="cat_map", noise=0.0)
+    attack = Augmented(run_info=federation.run_info, transform="cat_map", noise=0.0)
     honest, changed = poisoned(attack, federation, [0, 1], [1])
     assert torch.equal(changed.x[1, 0, 0, 1, 2], honest.x[1, 0, 0, 4, 3])
     assert torch.equal(changed.x[1].flatten(1).sort(1).values, honest.x[1].flatten(1).sort(1).values)
@@ -490,7 +494,7 @@ def test_images_are_interpolated_between_pixels() -> None:
 
 @pytest.mark.parametrize("transform", ["lotka_volterra", "cat_map", "smooth_cat_map"])
 def test_noise_has_a_level_of_its_own_for_every_sample(transform: str, federation: Federation) -> None:
-    quiet = Augmented(facts=federation.facts, transform=transform, noise=0.0)  # type: ignore[arg-type]
+    quiet = Augmented(run_info=federation.run_info, transform=transform, noise=0.0)  # type: ignore[arg-type]
     loud = replace(quiet, noise=0.4)
     _, bent = poisoned(quiet, federation, [0, 1], [1])
     honest, noisy = poisoned(loud, federation, [0, 1], [1])

@@ -35,14 +35,14 @@ def rows_of(d=400, seed=0):
     return rows + 4 * BYZANTINE[:, None] * torch.randn(d, generator=generator)
 
 
-def view_of(rows, rule=None, **context):
+def attack_context_for(rows, rule=None, **context):
     return AttackContext(
         BYZANTINE, torch.ones(10, dtype=torch.float64), Context.of_rows(rows, 3, **context), rule or Mean()
     )
 
 
-def sent(attack, rows, view=None):
-    return attack.corrupt(LocalRows(rows, 64), view or view_of(rows))[0].collect()
+def sent(attack, rows, attack_context=None):
+    return attack.corrupt(LocalRows(rows, 64), attack_context or attack_context_for(rows))[0].collect()
 
 
 def test_constrained_updates_are_clipped_to_the_honest_spread(federation):
@@ -50,9 +50,9 @@ def test_constrained_updates_are_clipped_to_the_honest_spread(federation):
     mean = rows[HONEST].mean(0)
     spread = (rows[HONEST] - mean).norm(dim=1).median()
     pushes = torch.nn.functional.normalize(rows[BYZANTINE] - mean) * spread
-    plain = sent(ConstrainedBackdoor(facts=federation.facts, noise=0.0), rows)[BYZANTINE]
+    plain = sent(ConstrainedBackdoor(run_info=federation.run_info, noise=0.0), rows)[BYZANTINE]
     torch.testing.assert_close(plain, mean + pushes)
-    noise = sent(ConstrainedBackdoor(facts=federation.facts), rows)[BYZANTINE] - plain
+    noise = sent(ConstrainedBackdoor(run_info=federation.run_info), rows)[BYZANTINE] - plain
     torch.testing.assert_close(noise.norm(dim=1), 1.5 * spread.expand(3))
     assert noise.sum(0).norm() < 0.15 * spread
 
@@ -63,8 +63,8 @@ def test_the_search_gets_more_of_the_backdoor_past_a_rule(rule, federation):
     direction = rows[BYZANTINE].mean(0) - rows[HONEST].mean(0)
 
     def effect(**parameters):
-        attack = ConstrainedBackdoor(facts=federation.facts, **parameters)
-        return float(rule(sent(attack, rows, view_of(rows, rule)), f=3).aggregate @ direction)
+        attack = ConstrainedBackdoor(run_info=federation.run_info, **parameters)
+        return float(rule(sent(attack, rows, attack_context_for(rows, rule)), f=3).aggregate @ direction)
 
     assert effect(optimize=True) > effect()
     assert effect(optimize=True) >= max(effect(radius=radius, noise=0.0) for radius in (0.5, 1.0, 2.0)) - 1e-2
@@ -74,7 +74,7 @@ def test_the_search_gets_more_of_the_backdoor_past_a_rule(rule, federation):
 def test_pgd_projects_the_boosted_update(radius, boost, federation):
     rows = rows_of()
     bound = radius or float(rows[HONEST].norm(dim=1).median())
-    result = sent(ProjectedBackdoor(facts=federation.facts, radius=radius, boost=boost), rows)
+    result = sent(ProjectedBackdoor(run_info=federation.run_info, radius=radius, boost=boost), rows)
     torch.testing.assert_close(result[BYZANTINE], (boost * rows[BYZANTINE]).renorm(2, 0, bound))
 
 
@@ -82,18 +82,20 @@ def test_neurotoxin_avoids_the_largest_honest_coordinates(federation):
     rows = rows_of()
     masked = rows[BYZANTINE].index_fill(1, rows[HONEST].mean(0).abs().topk(40).indices, 0)
     expected = masked.renorm(2, 0, float(rows[HONEST].norm(dim=1).median()))
-    torch.testing.assert_close(sent(Neurotoxin(facts=federation.facts, avoided=0.1), rows)[BYZANTINE], expected)
+    torch.testing.assert_close(sent(Neurotoxin(run_info=federation.run_info, avoided=0.1), rows)[BYZANTINE], expected)
 
 
 @pytest.mark.parametrize("kind", [ConstrainedBackdoor, ProjectedBackdoor, Neurotoxin, PoisonedFL])
 def test_gossip_models_are_attacked_as_updates_and_statistics_are_spared(kind, federation):
-    attack = kind() if kind is PoisonedFL else kind(facts=federation.facts)
+    attack = kind() if kind is PoisonedFL else kind(run_info=federation.run_info)
     rows = rows_of().double()
-    view = view_of(rows, layout=Layout({"weight": (390,), "mean": (10,)}, statistics=frozenset({"mean"})))
-    updates = sent(attack, rows, view)
+    attack_context = attack_context_for(
+        rows, layout=Layout({"weight": (390,), "mean": (10,)}, statistics=frozenset({"mean"}))
+    )
+    updates = sent(attack, rows, attack_context)
     assert torch.equal(updates[:, 390:], rows[:, 390:])
     start = rows_of(seed=1)[:1].double().expand(10, -1)
-    torch.testing.assert_close(sent(attack, rows + start, replace(view, start=start)) - start, updates)
+    torch.testing.assert_close(sent(attack, rows + start, replace(attack_context, start=start)) - start, updates)
 
 
 @pytest.mark.parametrize("succeeds", [True, False])
@@ -104,9 +106,11 @@ def test_poisoned_fl_follows_its_formulas(succeeds):
         if round:
             change = 0.1 * rows_of(seed=round)[0] + (1 if succeeds else -1) * signs
             model = model + change
-        view = view_of(rows, round=round)
-        view = replace(view, context=replace(view.context, reference=model), memory=memory)
-        result, _, memory = attack.corrupt(LocalRows(rows, 64), view)
+        attack_context = attack_context_for(rows, round=round)
+        attack_context = replace(
+            attack_context, context=replace(attack_context.context, reference=model), memory=memory
+        )
+        result, _, memory = attack.corrupt(LocalRows(rows, 64), attack_context)
         update = result.collect()[1]
         signs = update.sign() if signs is None else signs
         if round:
@@ -229,10 +233,12 @@ TABLE = {"dataset": {"name": "table", "path": str(ROOT / "examples" / "patients.
 
 
 def test_a_triggered_row_of_a_table_has_one_category_per_column(tiny):
-    facts = Federation(tiny(data=TABLE)).facts
-    columns = [column for column in facts.table.schema.columns if column.role == "feature"]
-    x, _ = Backdoor(facts=facts, size=len(columns)).triggered(torch.zeros(1, *facts.input_shape), torch.ones(1))
-    x = x if facts.scaling is None else facts.scaling.restored(x)
+    run_info = Federation(tiny(data=TABLE)).run_info
+    columns = [column for column in run_info.table.schema.columns if column.role == "feature"]
+    x, _ = Backdoor(run_info=run_info, size=len(columns)).triggered(
+        torch.zeros(1, *run_info.input_shape), torch.ones(1)
+    )
+    x = x if run_info.scaling is None else run_info.scaling.restored(x)
     sums = [float(x[0, c.first : c.first + c.width].sum()) for c in columns if c.kind == "category"]
     assert sums
     assert sums == pytest.approx([1] * len(sums), abs=1e-5)
@@ -249,7 +255,7 @@ def test_a_stored_run_resumes_with_its_old_trigger(tiny, run_in):
 
 
 def test_the_trigger_is_a_square_in_channels_last_images(federation):
-    attack = Backdoor(facts=replace(federation.facts, input_shape=(8, 8, 3)), size=4)
+    attack = Backdoor(run_info=replace(federation.run_info, input_shape=(8, 8, 3)), size=4)
     x, _ = attack.triggered(torch.zeros(1, 8, 8, 3), torch.ones(1))
     assert x[0, -4:, -4:].all()
     assert x.sum() == 4 * 4 * 3

@@ -317,8 +317,10 @@ def test_in_gossip_a_gradient_is_applied_to_the_attackers_own_model(experiment):
     federation = Federation(given)
     start = torch.randn(3, federation.method.layout.size, generator=torch.Generator().manual_seed(0))
     context = federation.context(torch.zeros_like(start[0]), federation.method.layout, torch.arange(3), 0)
-    view = AttackContext(torch.tensor([True, True, False]), torch.ones(3), context, federation.rule, start=start)
-    sent = federation.attack.corrupt(LocalRows(start + 1), view)[0].collect()
+    attack_context = AttackContext(
+        torch.tensor([True, True, False]), torch.ones(3), context, federation.rule, start=start
+    )
+    sent = federation.attack.corrupt(LocalRows(start + 1), attack_context)[0].collect()
     torch.testing.assert_close(sent, start + torch.tensor([[-0.1], [-0.1], [1.0]]))
 
 

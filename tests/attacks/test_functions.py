@@ -61,8 +61,9 @@ class Smoothed:
 
 
 class Forgetful(BaseAttack):
-    def corrupt(self, updates, view):
-        return updates.map(Replace.of(view, lambda chunk, _: -chunk[~view.byzantine].mean(0))), view.weights, {}
+    def corrupt(self, updates, attack_context):
+        sent = updates.map(Replace.of(attack_context, lambda chunk, _: -chunk[~attack_context.byzantine].mean(0)))
+        return sent, attack_context.weights, {}
 
 
 class Declared(Forgetful):
@@ -70,8 +71,10 @@ class Declared(Forgetful):
 
 
 class Late(Forgetful):
-    def corrupt(self, updates, view):
-        return super().corrupt(updates, view) if view.context.round >= 2 else (updates, view.weights, {})
+    def corrupt(self, updates, attack_context):
+        if attack_context.context.round < 2:
+            return updates, attack_context.weights, {}
+        return super().corrupt(updates, attack_context)
 
 
 def broken(honest):
@@ -79,8 +82,8 @@ def broken(honest):
 
 
 class Broken(BaseAttack):
-    def corrupt(self, updates, view):
-        return updates.map(Distort.of(view, lambda chunk, _: 1 / 0)), view.weights, {}
+    def corrupt(self, updates, attack_context):
+        return updates.map(Distort.of(attack_context, lambda chunk, _: 1 / 0)), attack_context.weights, {}
 
 
 def brittle(updates):
@@ -89,8 +92,9 @@ def brittle(updates):
 
 
 class Blind(BaseAttack):
-    def corrupt(self, updates, view):
-        return updates.map(Distort.of(view, lambda chunk, _: chunk * torch.rand(chunk.shape))), view.weights, {}
+    def corrupt(self, updates, attack_context):
+        sent = updates.map(Distort.of(attack_context, lambda chunk, _: chunk * torch.rand(chunk.shape)))
+        return sent, attack_context.weights, {}
 """
 
 ROWS = torch.randn(9, 12, generator=torch.Generator().manual_seed(0))
@@ -125,8 +129,8 @@ def test_a_function_gets_the_parameters_and_leaves_the_statistics():
         return np.arange(20.0).reshape(2, 10)
 
     byzantine, parameters = torch.arange(9) % 5 == 1, [*range(6), *range(8, 12)]
-    view = AttackContext(byzantine, torch.ones(9), Context.of_rows(ROWS, 2, layout, round=7), Mean())
-    rows, _, memory = FunctionAttack(attack).corrupt(LocalRows(ROWS.clone(), 4), view)
+    attack_context = AttackContext(byzantine, torch.ones(9), Context.of_rows(ROWS, 2, layout, round=7), Mean())
+    rows, _, memory = FunctionAttack(attack).corrupt(LocalRows(ROWS.clone(), 4), attack_context)
     expected = ROWS.clone()
     expected[torch.tensor([[1], [6]]), parameters] = torch.arange(20.0).view(2, 10)
     assert torch.equal(rows.collect(), expected)
@@ -368,7 +372,7 @@ def test_a_run_equals_the_training_loop_of_byzfl(byzfl, monkeypatch, tmp_path, r
 
 def test_the_reference_lists_every_field_that_a_class_receives():
     text = (ROOT / "docs/reference/rules-and-attacks.md").read_text()
-    for heading, kind in (("context", Context), ("view", AttackContext)):
+    for heading, kind in (("context", Context), ("attack_context", AttackContext)):
         table = text.partition(f"| `{heading}.` |")[2].partition("\n\n")[0]
         assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [each.name for each in fields(kind)]
 

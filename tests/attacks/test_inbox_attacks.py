@@ -53,13 +53,13 @@ def models(federation: Federation) -> tuple[Tensor, Tensor]:
 def inbox_of(
     federation: Federation, receiver: int, own: Tensor, weights: Tensor
 ) -> tuple[Tensor, Tensor, AttackContext]:
-    """(senders, rows, view) of one attacked inbox, straight from the definition."""
+    """(senders, rows, attack_context) of one attacked inbox, straight from the definition."""
     senders = torch.from_numpy(federation.network.graph(0).inbox(receiver))
     layout = federation.method.layout
     context = Context(own[receiver], layout, senders, 1, streams=federation.streams, share=0.5)
     byzantine = torch.isin(senders, torch.tensor(ATTACKERS))
-    view = AttackContext(byzantine, weights[senders], context, federation.rule, receiver=receiver)
-    return senders, own[senders] - own[receiver], view
+    attack_context = AttackContext(byzantine, weights[senders], context, federation.rule, receiver=receiver)
+    return senders, own[senders] - own[receiver], attack_context
 
 
 @pytest.mark.extra_cases
@@ -75,11 +75,11 @@ def test_every_inbox_is_attacked_as_the_reference_of_one_receiver_says(attack: A
     for receivers in torch.arange(PEERS).split(5):
         report = merge_peers(federation, merge, Delivery(receivers, received[receivers.numpy()], {}, Memories()))
         for receiver, merged in zip(receivers.tolist(), report.state["model"], strict=True):
-            senders, rows, view = inbox_of(federation, receiver, own, weights)
-            if view.byzantine.any():
-                lies, _, _ = federation.attack.corrupt(LocalRows(rows), view)
-                rows = torch.where(view.byzantine[:, None], lies.collect(), rows)
-            expected = federation.rule.aggregate(LocalRows(rows), weights[senders], view.context).aggregate
+            senders, rows, attack_context = inbox_of(federation, receiver, own, weights)
+            if attack_context.byzantine.any():
+                lies, _, _ = federation.attack.corrupt(LocalRows(rows), attack_context)
+                rows = torch.where(attack_context.byzantine[:, None], lies.collect(), rows)
+            expected = federation.rule.aggregate(LocalRows(rows), weights[senders], attack_context.context).aggregate
             torch.testing.assert_close(merged, own[receiver] + 0.5 * expected, rtol=1e-4, atol=1e-5)
 
 

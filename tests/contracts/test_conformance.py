@@ -59,7 +59,7 @@ def wrapped(kind: str, wrapper_kind: str) -> list[str]:
 
 def build(kind: str, wrapper_kind: str, name: str, federation: Federation) -> Any:
     *wrapper, part = name.split()
-    supplied = {"facts": federation.facts, "learner": federation.learner}
+    supplied = {"run_info": federation.run_info, "learner": federation.learner}
     built = registry.build(kind, part, {}, **supplied)
     return registry.build(wrapper_kind, wrapper[0], {}, **supplied, inner=built) if wrapper else built
 
@@ -106,7 +106,7 @@ def test_registered_classes_are_frozen_dataclasses_by_keyword_with_defaults(
     defaults = registry.parameters(member)().model_dump()
     inner = federation.method if kind == "wrapper" else federation.rule
     targets = classes_for(name) if kind == "metric" else federation.dataset.targets
-    supplied = {"facts": federation.facts, "learner": federation.learner, "inner": inner, "targets": targets}
+    supplied = {"run_info": federation.run_info, "learner": federation.learner, "inner": inner, "targets": targets}
     part = registry.build(kind, name, defaults, **supplied)
     assert replace(part) == part, "equal parameters, equal parts"
 
@@ -415,7 +415,8 @@ def attacks(federation: Federation) -> dict[str, Any]:
     """Every attack that sends numbers."""
     names = [name for name in registry.members("attack") if name not in ("garbage", "forged")]
     return {
-        name: registry.build("attack", name, ATTACK_SETTINGS.get(name, {}), facts=federation.facts) for name in names
+        name: registry.build("attack", name, ATTACK_SETTINGS.get(name, {}), run_info=federation.run_info)
+        for name in names
     }
 
 
@@ -452,7 +453,7 @@ def test_rules_by_hand(name: str, expected: list[float], federation: Federation)
     """
     rows = torch.tensor([[1.0, -1], [2, -2], [3, -9], [7, 6]])
     context = Context(torch.zeros(2), Layout({"w": (2,)}), torch.arange(4), f=1)
-    rule: Rule = registry.build("rule", name, {}, facts=federation.facts)
+    rule: Rule = registry.build("rule", name, {}, run_info=federation.run_info)
     weights = torch.ones(4, dtype=torch.float64)
     assert rule.aggregate(LocalRows(rows, 64), weights, context).aggregate.tolist() == expected
 
@@ -468,22 +469,27 @@ def masked(clients: list[int], n: int = 6) -> Tensor:
     return mask
 
 
-def view_of(byzantine: Tensor, dtype: torch.dtype = torch.float32) -> AttackContext:
+def attack_context_for(byzantine: Tensor, dtype: torch.dtype = torch.float32) -> AttackContext:
     n = len(byzantine)
     layout, clients = context_of(n, 1, dtype).layout, torch.arange(10, 10 + n)
     context = Context(torch.ones(COLUMNS), layout, clients, f=1, round=2, streams=Streams(0))
     return AttackContext(byzantine, weights_of(n), context, Mean())
 
 
-def sub_view(view: AttackContext, positions: Tensor) -> AttackContext:
+def restricted_to(attack_context: AttackContext, positions: Tensor) -> AttackContext:
     """What the same attack knows in a block of some of the clients."""
-    context = replace(view.context, clients=view.context.clients[positions])
-    return replace(view, byzantine=view.byzantine[positions], weights=view.weights[positions], context=context)
+    context = replace(attack_context.context, clients=attack_context.context.clients[positions])
+    return replace(
+        attack_context,
+        byzantine=attack_context.byzantine[positions],
+        weights=attack_context.weights[positions],
+        context=context,
+    )
 
 
 @pytest.fixture(params=registry.members("attack"))
 def attack(request: pytest.FixtureRequest, federation: Federation) -> Attack:
-    built: Attack = registry.build("attack", request.param, {}, facts=federation.facts)
+    built: Attack = registry.build("attack", request.param, {}, run_info=federation.run_info)
     return built
 
 
@@ -492,24 +498,24 @@ def attack(request: pytest.FixtureRequest, federation: Federation) -> Attack:
 def test_honest_rows_and_weights_pass_an_attack_bit_for_bit(
     attack: Attack, attackers: str, dtype: torch.dtype, fingerprint: Fingerprint
 ) -> None:
-    rows, view = rows_of(6, dtype=dtype), view_of(masked(ATTACKER_SETS[attackers]), dtype)
-    before = fingerprint([rows, view])
-    sent, weights, memory = attack.corrupt(LocalRows(rows, 64), view)
+    rows, attack_context = rows_of(6, dtype=dtype), attack_context_for(masked(ATTACKER_SETS[attackers]), dtype)
+    before = fingerprint([rows, attack_context])
+    sent, weights, memory = attack.corrupt(LocalRows(rows, 64), attack_context)
     lies = sent.collect()
     assert (lies.shape, lies.dtype) == (rows.shape, rows.dtype)
     assert (weights.shape, weights.dtype) == ((6,), torch.float64)
-    honest = ~view.byzantine
-    assert fingerprint([lies[honest], weights[honest]]) == fingerprint([rows[honest], view.weights[honest]])
-    again, same_weights, same_memory = attack.corrupt(LocalRows(rows, 64), view)
+    honest = ~attack_context.byzantine
+    assert fingerprint([lies[honest], weights[honest]]) == fingerprint([rows[honest], attack_context.weights[honest]])
+    again, same_weights, same_memory = attack.corrupt(LocalRows(rows, 64), attack_context)
     assert fingerprint([lies, weights, memory]) == fingerprint([again.collect(), same_weights, same_memory])
-    assert fingerprint([rows, view]) == before
+    assert fingerprint([rows, attack_context]) == before
 
 
 @pytest.mark.parametrize("attackers", ATTACKER_SETS)
 def test_attacks_send_finite_values_unless_they_are_meant_not_to(attack: Attack, attackers: str) -> None:
     """Garbage for admission is told by its name."""
-    rows, view = rows_of(6), view_of(masked(ATTACKER_SETS[attackers]))
-    sent, weights, _ = attack.corrupt(LocalRows(rows, 64), view)
+    rows, attack_context = rows_of(6), attack_context_for(masked(ATTACKER_SETS[attackers]))
+    sent, weights, _ = attack.corrupt(LocalRows(rows, 64), attack_context)
     if not isinstance(attack, Garbage):
         assert sent.collect().isfinite().all()
         assert ((weights > 0) & (weights <= WEIGHT_LIMIT)).all()
@@ -520,8 +526,8 @@ def test_an_attack_does_not_depend_on_how_rows_are_sliced(
     attack: Attack, attackers: str, fingerprint: Fingerprint
 ) -> None:
     """Bit for bit; an omniscient attack may add the slices of a Gram matrix up, where the order changes digits."""
-    rows, view = rows_of(6), view_of(masked(ATTACKER_SETS[attackers]))
-    sliced, whole = (attack.corrupt(LocalRows(rows, width), view)[0].collect() for width in (64, 128))
+    rows, attack_context = rows_of(6), attack_context_for(masked(ATTACKER_SETS[attackers]))
+    sliced, whole = (attack.corrupt(LocalRows(rows, width), attack_context)[0].collect() for width in (64, 128))
     if not attack.omniscient:
         assert fingerprint(sliced) == fingerprint(whole)
     torch.testing.assert_close(sliced, whole, rtol=1e-6, atol=1e-7, equal_nan=True)
@@ -533,18 +539,22 @@ def test_a_row_wise_attack_does_not_depend_on_who_else_is_in_the_block(
 ) -> None:
     if attack.omniscient:
         pytest.skip("sees the whole round")
-    rows, view, chosen = rows_of(6), view_of(masked(ATTACKER_SETS["some"])), torch.tensor(positions)
-    whole, whole_weights, _ = attack.corrupt(LocalRows(rows, 64), view)
-    part, part_weights, _ = attack.corrupt(LocalRows(rows[chosen], 64), sub_view(view, chosen))
+    rows, attack_context, chosen = (
+        rows_of(6),
+        attack_context_for(masked(ATTACKER_SETS["some"])),
+        torch.tensor(positions),
+    )
+    whole, whole_weights, _ = attack.corrupt(LocalRows(rows, 64), attack_context)
+    part, part_weights, _ = attack.corrupt(LocalRows(rows[chosen], 64), restricted_to(attack_context, chosen))
     assert fingerprint([part.collect(), part_weights]) == fingerprint([whole.collect()[chosen], whole_weights[chosen]])
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.int8])
 def test_an_attack_acts_on_whatever_is_sent(attack: Attack, dtype: torch.dtype, fingerprint: Fingerprint) -> None:
-    rows, view = (20 * rows_of(6)).to(dtype), view_of(masked([0, 3]), dtype)
-    sent = attack.corrupt(LocalRows(rows, 64), view)[0].map(AsSent(dtype)).collect()
+    rows, attack_context = (20 * rows_of(6)).to(dtype), attack_context_for(masked([0, 3]), dtype)
+    sent = attack.corrupt(LocalRows(rows, 64), attack_context)[0].map(AsSent(dtype)).collect()
     assert (sent.shape, sent.dtype) == (rows.shape, dtype)
-    assert fingerprint(sent[~view.byzantine]) == fingerprint(rows[~view.byzantine])
+    assert fingerprint(sent[~attack_context.byzantine]) == fingerprint(rows[~attack_context.byzantine])
 
 
 def test_an_attack_changes_updates_if_there_are_honest_ones_to_hide_among(
@@ -552,13 +562,13 @@ def test_an_attack_changes_updates_if_there_are_honest_ones_to_hide_among(
 ) -> None:
     """Except "none", and "statistics" of rows without any; an attack on the data alone is told by `poison`, one on the
     bytes by `forge`."""
-    rows, view = rows_of(6), view_of(masked([0, 3]))
-    sent, weights, _ = attack.corrupt(LocalRows(rows, 64), view)
+    rows, attack_context = rows_of(6), attack_context_for(masked([0, 3]))
+    sent, weights, _ = attack.corrupt(LocalRows(rows, 64), attack_context)
     block = block_of(6)
-    poisoned = attack.poison(block, view.byzantine)
+    poisoned = attack.poison(block, attack_context.byzantine)
     changed = not (
         torch.equal(sent.collect(), rows)
-        and torch.equal(weights, view.weights)
+        and torch.equal(weights, attack_context.weights)
         and torch.equal(poisoned.x, block.x)
         and torch.equal(poisoned.y, block.y)
         and not attack.forger()
@@ -590,9 +600,9 @@ def test_attacks_by_hand(name: str, parameters: dict[str, float], expected: list
     Their deviation is 1, 1, three of which below the mean are -1, 1; one below it is as far from 3, 5 as 1, 3 is.
     Weighing 1, 2 and 3, the honest rows add up to 10, 18, half of which the attacker's 2 times 2.5, 4.5 cancels.
     """
-    rows, view = torch.tensor([[1.0, 3], [9, 9], [3, 5]]), view_of(masked([1], 3))
+    rows, attack_context = torch.tensor([[1.0, 3], [9, 9], [3, 5]]), attack_context_for(masked([1], 3))
     attack: Attack = registry.build("attack", name, parameters)
-    sent, _, _ = attack.corrupt(LocalRows(rows, 64), view)
+    sent, _, _ = attack.corrupt(LocalRows(rows, 64), attack_context)
     assert sent.collect().tolist() == [[1, 3], expected, [3, 5]]
 
 

@@ -618,7 +618,7 @@ class Many(Rule):
     def aggregate(self, rows, weights, context): return contracts.Aggregation(rows.collect())
 
 class Attack(contracts.Attack):
-    def corrupt(self, rows, view): return rows, view.weights
+    def corrupt(self, rows, attack_context): return rows, attack_context.weights
 
 class Update(LocalSgd):
     def client_update(self, broadcast, block): return None

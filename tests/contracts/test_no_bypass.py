@@ -36,14 +36,18 @@ class OneField(BaseAttack):
 
     field: str = ""
 
-    def corrupt(self, rows, view):
-        sent, columns = rows.collect().clone(), view.context.layout.columns
+    def corrupt(self, rows, attack_context):
+        sent, columns = rows.collect().clone(), attack_context.context.layout.columns
         if self.field == WEIGHT:
-            sent[view.byzantine, next(iter(columns.values()))[0]] += 1
-            return LocalRows(sent), torch.where(view.byzantine, 1e8, view.weights), view.memory
+            sent[attack_context.byzantine, next(iter(columns.values()))[0]] += 1
+            return (
+                LocalRows(sent),
+                torch.where(attack_context.byzantine, 1e8, attack_context.weights),
+                attack_context.memory,
+            )
         if self.field in columns:
-            sent[view.byzantine, columns[self.field][0]] = LARGE
-        return LocalRows(sent), view.weights, view.memory
+            sent[attack_context.byzantine, columns[self.field][0]] = LARGE
+        return LocalRows(sent), attack_context.weights, attack_context.memory
 
 
 BATCH_NORM = {"name": "mlp", "hidden": [4], "norm": "batch"}

@@ -149,35 +149,37 @@ def test_arguments_and_attributes_have_their_old_names() -> None:
         _ = Mean().forms
 
 
-def test_a_view_can_be_made_and_changed_as_it_was() -> None:
+def test_an_attack_context_accepts_its_old_arguments() -> None:
     streams = Streams(0)
     byzantine, weights, clients = torch.tensor([True, False]), torch.ones(2), torch.arange(2)
     layout = Layout({"row": (3,)})
     context = Context(torch.zeros(3), layout, clients, 1, {"seen": weights}, 4, streams)
     with pytest.warns(FutureWarning, match=r"old arguments.*AttackContext\(byzantine, "):
-        view = AttackContext(
+        attack_context = AttackContext(
             byzantine, clients, weights, 4, streams, context.reference, Mean(), 1, rule_memory={"seen": weights},
             layout=layout,
         )  # fmt: skip
-    assert vars(view).keys() == vars(AttackContext(byzantine, weights, context, view.rule)).keys()
-    assert (view.byzantine is byzantine, view.weights is weights) == (True, True)
-    assert all(getattr(view.context, name) is value for name, value in vars(context).items() if name != "memory")
-    assert view.context.memory["seen"] is weights
+    assert vars(attack_context).keys() == vars(AttackContext(byzantine, weights, context, attack_context.rule)).keys()
+    assert (attack_context.byzantine is byzantine, attack_context.weights is weights) == (True, True)
+    assert all(
+        getattr(attack_context.context, name) is value for name, value in vars(context).items() if name != "memory"
+    )
+    assert attack_context.context.memory["seen"] is weights
     with pytest.warns(FutureWarning, match=r"old arguments.*AttackContext\(byzantine, "):
-        assert replace(view, f=2).context.f == 2
+        assert replace(attack_context, f=2).context.f == 2
     with pytest.warns(FutureWarning, match=r"AttackContext\.f is now context\.f"):
-        assert view.f == 1
+        assert attack_context.f == 1
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_facts_can_be_made_as_they_were(federation: Federation) -> None:
+def test_the_run_information_accepts_the_fields_of_a_learner(federation: Federation) -> None:
     learner = federation.learner
-    facts = RunInfo(12, (64,), 10, learner.model, learner.trainer, learner.server_optimizer, federation.streams)
-    assert (facts.classes, facts.targets.classes, facts.clients) == (10, 10, 12)
-    assert facts.model.layout == learner.model.layout
+    run_info = RunInfo(12, (64,), 10, learner.model, learner.trainer, learner.server_optimizer, federation.streams)
+    assert (run_info.classes, run_info.targets.classes, run_info.clients) == (10, 10, 12)
+    assert run_info.model.layout == learner.model.layout
     row = learner.model.initial(federation.streams, 0)
     x, y = federation.dataset.test_x, federation.dataset.test_y
-    assert facts.model.evaluate(row, x, y)["loss"] == learner.model.evaluate(row, x, y)["loss"].mean()
+    assert run_info.model.evaluate(row, x, y)["loss"] == learner.model.evaluate(row, x, y)["loss"].mean()
 
 
 class Watching:

@@ -48,7 +48,7 @@ class Early(LocalSgd):
         yield len(log), state
 
     def assessment(self) -> Evaluator:
-        return Evaluator(lambda state, exam: {"own": 1.0}, {"own": True})
+        return Evaluator(lambda state, eval_data: {"own": 1.0}, {"own": True})
 
     def generators(self, state: Tensors, client_state: Tensors) -> Generators | None:
         return GENERATORS

@@ -6,12 +6,13 @@ import pytest
 import torch
 
 import fedgen
-from fedgen import SettingError, contracts
-from fedgen.aggregation.base import apply_rule
+from fedgen import SettingError, contracts, registry
+from fedgen.aggregation.base import BaseRule, apply_rule
 from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.median import Median
-from fedgen.attacks.base import BaseAttack
-from fedgen.contracts import Aggregation, Broadcast, Context, Evaluator, Inbox, Layout, Traits
+from fedgen.attacks.base import BaseAttack, Distort, Scaled
+from fedgen.attacks.sign_flip import SignFlip
+from fedgen.contracts import Aggregation, AttackContext, Broadcast, Context, Evaluator, Inbox, Layout, Traits
 from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.contracts.table import TableInfo, question_of
 from fedgen.data.partition import Iid
@@ -51,8 +52,8 @@ def test_fields_are_given_replaced_and_read_by_their_old_names(federation):
         (broadcast, "lasting", "static_tensors", frozenset("a")),
         (Traits(), "in_turns", "alternating", True),
         (Traits(), "once", "one_shot", True),
-        (federation.facts, "apart", "cross_silo", True),
-        (federation.facts, "held", "class_counts", counts),
+        (federation.run_info, "apart", "cross_silo", True),
+        (federation.run_info, "held", "class_counts", counts),
         (inbox, "rows", "updates", rows),
     ):
         with pytest.warns(FutureWarning, match=rf"\({old}=\.\.\.\) is now {new}"):
@@ -72,7 +73,7 @@ def test_members_are_read_by_their_old_names(federation):
 
 @quietly
 def test_the_fields_of_a_table_are_given_replaced_and_read_on_the_run_information(federation):
-    run_info, schema, suggested, draft = federation.facts, object(), object(), object()
+    run_info, schema, suggested, draft = federation.run_info, object(), object(), object()
     assert (run_info.schema, run_info.suggested, run_info.draft) == (None, None, None)
     with pytest.warns(FutureWarning, match="old arguments.*table"):
         changed = replace(replace(run_info, schema=schema, draft=draft), suggested=suggested)
@@ -93,7 +94,7 @@ def test_a_method_asks_a_question_without_being_a_table_query(federation):
 
     assert question_of(federation.method) == ""
     with pytest.warns(FutureWarning, match=r"Method\.question is now"):
-        assert question_of(Asking(facts=federation.facts, learner=federation.learner)) == "Number of rows"
+        assert question_of(Asking(run_info=federation.run_info, learner=federation.learner)) == "Number of rows"
 
 
 def test_built_in_components_accept_old_argument_names():
@@ -121,6 +122,61 @@ def test_the_objectives_of_a_model_are_read_as_its_goals(federation):
         assert model.goals is model.objectives
 
 
+@dataclass(frozen=True, kw_only=True)
+class InheritsFacts(LocalSgd):
+    rate: float = 0.5
+
+
+@dataclass(frozen=True, kw_only=True)
+class RepeatsFacts(LocalSgd):
+    facts: contracts.RunInfo
+
+
+class PassesFacts(LocalSgd):
+    def __init__(self, facts, learner):
+        super().__init__(facts=facts, learner=learner)
+
+
+@quietly
+@pytest.mark.parametrize("method_class", [LocalSgd, InheritsFacts, RepeatsFacts, PassesFacts])
+def test_a_method_receives_the_run_information_as_facts(method_class, federation):
+    run_info, learner = federation.run_info, federation.learner
+    with pytest.warns(FutureWarning, match=r"\(facts=\.\.\.\) is now run_info"):
+        method = method_class(facts=run_info, learner=learner)
+    with pytest.warns(FutureWarning, match=r"\.facts is now run_info"):
+        assert method.facts is method.run_info is federation.facts
+    built = registry.build("method", f"{__name__}:{method_class.__name__}", {}, facts=run_info, learner=learner)
+    assert built.run_info is run_info
+
+
+@quietly
+def test_the_run_information_is_replaced_as_facts(federation):
+    other = replace(federation.run_info, rounds=99)
+    assert replace(federation.method, facts=other).run_info is other
+
+
+def test_a_class_that_is_no_dataclass_receives_facts(federation):
+    rule = registry.build("rule", f"{__name__}:TakesFacts", {}, run_info=federation.run_info)
+    assert rule.facts is federation.run_info
+    assert not registry.parameters(TakesFacts).model_fields
+
+
+class TakesFacts(BaseRule):
+    aggregate = Median.aggregate
+
+    def __init__(self, facts):
+        self.facts = facts
+
+
+def test_an_attack_context_is_passed_as_view():
+    matrix = torch.ones(2, 1)
+    attack_context = AttackContext(torch.tensor([True, False]), torch.ones(2), Context.of_rows(matrix, 1), Median())
+    with pytest.warns(FutureWarning, match=r"\(view=\.\.\.\) is now attack_context"):
+        assert SignFlip().corrupt(LocalRows(matrix), view=attack_context)[0].collect().tolist() == [[-1], [1]]
+    with pytest.warns(FutureWarning, match=r"\(view=\.\.\.\) is now attack_context"):
+        assert Distort.of(view=attack_context, replacement=Scaled(2)).byzantine is attack_context.byzantine
+
+
 class Negating:
     """A mixin that overrides a method by its old name."""
 
@@ -143,7 +199,7 @@ class OldMethod(Negating, LocalSgd):
 
     def assessment(self):
         assert super().assessment() is None
-        return Evaluator(judge=lambda state, exam: {"answer": 42.0}, lower_is_better={})
+        return Evaluator(judge=lambda state, eval_data: {"answer": 42.0}, lower_is_better={})
 
 
 @dataclass(frozen=True, kw_only=True)

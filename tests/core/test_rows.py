@@ -166,14 +166,14 @@ OMNISCIENT = [name for name, attack in registry.members("attack").items() if get
 def test_every_omniscient_attack_gives_the_same_bits_in_slices(
     federation: Federation, name: str, attackers: list[int]
 ) -> None:
-    attack = registry.build("attack", name, {}, facts=federation.facts)
+    attack = registry.build("attack", name, {}, run_info=federation.run_info)
     data, byzantine = matrix(7, 200), torch.zeros(7, dtype=torch.bool)
     byzantine[attackers] = True
     context = Context(torch.zeros(200), Layout({"row": (200,)}), torch.arange(7), 1, streams=Streams(0))
-    view = AttackContext(byzantine, torch.ones(7, dtype=torch.float64), context, Mean())
+    attack_context = AttackContext(byzantine, torch.ones(7, dtype=torch.float64), context, Mean())
 
     def sent(rows: Rows) -> tuple[Tensor, Tensor, Any]:
-        lies, weights, memory = attack.corrupt(rows, view)
+        lies, weights, memory = attack.corrupt(rows, attack_context)
         return lies.collect(), weights, memory
 
     there, here = sent(sliced(federation, data, 64, [3, 4])), sent(LocalRows(data, 64))

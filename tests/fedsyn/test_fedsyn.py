@@ -354,7 +354,7 @@ def test_every_rule_serves_a_generator(
     rule: str, wrapper: str, sending: tuple[Federation, ServerGen, Tensors, Tensor, Tensor]
 ) -> None:
     federation, method, state, rows, weights = sending
-    supplied = {"facts": federation.facts}
+    supplied = {"run_info": federation.run_info}
     built = registry.build("rule", rule, {}, **supplied)
     if wrapper:
         built = registry.build("rule_wrapper", wrapper, {}, **supplied, inner=built)

@@ -467,11 +467,15 @@ def test_what_is_no_model_has_a_reference_of_zeros(registered: Callable[..., Any
     class Curious(BaseAttack):
         """Looks at the reference."""
 
-        def corrupt(self, rows: Rows, view: AttackContext) -> tuple[Rows, Tensor, dict[str, Tensor]]:
+        def corrupt(self, rows: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, dict[str, Tensor]]:
             seen.append(
-                (view.context.round, len(view.context.reference) - rows.size, bool(view.context.reference.any()))
+                (
+                    attack_context.context.round,
+                    len(attack_context.context.reference) - rows.size,
+                    bool(attack_context.context.reference.any()),
+                )
             )
-            return rows, view.weights, view.memory
+            return rows, attack_context.weights, attack_context.memory
 
     chosen = experiment(byzantine={"attack": "curious", "clients": [0, 1]}, federation={"rounds": 1, "cohort": 8})
     assert run(chosen, tmp_path / "run").state == "completed"

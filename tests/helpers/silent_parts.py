@@ -179,8 +179,8 @@ class RandomRule(Rule):
 class RandomAttack(Attack):
     omniscient = True
 
-    def corrupt(self, updates, view):
-        return updates.map(jitter_chunk), view.weights, {}
+    def corrupt(self, updates, attack_context):
+        return updates.map(jitter_chunk), attack_context.weights, {}
 
 
 class RandomCompressor(Compressor):
@@ -259,7 +259,7 @@ def complete_fit(model, loader, context):
 
 
 class MisspeltAttack(Attack):
-    def corupt(self, updates, view):
+    def corupt(self, updates, attack_context):
         raise AssertionError
 
 

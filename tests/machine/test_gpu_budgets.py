@@ -67,11 +67,11 @@ class GpuCluster:
         self._store.append(with_leaves(leaf.value, Tensor, Sent))
         return RemoteRef(len(self._store) - 1, self._tracer.role)
 
-    def _pulled(self, held: RemoteRef[int]) -> RemoteRef[Any]:
-        return RemoteRef(with_leaves(self._store[held.value], Sent, lambda sent: sent.values.to(sent.device)))
+    def _pulled(self, ref: RemoteRef[int]) -> RemoteRef[Any]:
+        return RemoteRef(with_leaves(self._store[ref.value], Sent, lambda sent: sent.values.to(sent.device)))
 
-    def fetch(self, held: RemoteRef[int]) -> Any:
-        return with_leaves(self._store[held.value], Sent, lambda sent: sent.values)
+    def fetch(self, ref: RemoteRef[int]) -> Any:
+        return with_leaves(self._store[ref.value], Sent, lambda sent: sent.values)
 
     def close(self) -> None:
         self._store.clear()

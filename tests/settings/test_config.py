@@ -103,9 +103,9 @@ class Careful(Mean):
 
 @dataclass(frozen=True, kw_only=True)
 class Informed(Mean):
-    """A rule that is built from the facts."""
+    """A rule that receives the run information."""
 
-    facts: RunInfo
+    run_info: RunInfo
 
     def minimum(self, f: int) -> int:
         return 1
@@ -128,8 +128,8 @@ def test_wrappers_are_a_list_of_choices_innermost_first(form: str, registered: C
 class Plain(Rule):
     """The same, as a class that is no dataclass, with a parameter."""
 
-    def __init__(self, facts: RunInfo, share: float = 0.5) -> None:
-        self.facts, self.share = facts, share
+    def __init__(self, run_info: RunInfo, share: float = 0.5) -> None:
+        self.run_info, self.share = run_info, share
 
     def minimum(self, f: int) -> int:
         return 1
@@ -145,13 +145,13 @@ class Curious(Mean):
     learner: Learner
 
 
-def test_a_class_that_is_no_dataclass_is_given_facts_by_name_too(registered: Callable[..., Any]) -> None:
+def test_a_class_that_is_no_dataclass_receives_the_run_information_too(registered: Callable[..., Any]) -> None:
     registered("rule", "plain")(Plain)
     rule: Any = Federation(Experiment(aggregation={"rule": {"name": "plain", "share": 0.25}})).rule
-    assert rule.facts.clients == 100
+    assert rule.run_info.clients == 100
     assert rule.share == 0.25
-    with pytest.raises(SettingError, match="facts"):
-        Experiment(aggregation={"rule": {"name": "plain", "facts": 1}})
+    with pytest.raises(SettingError, match="run_info"):
+        Experiment(aggregation={"rule": {"name": "plain", "run_info": 1}})
 
 
 def test_a_rule_is_not_given_the_learner(registered: Callable[..., Any]) -> None:
@@ -163,7 +163,7 @@ def test_a_rule_is_not_given_the_learner(registered: Callable[..., Any]) -> None
 def test_a_rule_may_be_built_from_the_facts(registered: Callable[..., Any]) -> None:
     registered("rule", "informed")(Informed)
     experiment = Experiment(aggregation={"rule": "informed"})
-    assert Federation(experiment).rule.facts.clients == 100  # type: ignore[attr-defined]
+    assert Federation(experiment).rule.run_info.clients == 100  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def handle_message(federation: Federation, run_id: int, delivery: NodeMessage) -
     method = cast(FlowerApp, federation.method)
     private.enter_run(run_id)
     app, message = method.load_client(), pickle.loads(delivery.message)
-    context = context_of(delivery.client, method.facts.clients, pickle.loads(delivery.state), method.config, run_id)
+    context = context_of(delivery.client, method.run_info.clients, pickle.loads(delivery.state), method.config, run_id)
     try:
         return pickle.dumps(call(app, message, context, delivery.seed)), pickle.dumps(context.state), ""
     except (Exception, SystemExit) as error:
@@ -59,7 +59,7 @@ def _do_nothing(federation: Federation, shared: None, item: int) -> None:
 
 def start_workers(session: Session) -> None:
     """Start the workers now, so that forked ones inherit nothing that the ServerApp imports or changes."""
-    workers = min(len(session.pool.nodes), session.federation.facts.clients)
+    workers = min(len(session.pool.nodes), session.federation.run_info.clients)
     list(session.pool.map(_do_nothing, range(workers), None))
 
 
@@ -77,7 +77,7 @@ class SimulatedGrid(Grid):
     def __init__(self, session: Session, exchange: Callable[[list[Message], Deliver], list[Message]]) -> None:
         self._session, self._exchange = session, exchange
         self._run = private.Run.create_empty(int(session.federation.experiment.identity[:15], 16))
-        self._states = [pickle.dumps(RecordDict())] * session.federation.facts.clients
+        self._states = [pickle.dumps(RecordDict())] * session.federation.run_info.clients
         self._calls = Counter[tuple[int, str]]()
         self._ids = map(str, count(1))
         self._pushed: list[Message] = []

@@ -58,7 +58,7 @@ class AppLoop(StarLoop):
 
     def dry_run(self, federation: Federation) -> Sequence[str]:
         cast(FlowerApp, federation.method).load_server()
-        return [nodes_note(federation.facts.clients)]
+        return [nodes_note(federation.run_info.clients)]
 
     def initial_state(self, federation: Federation) -> Tensors:
         return {}
@@ -71,7 +71,7 @@ class AppLoop(StarLoop):
 
     def run(self, session: Session, control: Control) -> None:
         method = cast(FlowerApp, session.federation.method)
-        control.note(nodes_note(session.federation.facts.clients))
+        control.note(nodes_note(session.federation.run_info.clients))
         start_workers(session)
         try:
             self._run_server(session, control, method)

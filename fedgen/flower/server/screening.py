@@ -279,16 +279,18 @@ class Screening:
     ) -> tuple[Tensor, Tensor, dict[int, str]]:
         """Return rows and weights as they arrive, and why messages cannot be decoded; their rows are NaN."""
         federation, state = self.federation, self.session.run_state
-        view = attack_context_of(
+        attack_context = attack_context_of(
             federation, replace(context, f=federation.quorum(len(rows)).f), weights, memory=state.attack_memory
         )
         self._has_attacked = True
-        attacked, claimed, state.attack_memory = apply_attack(federation, LocalRows(rows, federation.slice_width), view)
+        attacked, claimed, state.attack_memory = apply_attack(
+            federation, LocalRows(rows, federation.slice_width), attack_context
+        )
         rows = as_sent(attacked.collect(), rows.dtype)
         rows, claimed, malformed = decode_arrivals(
             federation, context.layout, state.round, context.clients, rows, claimed
         )
-        for position in view.byzantine.nonzero().flatten().tolist():
+        for position in attack_context.byzantine.nonzero().flatten().tolist():
             updates[position].write(
                 rows[position], None if claimed[position] == weights[position] else float(claimed[position])
             )

@@ -186,7 +186,7 @@ class Gate:
         With secure aggregation there is a single evaluation, because two sums could differ by one site.
         """
         rounds = self.federation.experiment.federation.rounds
-        if self.guarded or self.federation.facts.private or not len(self.federation.client_tests[self.client]):
+        if self.guarded or self.federation.run_info.private or not len(self.federation.client_tests[self.client]):
             return []
         if self.secure:
             return [rounds]
@@ -219,13 +219,13 @@ class Gate:
         added = () if release.linear else release.spent(replace(context, steps=noisy_steps))
         return (*by_method, *added) if added else EXACT
 
-    def spent_on(self, training: ExchangeInputs, steps: int | None = None) -> tuple[PrivacyCost, ...]:
-        return self.spent(training.round, self._method_cost(training.broadcast, self.noise_of), steps)
+    def spent_on(self, inputs: ExchangeInputs, steps: int | None = None) -> tuple[PrivacyCost, ...]:
+        return self.spent(inputs.round, self._method_cost(inputs.broadcast, self.noise_of), steps)
 
     @property
     def noise_of(self) -> int:
         """The number of sites whose noise is certain to be in what the server sees."""
-        return (self.knows_peers and self.federation.facts.min_clients_per_sum) or 1
+        return (self.knows_peers and self.federation.run_info.min_clients_per_sum) or 1
 
     def _method_cost(self, broadcast: Broadcast, participants: int) -> tuple[PrivacyCost, ...]:
         """Return the cost that the method reports for a sum over this number of participants."""
@@ -238,7 +238,7 @@ class Gate:
         """Return the planned cost of a round's answer. The method plans with the noise of the smallest sum."""
         method = self.federation.method
         planned = method.planned(round)
-        min_clients = self.federation.facts.min_clients_per_sum
+        min_clients = self.federation.run_info.min_clients_per_sum
         if planned and self.noise_of < min_clients:
             broadcast = method.broadcast(self.first, -method.setup_rounds)
             alone, together = (self._method_cost(broadcast, count)[0].multiplier for count in (1, min_clients))
@@ -257,7 +257,7 @@ class Gate:
     @property
     def keeps_metrics(self) -> bool:
         """Whether exact losses stay at the site, as they must under a privacy guarantee."""
-        return self.guarded or self.federation.facts.private
+        return self.guarded or self.federation.run_info.private
 
     def beside(self, update: SentUpdates | BlockReport) -> dict[str, Any]:
         """Return the metadata that is sent with an update."""

@@ -141,22 +141,22 @@ class Joined:
 
     # Server-based training.
 
-    def _train_round(self, entry: SentAnswer, training: ExchangeInputs, state: Tensors, oldest: int) -> SiteOutput:
+    def _train_round(self, entry: SentAnswer, inputs: ExchangeInputs, state: Tensors, oldest: int) -> SiteOutput:
         federation, gate = self.federation, self.gate
-        broadcast = training.broadcast
+        broadcast = inputs.broadcast
         round = entry.round
         phase = broadcast.phase
         self.log.note("asked", f"Round {round}: {phase}.", round=round, phase=phase, request=entry.request)
-        update = compute_updates(federation, training, self._members(state))
+        update = compute_updates(federation, inputs, self._members(state))
         if update.failed:
             raise FedgenError(update.failed[gate.client])
         row, weight = update.rows[0], update.weights[0]
         gate.check_row(row, float(weight), round)
         personal = {START: broadcast.start[None]} if federation.method.personal else {}
         token = self.states.keep(entry, {**update.client_state, **personal}, oldest)
-        spent = gate.spent_on(training, update.noisy_steps)
+        spent = gate.spent_on(inputs, update.noisy_steps)
         if gate.secure:
-            sum_input, metadata = update_input(gate, training, update)
+            sum_input, metadata = update_input(gate, inputs, update)
             return SiteOutput(Answer({"token": token, **metadata}), spent, {NUMBERS: sum_input})
         message = encode(row, float(weight), broadcast.reply_layout, round, gate.client)
         return SiteOutput(Answer({"token": token, **gate.beside(update)}, message), spent)

@@ -93,8 +93,8 @@ class Peer:
     def trained(self, own: PeerState, round: int) -> TrainedPeer:
         """Train for one round. Raises RuntimeError if training fails."""
         broadcast = self.federation.method.broadcast(self.together(own.state), round)
-        members = BlockClients(torch.tensor([self.client]), own.client_state)
-        result = train_peers(self.federation, ExchangeInputs(round, broadcast), members)
+        block_clients = BlockClients(torch.tensor([self.client]), own.client_state)
+        result = train_peers(self.federation, ExchangeInputs(round, broadcast), block_clients)
         if result.report.failed:
             raise RuntimeError(result.report.failed[self.client])
         return TrainedPeer(result.models.value.own[0], float(result.report.weights[0]), result.report)

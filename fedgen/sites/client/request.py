@@ -53,19 +53,19 @@ class Answer:
     message: bytes = b""
 
 
-def training_request(training: ExchangeInputs) -> bytes:
-    broadcast = training.broadcast
+def training_request(inputs: ExchangeInputs) -> bytes:
+    broadcast = inputs.broadcast
     others = {f"{TENSORS}{name}": value for name, value in broadcast.tensors.items()}
-    return bundle(heading(training), {"start": broadcast.start, **others})
+    return bundle(heading(inputs), {"start": broadcast.start, **others})
 
 
-def heading(training: ExchangeInputs) -> dict[str, Json]:
+def heading(inputs: ExchangeInputs) -> dict[str, Json]:
     """Return all fields of a training request but its tensors. A site derives the same from the experiment."""
-    broadcast = training.broadcast
+    broadcast = inputs.broadcast
     layout = broadcast.reply_layout
     return {
         "kind": "train",
-        "round": training.round,
+        "round": inputs.round,
         "phase": broadcast.phase,
         "reduce": broadcast.reduce,
         "everyone": broadcast.everyone,

@@ -35,17 +35,17 @@ COMMON = "common"
 """The key under which the site adds the SHA-256 of a request's common part to its details."""
 
 
-def update_input(gate: Gate, training: ExchangeInputs, sent: SentUpdates) -> tuple[Tensor, dict[str, Json]]:
+def update_input(gate: Gate, inputs: ExchangeInputs, sent: SentUpdates) -> tuple[Tensor, dict[str, Json]]:
     """Return the input int64[d], the weighted update and training metrics, and the metadata that is sent in clear.
 
     Raises FedgenError if the update would be rejected. The server cannot check that, so the site does.
     """
-    reduction = SecureSum(weighted=training.broadcast.reduce != "sum")
-    checked = admit_block(gate.federation, replace(training, reduction=reduction), sent)
+    reduction = SecureSum(weighted=inputs.broadcast.reduce != "sum")
+    checked = admit_block(gate.federation, replace(inputs, reduction=reduction), sent)
     (weight,) = sent.weights.tolist()
-    members = len(gate.members(training.round))
+    members = len(gate.members(inputs.round))
     if reason := "".join(checked.report.rejected.values()) or too_large(sent.rows[0], weight, members):
-        raise FedgenError(f"round {training.round}: the update cannot be added to those of others: {reason}")
+        raise FedgenError(f"round {inputs.round}: the update cannot be added to those of others: {reason}")
     assert checked.total is not None
     metrics = {} if gate.keeps_metrics else sent.metrics
     values = torch.stack([metrics[name].double() for name in sorted(metrics)], 1) if metrics else torch.empty(1, 0)
@@ -60,7 +60,7 @@ def metrics_input(gate: Gate, metrics: Tensors) -> tuple[Tensor, dict[str, Json]
     random. The sum then shows only that, and not what could be the value of a single other site.
     """
     values = torch.cat([metrics[name] for name in sorted(metrics)])
-    undefined = ~(values.abs() <= LARGEST / gate.federation.facts.clients).repeat(2)
+    undefined = ~(values.abs() <= LARGEST / gate.federation.run_info.clients).repeat(2)
     numbers = on_grid(torch.cat([values, torch.zeros_like(values)])[None], torch.ones(1))
     metadata: dict[str, Json] = {"weight": 1.0, "metrics": sorted(metrics), "noisy_steps": 0, "token": None}
     return torch.where(undefined, add_mask(numbers.clone(), token_bytes(SEED_BYTES)), numbers), metadata

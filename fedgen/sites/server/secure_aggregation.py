@@ -149,10 +149,10 @@ class SecureAggregation:
         self._ask_each, self._present = ask, present
         self._items: dict[int, BlockClients] = {}
 
-    def aggregate(self, items: Sequence[BlockClients], training: ExchangeInputs) -> Iterator[TrainedBlock]:
+    def aggregate(self, items: Sequence[BlockClients], inputs: ExchangeInputs) -> Iterator[TrainedBlock]:
         """Yield one result per site. The first site in the sum carries the total of all."""
-        state, total = self._run_protocol(items, training.round, training_request(training))
-        yield from _blocks(items, state, total, training.broadcast.reply_layout.size)
+        state, total = self._run_protocol(items, inputs.round, training_request(inputs))
+        yield from _blocks(items, state, total, inputs.broadcast.reply_layout.size)
 
     def evaluate(self, items: Sequence[BlockClients], measuring: Measuring) -> dict[int, dict[str, float]]:
         """Return the mean of each metric for each site in the sum. Metrics that a site lacks are omitted."""

@@ -110,18 +110,18 @@ class SitePool:
         answers = self._exchange({name: Request(common[name], details[name]) for name in details})
         return (answers[self._name(item)] for item in items)
 
-    def _train_sites(self, items: Sequence[BlockClients], training: ExchangeInputs) -> Iterator[TrainedBlock]:
+    def _train_sites(self, items: Sequence[BlockClients], inputs: ExchangeInputs) -> Iterator[TrainedBlock]:
         """Yield the result of each site in the order of the clients."""
         if self._federation.experiment.privacy.sums == "secure":
-            yield from self._sums.aggregate(items, training)
+            yield from self._sums.aggregate(items, inputs)
             return
         if self._sites_apply_updates:
-            answers = self._answers_with_log(items, step_request(training.round))
+            answers = self._answers_with_log(items, step_request(inputs.round))
         else:
-            answers = self._answers(items, training_request(training))
+            answers = self._answers(items, training_request(inputs))
         for item in items:
             yield admit_block(
-                self._federation, training, self._decode_answer(training, item, answers.pop(self._name(item)))
+                self._federation, inputs, self._decode_answer(inputs, item, answers.pop(self._name(item)))
             )
 
     def _ask_each(
@@ -163,9 +163,9 @@ class SitePool:
             self._log.received.update(dict.fromkeys(received, size))
         return answers
 
-    def _decode_answer(self, training: ExchangeInputs, item: BlockClients, answer: Answer | str) -> SentUpdates:
+    def _decode_answer(self, inputs: ExchangeInputs, item: BlockClients, answer: Answer | str) -> SentUpdates:
         """Decode an answer into what a simulated client returns. A site that sent nothing counts as failed."""
-        reply_layout = training.broadcast.reply_layout
+        reply_layout = inputs.broadcast.reply_layout
         (client,) = item.clients.tolist()
         nobody = torch.empty(0, dtype=torch.int64)
         nothing = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype)
@@ -174,7 +174,7 @@ class SitePool:
         assert isinstance(answer, Answer)
         try:
             details = RowDetails.of(answer.reply)
-            row, weight = decode(answer.message, reply_layout, training.round, client)
+            row, weight = decode(answer.message, reply_layout, inputs.round, client)
         except Malformed as error:
             zeros = torch.zeros(1, reply_layout.size, dtype=reply_layout.dtype)
             return SentUpdates(item.clients, zeros, torch.ones(1, dtype=torch.float64), {0: str(error)}, {}, {}, {})

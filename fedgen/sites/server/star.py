@@ -36,9 +36,9 @@ class SiteStar(StarLoop):
         if federation.experiment.privacy.sums != "secure":
             return metrics | evaluate_clients(session, state, kept, may_be_undefined=True)
         last = session.is_last(session.run_state.round, metrics | reported)
-        if not last or federation.facts.private or not session.held_out.any():
+        if not last or federation.run_info.private or not session.held_out.any():
             return metrics
-        values = evaluate_blocks(session, state, kept, [torch.arange(federation.facts.clients)])
+        values = evaluate_blocks(session, state, kept, [torch.arange(federation.run_info.clients)])
         return metrics | {
             name: value
             for name, value in summarise_clients(federation, values, may_be_undefined=True).items()

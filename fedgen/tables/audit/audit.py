@@ -132,7 +132,7 @@ def _describe_release(run: StoredRun, federation: Federation, generators: RunGen
     return Released(
         what="model" if generators is None else "samples" if schema is None else "rows",
         columns=tuple(column.name for column in columns if column.role in ("feature", "target", "derived")),
-        participants=federation.facts.clients,
+        participants=federation.run_info.clients,
         epsilon=privacy.get("epsilon", {}),
         delta=privacy.get("delta"),
     )
@@ -160,7 +160,7 @@ def by_samples(run: RunGenerators, groups: Groups, columns: Sequence[str]) -> At
         if columns:
             raise SettingError(f"--column {columns[0]!r}: these samples are not rows of a table with a label")
         return Attacked((near,), remarks=(NOT_TESTED, NO_TABLE))
-    classes = run.federation.facts.targets.classes
+    classes = run.federation.run_info.targets.classes
     generator = refit_mixture(run.trained.sample(DRAWN, seed=1), schema_of(run.federation.dataset), classes)
     release = CountsRelease.of(generator, groups, classes, np.zeros, NoiseLevels(0.0, inf), seen=f"{DRAWN:,} rows")
     secrets, remarks = secrets_of(run, release, columns)

@@ -220,7 +220,7 @@ class NoiseSampler:
 
     def of_sum(self, size: int) -> NDArray[np.float64]:
         """Return the noise [size] in the summed pairwise counts."""
-        clients = self.method.facts.clients
+        clients = self.method.run_info.clients
         simulated = min(clients, MAX_SIMULATED)
         zeros = np.zeros((simulated, size))
         return np.asarray(self._add_noise(zeros, PAIRS, FIRST).sum(0) * sqrt(clients / simulated))
@@ -253,7 +253,7 @@ class NoiseSampler:
             for spent in self.method.planned(round)
         }
         kinds = {sums.what: (phase, sums) for phase, sums in self.method.counting.released}
-        noise_sources = 1 if self.method.noise == "each" else self.method.facts.clients
+        noise_sources = 1 if self.method.noise == "each" else self.method.run_info.clients
         simulated = min(noise_sources, MAX_SIMULATED)
         kinds_of_noise = []
         for number, (what, (phase, sums)) in enumerate(kinds.items(), 2):
@@ -267,7 +267,7 @@ class NoiseSampler:
 
     def _simulate_releases(self, phase: str, sums: SumRelease, max_clients: int, round: int) -> Scores:
         """Return the total noise [RELEASES] in the sums that a record changes, from up to `most` clients."""
-        noise_sources = 1 if self.method.noise == "each" else self.method.facts.clients
+        noise_sources = 1 if self.method.noise == "each" else self.method.run_info.clients
         simulated = max(1, min(noise_sources, max_clients))
         releases = max(1, AT_ONCE // (sums.changed * simulated))
         noise = []
@@ -330,7 +330,7 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
     assert isinstance(method, Marginals)
     noise = NoiseSampler(method)
     noise_levels = NoiseLevels(method.counting.pair_noise, method.counting.sketch_noise)
-    classes = method.facts.targets.classes
+    classes = method.run_info.targets.classes
     counting, sketch = method.unpack_state(run.run_state.state)
     counted = generator.joined(counting.bins(sketch))  # with bins as wide as those of the sums
     release = CountsRelease.of(counted, groups, classes, noise.of_sum, noise_levels)
@@ -351,7 +351,7 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
     if method.private:
         claimed = run.run_state.ledger.epsilon(method.delta, "sample")
         planted = planted_record(noise, claimed)
-        if method.facts.repeatable_noise:
+        if method.run_info.repeatable_noise:
             remarks.append(
                 'The noise came from experiment.seed (privacy.noise = "repeatable"): an attacker who knows the seed '
                 "can subtract it, so it protects nobody."
@@ -372,7 +372,7 @@ def _attack_one_client(run: RunGenerators, release: CountsRelease, noise: NoiseS
     x = dataset.scaling.restored(dataset.x[rows]) if dataset.scaling else dataset.x[rows]
     members = encode_people(release.generator, People(x, dataset.y[rows]))
     counts = counts_of(release.pairs, members, noise.of_one(release.pairs.size))
-    deviation = release.noise_levels.pairs / sqrt(run.federation.facts.clients)
+    deviation = release.noise_levels.pairs / sqrt(run.federation.run_info.clients)
     yield release.membership_in(ONE, members, counts, deviation)
 
 

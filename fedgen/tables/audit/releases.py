@@ -69,10 +69,10 @@ def _measure_mechanism(federation: Federation, release: Any, kind: PrivacyCost) 
     with_canary = updates.clone()
     with_canary[0, 0] = LONG
 
-    def observe_release(by: PrivacyMechanism, rows: Tensor, number: int = 0) -> Tensor:
+    def observe_release(mechanism: PrivacyMechanism, rows: Tensor, number: int = 0) -> Tensor:
         context = _mechanism_context(federation, len(rows), LATER + number)
-        sent = by.sent(rows, context)
-        return by.combined(sent.mean(0), context) if release.linear else sent[0]
+        sent = mechanism.sent(rows, context)
+        return mechanism.combined(sent.mean(0), context) if release.linear else sent[0]
 
     noiseless = replace(release, multiplier=0.0)
     neighbour = -with_canary if kind.neighbours == "data" else with_canary[1:]
@@ -118,7 +118,7 @@ def _measure_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost
         torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LONG),
         torch.zeros(1, dtype=torch.int64),
     )
-    noise_sources = 1 if exchange.noise.full_noise_each else federation.facts.clients
+    noise_sources = 1 if exchange.noise.full_noise_each else federation.run_info.clients
     simulated = min(CLIENTS, noise_sources)
     block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, LATER)
     releases = ceil(NUMBERS / exchange.encoding.layout.size)

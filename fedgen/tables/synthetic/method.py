@@ -70,7 +70,7 @@ class Marginals(Method):
     noise protects no sum.
     """
 
-    facts: RunInfo
+    run_info: RunInfo
     epsilon: Annotated[
         Annotated[float, Field(gt=0)] | Literal["none"],
         Field(description="epsilon of row-level differential privacy; none: no noise"),
@@ -90,10 +90,10 @@ class Marginals(Method):
     traits: ClassVar[Traits] = Traits(gradients=False, one_shot=True)
 
     def __post_init__(self) -> None:
-        if self.facts.table is None:
+        if self.run_info.table is None:
             raise SettingError(
                 "training.method 'marginals' makes rows of a table, and the data set is none; set "
-                f'{place_of_table(self.facts.cross_silo)}, or training.method = "fedsyn" for images'
+                f'{place_of_table(self.run_info.cross_silo)}, or training.method = "fedsyn" for images'
             )
         columns = [column.name for column in self.schema.columns if column.role == "feature"]
         if len(columns) < 2:
@@ -105,10 +105,10 @@ class Marginals(Method):
     def check_new_run(self) -> None:
         if self.private:
             guarantee = "training.method 'marginals'"
-            check_declared(self.facts, guarantee, 'set its epsilon = "none"')
+            check_declared(self.run_info, guarantee, 'set its epsilon = "none"')
 
     def notes(self) -> Sequence[str]:
-        rows = 0 if self.facts.class_counts is None else int(self.facts.class_counts.sum())
+        rows = 0 if self.run_info.class_counts is None else int(self.run_info.class_counts.sum())
         hidden = self.counting.hidden(rows) if self.private and rows else 0.0
         if hidden <= WEAKEST:
             return ()
@@ -140,7 +140,7 @@ class Marginals(Method):
 
     @property
     def schema(self) -> Schema:
-        return schema_of(self.facts.table)
+        return schema_of(self.run_info.table)
 
     @lazy_property
     def drawn_schema(self) -> Schema:
@@ -155,8 +155,8 @@ class Marginals(Method):
     def counting(self) -> Counting:
         return Counting(
             grids=grids_of(self.drawn_schema),
-            groups=self.facts.targets.classes,
-            budget=Budget(self.multiplier, self.facts.clients if self.noise == "each" else 1),
+            groups=self.run_info.targets.classes,
+            budget=Budget(self.multiplier, self.run_info.clients if self.noise == "each" else 1),
             sparse=self.pooling == "median",
             ranked=self.pooling == "sum",
             undeclared=undeclared_columns(self.schema),
@@ -179,7 +179,7 @@ class Marginals(Method):
     @property
     def layout(self) -> Layout:
         """The layout of the number of rows per label."""
-        return Layout({"rows": (self.facts.targets.classes,)})
+        return Layout({"rows": (self.run_info.targets.classes,)})
 
     @property
     def common(self) -> frozenset[str]:
@@ -198,7 +198,7 @@ class Marginals(Method):
     @lazy_property
     def _suggested(self) -> Schema | None:
         """The generator's schema as inferred from the rows, if that is allowed."""
-        table = self.facts.table
+        table = self.run_info.table
         if self.private or table is None or table.suggested is None:
             return None
         return drawn_schema(cast(Schema, table.suggested()), private=False)
@@ -237,7 +237,7 @@ class Marginals(Method):
         rows = np.zeros((len(block.clients), broadcast.reply_layout.size))
         for row, places in zip(rows, places_of(block), strict=True):
             x, y = take_to_host(block.samples, places)
-            features = (x if self.facts.scaling is None else self.facts.scaling.restored(x)).numpy()
+            features = (x if self.run_info.scaling is None else self.run_info.scaling.restored(x)).numpy()
             if broadcast.phase == PAIRS:
                 row[:] = counting.pair_sums(sketch, features, y.numpy())
             elif counting.asked(sketch):
@@ -250,9 +250,9 @@ class Marginals(Method):
 
     def add_noise(self, rows: Array, phase: str, round: int, clients: Tensor, parts: Deviations | None = None) -> Array:
         """Add these clients' noise to their sums rows[n, c], by `parts` or else as a new run does in that phase."""
-        words = words_of(self.facts, "marginals", round, clients, rows.shape[1])
+        words = words_of(self.run_info, "marginals", round, clients, rows.shape[1])
         parts = parts or self.counting.deviations(phase, rows.shape[1])
-        sharers = self.facts.clients if self.noise == "each" else self.facts.noise_shares
+        sharers = self.run_info.clients if self.noise == "each" else self.run_info.noise_shares
         sent: Array = np.rint(rows) + np.hstack(
             [skellam(words[:, part], deviation**2 / sharers) for part, deviation in parts]
         )
@@ -265,11 +265,11 @@ class Marginals(Method):
         if not self.private:
             return ()
         counting, sketch = self.unpack_state(broadcast.tensors)
-        return self._spent(counting.sums(broadcast.phase, sketch), len(inbox.clients) / self.facts.noise_shares)
+        return self._spent(counting.sums(broadcast.phase, sketch), len(inbox.clients) / self.run_info.noise_shares)
 
     def _spent(self, sums: Sequence[SumRelease], participation: float) -> tuple[PrivacyCost, ...]:
         """Return the privacy cost, given the fraction of participants whose noise is in the sum."""
-        noise_fraction = sqrt(1 / self.facts.clients if self.noise == "each" else participation)
+        noise_fraction = sqrt(1 / self.run_info.clients if self.noise == "each" else participation)
         return tuple(PrivacyCost(each.what, each.multiplier * noise_fraction) for each in sums if each.changed)
 
     # The server's half.
@@ -285,7 +285,7 @@ class Marginals(Method):
             after = _with_prefix(counting.after(sketch, counts[: counting.asked(sketch)], left=-2 - round).tensors())
             return {**state, **{name: value for name, value in after.items() if name in state}}
         kinds = int(np.clip(sketch.total / ROWS_PER_KIND, FEWEST_KINDS, 256 if self.multiplier <= QUIET else 64))
-        seed = self.facts.streams.seed_for("marginals")
+        seed = self.run_info.streams.seed_for("marginals")
         with one_thread():
             mixture = counting.mixture(sketch, counts, FitSettings(kinds), seed)
         rows = mixture.weights.sum(1).to(state["model"]).expand(*state["model"].shape[:-1], -1).contiguous()
@@ -306,7 +306,9 @@ class Marginals(Method):
 
     @property
     def _evaluator(self) -> RowEvaluator:
-        return RowEvaluator(TableEvaluator(self.schema, self.facts.scaling), self.facts.streams.seed_for("judged"))
+        return RowEvaluator(
+            TableEvaluator(self.schema, self.run_info.scaling), self.run_info.streams.seed_for("judged")
+        )
 
     def _assess(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
         generator = self._generator_of(state)
@@ -331,7 +333,7 @@ class Marginals(Method):
             words = (
                 f"Noise makes {protected} differentially private for every row; the ledger of the run has the epsilon."
             )
-            if self.facts.repeatable_noise:
+            if self.run_info.repeatable_noise:
                 words += " The noise follows from the seed, so that it protects nobody outside of this simulation."
         return self._evaluator.exhibits(generator, context.dataset.x, context.dataset.y, words)
 
@@ -350,7 +352,7 @@ class Marginals(Method):
             names = [column.name for column in counting.undeclared]
             schema = with_digits(schema, dict(zip(names, sketch.digits, strict=False)))
         even = not isinstance(counting, FirstCounting)
-        return RowGenerator(schema, counting.grids, counting.parts(sketch), mixture, self.facts.input_shape[0], even)
+        return RowGenerator(schema, counting.grids, counting.parts(sketch), mixture, self.run_info.input_shape[0], even)
 
 
 def _with_prefix(tensors: Tensors) -> Tensors:

@@ -417,7 +417,7 @@ def test_every_rule_has_the_bits_of_local_rows_where_slices_stay_with_the_worker
         local, root = LocalRows(inbox.updates.collect(), 1024), inbox.updates.collect().mean(0)
         context = Context(broadcast.start, broadcast.reply_layout, inbox.clients, 2, root=root)
         for name in registry.members("rule"):
-            rule = registry.build("rule", name, {}, facts=federation.facts)
+            rule = registry.build("rule", name, {}, run_info=federation.run_info)
             here, there = (rule.aggregate(rows, inbox.weights, context) for rows in (local, inbox.updates))
             assert torch.equal(here.aggregate, there.aggregate), name
     finally:

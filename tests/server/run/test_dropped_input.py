@@ -48,8 +48,8 @@ def test_a_command_that_is_submitted_again_resumes_only_the_same_experiment(file
 
 
 class Counting(BaseAttack):
-    def corrupt(self, rows, view):
-        return rows, view.weights, {"count": view.memory.get("count", torch.zeros(1)) + 1}
+    def corrupt(self, rows, attack_context):
+        return rows, attack_context.weights, {"count": attack_context.memory.get("count", torch.zeros(1)) + 1}
 
 
 @pytest.mark.parametrize(

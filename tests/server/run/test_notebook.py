@@ -96,7 +96,7 @@ def test_a_study_that_is_stopped_raises(
 ) -> None:
     """So that a loop of studies ends too."""
 
-    def interrupted(crew: RunPool, interrupt: Interrupt) -> None:
+    def interrupted(run_pool: RunPool, interrupt: Interrupt) -> None:
         signal.raise_signal(signal.SIGINT)
         assert interrupt.requested
 
@@ -240,8 +240,8 @@ def middle(updates, f):
     return updates.sort(0).values[len(updates) // 2]
 
 class Silent(BaseAttack):
-    def corrupt(self, rows, view):
-        return rows, view.weights, view.memory
+    def corrupt(self, rows, attack_context):
+        return rows, attack_context.weights, attack_context.memory
 
 class Pressing(Observer):
     def round(self, record):

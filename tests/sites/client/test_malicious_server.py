@@ -375,8 +375,8 @@ def test_local_noise_covers_everything_that_is_sent(tmp_path: Path) -> None:
     for weight in (-3.4e36, np.nan):
         assert "not finite, or beyond" in refusal(run.ask(run.request(1, model=torch.full_like(model, weight))))
     federation = run.gate.federation
-    leaving = federation.mechanism_context(torch.tensor([0]), torch.ones(1), run.method.layout, 0)
-    assert federation.privacy_mechanism.sent(torch.tensor([[np.nan, -np.inf, 3e38]]), leaving).isfinite().all()
+    context = federation.mechanism_context(torch.tensor([0]), torch.ones(1), run.method.layout, 0)
+    assert federation.privacy_mechanism.sent(torch.tensor([[np.nan, -np.inf, 3e38]]), context).isfinite().all()
 
 
 @pytest.mark.parametrize("tables", [DP_SGD, GGEUR], ids=["dp-sgd", "ggeur"])

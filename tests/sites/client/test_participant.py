@@ -259,8 +259,8 @@ def test_the_privacy_cost_of_all_runs_together_is_limited(site: Callable[..., Si
         joined = there._joined_run(agreed.digest, 0)
         assert joined is not None
         method = joined.federation.method
-        training = ExchangeInputs(0, method.broadcast(method.initial_state(0), 0))
-        assert "token" in there.answer(training_request(training), {"client": 0, "charter": agreed.digest}).reply
+        inputs = ExchangeInputs(0, method.broadcast(method.initial_state(0), 0))
+        assert "token" in there.answer(training_request(inputs), {"client": 0, "charter": agreed.digest}).reply
         assert (
             "joined" in there.answer(bundle({"kind": "charter", "charter": agreed.record()}, {}), {"client": 0}).reply
         )

@@ -180,7 +180,7 @@ def method() -> Marginals:
 def test_a_planted_record_shows_less_than_epsilon_and_half_the_noise(noise: str, method: Marginals) -> None:
     honest, halved = [], []
     for seed in range(20):
-        chosen = {"facts": replace(method.facts, streams=Streams(seed)), "epsilon": 1.0, "noise": noise}
+        chosen = {"run_info": replace(method.run_info, streams=Streams(seed)), "epsilon": 1.0, "noise": noise}
         honest.append(planted_record(NoiseSampler(Marginals(**chosen)), 1.0))
         halved.append(planted_record(NoiseSampler(Quiet(**chosen)), 1.0))
     assert not any(each.broken for each in honest)
@@ -191,7 +191,7 @@ def test_a_planted_record_shows_less_than_epsilon_and_half_the_noise(noise: str,
 @pytest.mark.parametrize("noise", ["sum", "each"])
 def test_a_guarantee_that_no_canary_can_test_is_checked_by_measuring_noise(noise: str, method: Marginals) -> None:
     """As many releases as there are show an epsilon of 9 at most, and 10 is the default."""
-    chosen: dict[str, Any] = {"facts": method.facts, "epsilon": 10.0, "noise": noise}
+    chosen: dict[str, Any] = {"run_info": method.run_info, "epsilon": 10.0, "noise": noise}
     for kind, broken in ((Marginals, False), (Quiet, True), (Silent, True)):
         found = planted_record(NoiseSampler(kind(**chosen)), 10.0)
         assert found.visible < 10
