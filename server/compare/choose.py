@@ -78,17 +78,19 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
     sentences = [f"{_capitalise(names)} chosen from {separator.join(values)} by {metric}, the mean over the seeds."]
     chosen: list[Run] = []
     undecided = set[Path]()
+    fewer_candidates = []  # these remarks come last, as baselines at fixed settings make many of them
     for group in groups.values():
         candidates = [TunedSetting(setting, tried, _scores(tried, on, lower)) for setting, tried in group.values()]
         best, remarks = _best(candidates, metric)
         remarks += _boundary_remarks(candidates, best, over)
-        if len(candidates) < len({*words}):
-            tried_values = join_words(candidate.words.removeprefix(f"{names} ") for candidate in candidates)
-            remarks = [f"only {tried_values} {'was' if len(candidates) == 1 else 'were'} tried.", *remarks]
         chosen += [run for candidate in best for run in candidate.runs]
         undecided |= {run.folder for candidate in best for run in candidate.runs if not candidate.scores}
         where = _condition_prefix(best[0].runs[0], over)
         sentences += [f"{where}{remark}" if where else _capitalise(remark) for remark in remarks]
+        if len(candidates) < len({*words}):
+            tried_values = join_words(candidate.words.removeprefix(f"{names} ") for candidate in candidates)
+            fewer_candidates.append(f"{where}only {tried_values} {'was' if len(candidates) == 1 else 'were'} tried.")
+    sentences += fewer_candidates
     if len(sentences) > MOST_SENTENCES:
         omitted = format_count(len(sentences) - MOST_SENTENCES, "more remark")
         sentences = [*sentences[:MOST_SENTENCES], f"... and {omitted} on what could not be compared."]

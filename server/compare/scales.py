@@ -90,16 +90,18 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
     """Return the axes on which the rows differ: first the requested ones, then one for each remaining setting.
 
     An axis includes a key's parameters and the component that it belongs to, so that no two rows have the same
-    position, and all settings that always change with it. A setting that validation has selected follows from the
-    others, and is not an axis.
+    position, and all settings that always change with it. A setting is not an axis if it follows from the
+    others, because validation has selected it or because the requested rows and columns identify every row.
     """
     over = table.choice.over if table.choice else ()
     remaining = [key for key in table.names if not any(is_within(key, one) for one in over)]
-    if len({_position(row, tuple(remaining)) for row in table.rows}) < len(table.rows):
+    if not _identify_rows(table, remaining):
         remaining = list(table.names)
     varying = []
     table_sides = [*filter(None, (sides.rows, sides.columns))]
-    for axis in [*table_sides, *axes, *((key,) for key in table.names)]:
+    on_sides = [key for key in remaining if _overlaps((key,), (*sides.rows, *sides.columns))]
+    sides_suffice = len(table_sides) == 2 and _identify_rows(table, on_sides)
+    for axis in table_sides if sides_suffice else [*table_sides, *axes, *((key,) for key in table.names)]:
         inner = [key for one in axis for key in remaining if _overlaps((key,), (one,))]
         covarying = [
             key for key in remaining if key not in inner and any(_vary_together(table, key, one) for one in inner)
@@ -116,10 +118,24 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
         )
         remaining = [key for key in remaining if key not in keys]
         if len({_position(row, keys) for row in table.rows}) > 1:
-            named = inner if axis in table_sides else keys[:1]
+            named = _naming_keys(table, axis, inner) if axis in table_sides else keys[:1]
             name = ", ".join(_shorten(table.heads[key]) for key in named)
             varying.append(Scale(name, keys, _position_labels(table, keys, named), _in_files(table, keys, named)))
     return varying
+
+
+def _identify_rows(table: RunTable, keys: Sequence[str]) -> bool:
+    """Return whether no two rows agree in all of these settings."""
+    return len({_position(row, tuple(keys)) for row in table.rows}) == len(table.rows)
+
+
+def _naming_keys(table: RunTable, side: Axis, keys: Sequence[str]) -> list[str]:
+    """Leave out the parameters of a requested component that always change with an earlier one."""
+    named: list[str] = []
+    for setting in side:
+        own = [key for key in keys if _overlaps((key,), (setting,)) and key not in named]
+        named += [key for at, key in enumerate(own) if not any(_vary_together(table, key, one) for one in own[:at])]
+    return named
 
 
 def _in_files(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[tuple[Hashable, ...], str]:

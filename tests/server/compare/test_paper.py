@@ -204,6 +204,23 @@ def test_rules_are_compared_under_each_attack_and_the_worst_of_them() -> None:
     assert "& - " not in wide
 
 
+def test_settings_that_follow_from_rows_and_columns_do_not_split_the_table() -> None:
+    """The baseline trains longer on one data set, and the size of the images goes with their folder."""
+    cats = {"dataset": {"name": "images", "path": "cats", "size": 32}, "partition": "iid"}
+    dogs = {"dataset": {"name": "images", "path": "dogs", "size": 64}, "partition": "domains"}
+    cases = [("ours", cats, 1), ("ours", dogs, 1), ("baseline", cats, 1), ("baseline", dogs, 5)]
+    runs = [
+        attacked_run(place, {"method": "sgd", "epochs": epochs}, experiment={"label": label}, data=data)
+        for place, (label, data, epochs) in enumerate(cases)
+    ]
+    table, sides = table_of(with_settings(runs)), Sides(("experiment.label",), ("data.dataset", "data.partition"))
+    lines = as_paper_table(table, sides=sides).splitlines()
+    body = lines[lines.index(r"\midrule") - 1 : lines.index(r"\bottomrule")]
+    assert body[0] == r" & cats, IID & dogs, domains \\"
+    assert [line.partition(" & ")[0] for line in body[2:]] == ["ours", "baseline"]
+    assert [picture.name for picture in figures(table, [], sides) if "-map-" in picture.name] == ["accuracy-map-1"]
+
+
 def test_a_table_wider_than_a_column_goes_over_both() -> None:
     """In a paper of one column, `table*` is the same as `table`."""
     for attacks, environment in ((["ipm"], "table"), (["ipm", "alie", "sign_flip", "min_max"], "table*")):

@@ -71,6 +71,12 @@ def test_a_choice_at_the_edge_of_the_grid_is_reported() -> None:
     assert "beyond" not in chosen(runs[:2])[1]
 
 
+def test_baselines_at_a_fixed_rate_do_not_displace_the_other_remarks() -> None:
+    fixed = [run_of(0.1, 0, 0.5, method=f"baseline {number}") for number in range(20)]
+    tuned = [run_of(lr, 0, lr) for lr in (0.1, 0.2, 0.3)]
+    assert not missing(chosen([*fixed, *tuned])[1], "0.3 is the largest", "only 0.1 was tried")
+
+
 def test_a_failed_seed_is_left_out_and_reported() -> None:
     failed = run_of(0.3, 1, None, "failed")
     runs = [run_of(0.1, seed, 0.6) for seed in range(3)] + [run_of(0.3, 0, 0.9), failed, run_of(0.3, 2, 0.8)]
