@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -113,18 +113,10 @@ class HubSnapshot:
         """
         if name == registry.HUB:
             raise SettingError("'hub' stands for the name of a model, such as 'distilbert/distilbert-base-uncased'")
-        folder = registry.local_folder(name)
-        if folder is None and revision and DIGEST.fullmatch(revision):
-            raise SettingError(f"the model folder {name!r} does not exist on this machine; copy it to the same path")
-        if folder is None:
-            return _of_hub(name, revision, weights or not is_planning())
-        digest = digest_of(folder, _files_in(folder))
-        if revision not in (None, digest):
-            raise SettingError(
-                f"the files in {folder} have the hash {digest[:12]}, and revision asks for {str(revision)[:12]}: the "
-                "model has changed; restore it, or leave revision out"
-            )
-        return cls(name, digest, folder)
+        if local := local_revision(name, revision, "model", _files_in):
+            folder, digest = local
+            return cls(name, digest, folder)
+        return _of_hub(name, revision, weights or not is_planning())
 
     def record(self) -> dict[str, Json]:
         """Return the model's name, revision, licence and weight hashes."""
@@ -177,7 +169,28 @@ def _weights_in(folder: Path) -> list[Path]:
     return [path for path in _files_in(folder) if path.suffix == ".safetensors"]
 
 
-def digest_of(folder: Path, files: Iterable[Path]) -> str:
+def local_revision(
+    name: str, revision: str | None, kind: str, files_in: Callable[[Path], Iterable[Path]]
+) -> tuple[Path, str] | None:
+    """Return the folder of a model or data set and the hash of its files, or None for a name on the hub.
+
+    Raises SettingError if `revision` is a hash that the folder does not have.
+    """
+    folder = registry.local_folder(name)
+    if folder is None:
+        if revision and DIGEST.fullmatch(revision):
+            raise SettingError(f"the {kind} folder {name!r} does not exist on this machine; copy it to the same path")
+        return None
+    digest = _digest_of(folder, files_in(folder))
+    if revision not in (None, digest):
+        raise SettingError(
+            f"the files in {folder} have the hash {digest[:12]}, and revision asks for {str(revision)[:12]}: the "
+            f"{kind} has changed; restore it, or leave revision out"
+        )
+    return folder, digest
+
+
+def _digest_of(folder: Path, files: Iterable[Path]) -> str:
     """Hash files of a folder. They are read again only if their size or time of modification has changed."""
     seen = [(path, path.stat()) for path in sorted(files)]
     return _digest(folder, tuple((str(path), stat.st_size, stat.st_mtime_ns) for path, stat in seen))

@@ -19,7 +19,7 @@ from fedgen.basics.lazy_samples import samples_of
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.dataset import Source
 from fedgen.data.hub import Revision, package
-from fedgen.data.hub_tables import dataset_revision, open_splits
+from fedgen.data.hub_datasets import dataset_revision, open_splits
 from fedgen.data.image_files import ImageFiles
 from fedgen.data.images import ImageInputReader, as_displayed
 from fedgen.data.own_images import ImageSize

@@ -12,8 +12,8 @@ from fedgen.basics.json_types import Json, Table
 from fedgen.data.adapter_files import ADAPTER_CONFIG, read_adapter
 from fedgen.data.embeddings import build_component
 from fedgen.data.hub import HubSnapshot, settings_in, versions
+from fedgen.data.hub_datasets import dataset_revision
 from fedgen.data.hub_images import HubImages
-from fedgen.data.hub_tables import dataset_revision
 from fedgen.data.own_images import OwnImages
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder

@@ -14,7 +14,7 @@ from fedgen import registry
 from fedgen.aggregation.function import FunctionRule
 from fedgen.attacks.function import FunctionAttack
 from fedgen.basics.json_types import Table
-from fedgen.data.hub_tables import dataset_revision
+from fedgen.data.hub_datasets import dataset_revision
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import DATASETS, hub_dataset, named_in, pin_revisions
 from fedgen.federation.samples import load_dataset

@@ -166,17 +166,7 @@ def study_of(
     if not (runs := all_runs[number - 1 :: parts]):
         raise SettingError(f"--part {number}/{parts}: the study has {len(all_runs)} runs; make fewer parts")
     index = _index(folder, runs, sweep_table)
-    dropped = tuple(sorted(index.runs.keys() - {run.name for run in all_runs}))
-    index = replace(
-        index,
-        earlier=dropped,
-        rows=sweep_table.sides.rows,
-        columns=sweep_table.sides.columns,
-        labels=sweep_table.labels,
-        metrics=sweep_table.metrics,
-        against=sweep_table.against,
-        target=sweep_table.target,
-    )
+    index = replace(index, earlier=tuple(sorted(index.runs.keys() - {run.name for run in all_runs})))
     check_unchanged(index, runs, accept_code)
     index, warning_texts = compare_variables(index, runs, accept_code)
     warning_texts = [*warning_texts, *legacy_notes(folder, runs)]
@@ -206,12 +196,8 @@ def study_of(
             runner.run("chosen runs", chosen, [run for run in chosen if not is_done(folder, run)])
         earlier = {name: why for name, why in index.refused.items() if name not in index.asked}
         replace(index, refused={**earlier, **refused}).write()
-        if MEASURES.keys() & set(sweep_table.metrics) and not interrupt.requested:
-            for note in measure_runs(Study.open(folder).selected, sweep_table.metrics):
-                if view is None:
-                    warnings.warn(note, stacklevel=3)
-                else:
-                    view.note(f"note: {note}")
+        if not interrupt.requested:
+            _measure(folder, sweep_table.metrics, view)
         study = Study.open(folder)
         if refused or any(run.counts or run.state == "failed" for run in study.runs):
             if not hides_test:
@@ -220,6 +206,17 @@ def study_of(
     if interrupt.requested:
         raise StudyStopped(study)
     return study
+
+
+def _measure(folder: Path, metrics: Sequence[str], view: StudyView | None) -> None:
+    """Measure those metrics of the selected runs that no run records by itself, and report any that fail."""
+    if MEASURES.keys().isdisjoint(metrics):
+        return
+    for note in measure_runs(Study.open(folder).selected, metrics):
+        if view is None:
+            warnings.warn(note, stacklevel=4)
+        else:
+            view.note(f"note: {note}")
 
 
 def _record_search_cost(study: Study) -> None:
@@ -351,8 +348,22 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
     base = decisive(runs[0].experiment.model_dump(mode="json"))
     select = None if table.select is None else table.select.model_dump(mode="json")
     others = {run.name: changed_settings(base, decisive(run.experiment.model_dump(mode="json"))) for run in runs}
-    asked = tuple(settings)
-    new = Index(folder, name, base, table.axes, settings, select=select, asked=asked, unlike=others)  # type: ignore[arg-type]
+    new = Index(
+        folder,
+        name,
+        base,
+        table.axes,
+        settings,  # type: ignore[arg-type]
+        select=select,
+        asked=tuple(settings),
+        unlike=others,
+        rows=table.sides.rows,
+        columns=table.sides.columns,
+        labels=table.labels,
+        metrics=table.metrics,
+        against=table.against,
+        target=table.target,
+    )
     if not (folder / file_names.STUDY).exists():
         run_folder.choose(folder, name)  # refuses the folder of a run
         return new

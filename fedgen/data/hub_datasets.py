@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedgen import registry
-from fedgen.data.hub import COMMIT, DIGEST, digest_of, explain_failure, package
+from fedgen.data.hub import COMMIT, explain_failure, local_revision, package
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
 
@@ -18,17 +18,9 @@ def dataset_revision(name: str, revision: str | None) -> str:
     """Resolve a branch or tag (default: the latest) to its commit. A folder's revision is the hash of its files."""
     if name == registry.HUB:
         raise SettingError("'hub' stands for the name of a data set, such as 'uoft-cs/cifar100'")
-    if (folder := registry.local_folder(name)) is not None:
-        files = (path for path in folder.rglob("*") if path.is_file())
-        digest = digest_of(folder, [path for path in files if not _is_hidden(path.relative_to(folder))])
-        if revision not in (None, digest):
-            raise SettingError(
-                f"the files in {folder} have the hash {digest[:12]}, and revision asks for {str(revision)[:12]}: the "
-                "data set has changed; restore it, or leave revision out"
-            )
+    if local := local_revision(name, revision, "data set", _visible_files):
+        _, digest = local
         return digest
-    if revision and DIGEST.fullmatch(revision):
-        raise SettingError(f"the data set's folder {name!r} does not exist on this machine; copy it to the same path")
     if revision and COMMIT.fullmatch(revision):
         return revision
     hub = package("huggingface_hub")
@@ -41,8 +33,9 @@ def dataset_revision(name: str, revision: str | None) -> str:
         raise SettingError(f"data.dataset {name!r} {explain_failure(error, name, revision, 'data set')}") from error
 
 
-def _is_hidden(path: Path) -> bool:
-    return any(part.startswith(".") for part in path.parts)
+def _visible_files(folder: Path) -> list[Path]:
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return [path for path in files if not any(part.startswith(".") for part in path.relative_to(folder).parts)]
 
 
 def open_splits(name: str, revision: str, config: str | None) -> dict[str, Any]:
