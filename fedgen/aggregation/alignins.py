@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.filtering import clipped_mean, cosines, gram_with_model
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -36,6 +37,10 @@ class AlignIns(BaseRule):
     top: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates whose signs are inspected")] = 0.3
     cosine_radius: Annotated[float, Field(gt=0, description="largest z-score of the cosine (lambda_c)")] = 1.0
     sign_radius: Annotated[float, Field(gt=0, description="largest z-score of the sign agreement (lambda_s)")] = 1.0
+
+    display_name = "AlignIns"
+    classification = Classification("robust", free=("top", "cosine_radius", "sign_radius"))
+    impaired_by = ("different_coordinates",)
 
     @property
     def host(self) -> bool:

@@ -12,6 +12,7 @@ from fedgen.aggregation.base import BaseRule, finite_gram, squared_distances
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.nearest import AroundMedian
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -31,6 +32,10 @@ class Bulyan(BaseRule):
 
     Source: E. Mhamdi, R. Guerraoui, S. Rouault, arXiv 1802.07927 (2018), section 4.
     """
+
+    display_name = "Bulyan"
+    classification = Classification("robust")
+    impaired_by = ("sparse_updates",)
 
     def minimum(self, f: int) -> int:
         return 4 * f + 3

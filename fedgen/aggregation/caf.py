@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, centre_gram
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -27,6 +28,9 @@ class CovarianceFilter(GramRule):
     Source: Y. Allouah, R. Guerraoui, J. Stephan, arXiv 2505.01874 (2025), algorithm 2 (covariance-bound-agnostic
     filter).  The eigenpair is exact, from the Gram matrix; theirs is one step of power iteration from a random vector.
     """
+
+    display_name = "CAF"
+    classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         n = len(gram)

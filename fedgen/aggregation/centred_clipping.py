@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing, squared_distances
 from fedgen.aggregation.geometric_median import weiszfeld
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -43,6 +44,9 @@ class CentredClipping(GramRule):
         float | None, Field(gt=0, description="clipping radius; default: the median distance to the centre")
     ] = None
     iterations: Annotated[int, Field(ge=1, description="number of clipping iterations")] = 1
+
+    classification = Classification("robust", free=("centre", "radius", "iterations"))
+    impaired_by = ("changing_directions",)
 
     def gram_weights(self) -> GramWeights | None:
         """Return None if the centre is the last aggregate, which the Gram matrix lacks."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -24,6 +25,9 @@ class ComparativeElimination(GramRule):
 
     Source: N. Gupta, S. Liu, N. Vaidya, arXiv 2008.04699 (2021), section 3; the mean, where they have the sum.
     """
+
+    display_name = "CGE"
+    classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         order = np.argsort(np.diagonal(gram), kind="stable")

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.running_statistics import apply_rule
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import beside
@@ -53,6 +54,8 @@ class DeltaSum(RuleWrapper):
     scale: Annotated[float, Field(gt=0, description="fraction of the summed updates that is applied")] = 0.25
     merges_statistics: ClassVar[bool] = True
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (ONLY_MERGES,)
+
+    classification = Classification("robust", free=("scale",))
 
     @property
     def sends_change(self) -> bool:

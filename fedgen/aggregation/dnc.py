@@ -10,6 +10,7 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import GramRule, Weighing, centre_gram, equal_shares
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -39,6 +40,9 @@ class DivideAndConquer(GramRule):
         int | None,
         Field(ge=1, description="number of passes over which they are removed; default: one update per pass"),
     ] = None
+
+    display_name = "DnC"
+    classification = Classification("robust", free=("share", "steps"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         rows = np.arange(len(gram))

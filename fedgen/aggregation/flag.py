@@ -11,6 +11,7 @@ from pydantic import Field
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Context
 from fedgen.parameters import Array
@@ -80,6 +81,9 @@ class Flag(GramRule):
     pairs: Annotated[
         Literal["paper", "code"], Field(description="weighting of the pair term, as in the paper or in its code")
     ] = "paper"
+
+    display_name = "Flag"
+    classification = Classification("robust", free=("form", "length", "rank", "iterations", "regularisation", "pairs"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         n = len(gram)

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.filtering import EXCLUDED, clipped_mean, clipped_shares, cosines, gram_with_model
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -41,6 +42,9 @@ class Flame(BaseRule):
         float, Field(ge=0, description="standard deviation of the noise, relative to the median norm (lambda)")
     ] = 0.001
     compare: Annotated[Literal["models", "updates"], Field(description="vectors that are clustered")] = "models"
+
+    display_name = "FLAME"
+    classification = Classification("robust", free=("noise", "compare"))
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         gram = gram_with_model(updates, context)

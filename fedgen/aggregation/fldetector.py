@@ -16,6 +16,7 @@ from fedgen.aggregation.base import BaseRule, check_finite
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.median import median
 from fedgen.aggregation.running_statistics import Blank
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, Rows
 from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
@@ -49,6 +50,10 @@ class FLDetector(BaseRule):
     start: Annotated[int, Field(ge=2, description="number of aggregations before the first distance")] = 50
     base: Annotated[Literal["median", "mean"], Field(description="rule for the clients that remain")] = "median"
     columns: Annotated[int, Field(ge=1, description="largest number of coordinates that are remembered")] = 1_000_000
+
+    display_name = "FLDetector"
+    classification = Classification("robust", free=("window", "start", "base", "columns"))
+    impaired_by = ("sparse_updates", "changing_directions")
 
     @property
     def host(self) -> bool:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.aggregation.normalised_mean import inverse
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -37,6 +38,10 @@ class FLTrust(GramRule):
     root_samples: Annotated[
         int, Field(ge=1, description="size of the root data set, held-out samples on which the server trains")
     ] = 100
+
+    display_name = "FLTrust"
+    classification = Classification("robust", free=("root_samples",))
+    impaired_by = ("different_coordinates",)
 
     def gram_weights(self) -> GramWeights | None:
         """Return None, because the Gram matrix lacks the root update."""

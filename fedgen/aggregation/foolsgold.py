@@ -8,6 +8,7 @@ import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.aggregation.normalised_mean import inverse
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -28,6 +29,9 @@ class FoolsGold(GramRule):
     Source: C. Fung, C. Yoon, I. Beschastnikh, arXiv 1808.04866 (2020), algorithm 1.  Similar are this round's updates;
     theirs are sums over all rounds of each client.
     """
+
+    display_name = "FoolsGold"
+    classification = Classification("robust")
 
     def minimum(self, f: int) -> int:
         return 1

@@ -9,6 +9,7 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import GramRule, Weighing, squared_distances
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -34,6 +35,8 @@ class GeometricMedian(GramRule):
         float, Field(gt=0, le=1, description="Weiszfeld smoothing, relative to the distance between close updates")
     ] = 1e-6
     iterations: Annotated[int, Field(ge=1, description="maximum number of iterations")] = 1_000
+
+    classification = Classification("robust", free=("smoothing", "iterations"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         return Weighing(weiszfeld(squared_distances(gram), self.smoothing, self.iterations))

@@ -16,6 +16,7 @@ from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.directions import ALIGNED, direction_offsets
 from fedgen.aggregation.filtering import EXCLUDED, for_all_rows, with_all_rows
 from fedgen.aggregation.sketches import CountSketch, KnownGram, fold, sketches_and_gram, slice_sketch_width
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, GramWeights, Rows, Rule
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
@@ -86,6 +87,8 @@ class History(RuleWrapper):
     strict: Annotated[
         bool, Field(description="the earlier form, which also excludes large clients, similar pairs and low noise")
     ] = False
+
+    classification = Classification("robust", free=("threshold", "window", "group", "tolerance", "strict"))
 
     @property
     def has_memory(self) -> bool:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, residual_of, squared_distances
 from fedgen.aggregation.distance_bounds import DistanceBounds, bound_distances, least_of
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
 from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array
@@ -61,6 +62,10 @@ class Krum(ByScore):
     broken by one more neighbour and then by all rows, never by the order of the rows.
     """
 
+    display_name = "Krum"
+    classification = Classification("robust")
+    impaired_by = ("different_coordinates",)
+
     def minimum(self, f: int) -> int:
         return 2 * f + 3
 
@@ -84,6 +89,9 @@ class MultiKrum(ByScore):
     select: Annotated[
         int | None, Field(ge=1, description="number of updates that are averaged; default: n - f - 2")
     ] = None
+
+    display_name = "Multi-Krum"
+    classification = Classification("robust", free=("select",))
 
     def minimum(self, f: int) -> int:
         return max(2 * f + 3, (self.select or 0) + f + 2)

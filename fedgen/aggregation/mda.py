@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, squared_distances
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -28,6 +29,9 @@ class MinimumDiameter(GramRule):
 
     Source: E. Mhamdi et al., arXiv 1905.03853 (2020), section 3; P. Rousseeuw, 1985.
     """
+
+    display_name = "MDA"
+    classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         distances = squared_distances(gram)

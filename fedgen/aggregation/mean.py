@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, Weighing
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.machine.device import beside
 from fedgen.parameters import Array
@@ -31,6 +32,8 @@ class Mean(GramRule):
     """
 
     linear: ClassVar[bool] = True
+
+    classification = Classification("free")
 
     def minimum(self, f: int) -> int:
         return 1

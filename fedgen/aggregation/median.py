@@ -8,6 +8,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.sorting import halfway, middle, reduce_sorted
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 
@@ -25,6 +26,9 @@ class Median(BaseRule):
     Source: D. Yin et al., arXiv 1803.01498 (2018), definition 1.  We average the middle pair, where torch.median takes
     the lower one.
     """
+
+    classification = Classification("robust")
+    impaired_by = ("sparse_updates",)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         return Aggregation(updates.map(median).collect()[0])

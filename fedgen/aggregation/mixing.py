@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import GramRule, RuleWrapper, Weighing, finite_gram, squared_distances
 from fedgen.aggregation.filtering import EXCLUDED
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, GramWeights, Rows, Rule
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
@@ -100,6 +101,9 @@ class NearestNeighbourMixing(MixingWrapper):
 
     inner: Rule
 
+    display_name = "NNM"
+    classification = Classification("robust")
+
     def minimum(self, f: int) -> int:
         return max(2 * f + 1, self.inner.minimum(f))
 
@@ -125,6 +129,8 @@ class Bucketing(MixingWrapper):
 
     inner: Rule
     size: Annotated[int, Field(ge=1, description="number of updates per bucket")] = 2
+
+    classification = Classification("robust", free=("size",))
 
     def minimum(self, f: int) -> int:
         return max(2 * f * self.size + 1, self.size * (self.inner.minimum(f) - 1) + 1)
@@ -165,6 +171,8 @@ class StaticClipping(Clipping):
     inner: Rule
     radius: Annotated[float, Field(gt=0, description="clipping norm (L2)")] = 1.0
 
+    classification = Classification("robust", free=("radius",))
+
     def mixing(self, gram: Array, context: Context) -> Array:
         return _clip_factors(np.sqrt(np.diagonal(gram)), self.radius)
 
@@ -181,6 +189,9 @@ class AdaptiveClipping(Clipping):
     """
 
     inner: Rule
+
+    display_name = "ARC"
+    classification = Classification("robust")
 
     def mixing(self, gram: Array, context: Context) -> Array:
         lengths = np.sqrt(np.diagonal(gram))

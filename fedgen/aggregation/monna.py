@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -27,6 +28,9 @@ class NearestNeighbours(GramRule):
     Source: S. Farhadkhani et al., Robust Collaborative Learning with Linear Gradient Overhead, arXiv 2209.10931 (2023),
     algorithm 1.
     """
+
+    display_name = "MoNNA"
+    classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         kept = len(gram) - context.f

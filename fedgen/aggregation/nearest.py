@@ -9,6 +9,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.sorting import Line, halfway, mean_of, middle, nearest_mean, reduce_sorted
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 
@@ -26,6 +27,10 @@ class MeaMed(BaseRule):
     Source: C. Xie, O. Koyejo, I. Gupta, arXiv 1802.10116 (2018), definition 7 ("mean around median").
     """
 
+    display_name = "MeaMed"
+    classification = Classification("robust")
+    impaired_by = ("trimming_sparse_updates",)
+
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         return Aggregation(updates.map(AroundMedian(context.f)).collect()[0])
 
@@ -42,6 +47,10 @@ class Phocas(BaseRule):
 
     Source: C. Xie, O. Koyejo, I. Gupta, arXiv 1805.09682 (2018), definition 3.
     """
+
+    display_name = "Phocas"
+    classification = Classification("robust")
+    impaired_by = ("trimming_sparse_updates",)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         return Aggregation(updates.map(AroundTrimmedMean(context.f)).collect()[0])

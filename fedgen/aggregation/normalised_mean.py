@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedgen.aggregation.base import GramRule, Weighing
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -23,6 +24,8 @@ class NormalisedMean(GramRule):
     >>> NormalisedMean()([[3.0, 0.0], [0.0, 2.0], [0.0, 1e9]], f=1).aggregate.tolist()
     [1.0, 2.0]
     """
+
+    classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         lengths = np.sqrt(np.diagonal(gram))

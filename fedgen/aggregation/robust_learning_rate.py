@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 
@@ -35,6 +36,10 @@ class RobustLearningRate(BaseRule):
     threshold: Annotated[
         int | None, Field(ge=1, description="smallest margin of votes that keeps the sign (theta); default: f + 1")
     ] = None
+
+    display_name = "RLR"
+    classification = Classification("robust", free=("threshold",))
+    impaired_by = ("sparse_updates",)
 
     def minimum(self, f: int) -> int:
         return max(2 * f + 1, self.threshold or 0)

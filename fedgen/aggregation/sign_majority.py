@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 
@@ -31,6 +32,8 @@ class SignMajority(BaseRule):
     step: Annotated[
         float | None, Field(gt=0, description="step size per coordinate; default: derived from the median update")
     ] = None
+
+    classification = Classification("robust", free=("step",))
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         step = (

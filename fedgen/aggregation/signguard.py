@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule, check_finite
 from fedgen.aggregation.filtering import clipped_mean
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
@@ -40,6 +41,10 @@ class SignGuard(BaseRule):
     lower: Annotated[float, Field(ge=0, lt=1, description="smallest norm, relative to the median")] = 0.1
     upper: Annotated[float, Field(gt=1, description="largest norm, relative to the median")] = 3.0
     share: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates whose signs are counted")] = 0.1
+
+    display_name = "SignGuard"
+    classification = Classification("robust", free=("lower", "upper", "share"))
+    impaired_by = ("different_coordinates",)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         norms = updates.norms().numpy()

@@ -12,6 +12,7 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import GramRule, Weighing, equal_shares, squared_distances
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -33,6 +34,9 @@ class SmallestMaximumEigenvalue(GramRule):
     """
 
     subsets: Annotated[int, Field(ge=1, description="maximum number of subsets for an exhaustive search")] = 100_000
+
+    display_name = "SMEA"
+    classification = Classification("robust", free=("subsets",))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         n = len(gram)

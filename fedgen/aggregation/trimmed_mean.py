@@ -8,6 +8,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.sorting import mean_of, reduce_sorted
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows
 from fedgen.registry import register
 
@@ -24,6 +25,9 @@ class TrimmedMean(BaseRule):
 
     Source: D. Yin et al., arXiv 1803.01498 (2018), definition 2, with beta = f / n.
     """
+
+    classification = Classification("robust")
+    impaired_by = ("trimming_sparse_updates",)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         return Aggregation(updates.map(Trim(context.f)).collect()[0])

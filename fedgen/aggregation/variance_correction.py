@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.running_statistics import apply_rule, statistics_to_merge, total_variances
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, BatchedMerge, Columns, Context, Diagnostics, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import HOST, beside, on_host
@@ -125,6 +126,8 @@ class VarianceCorrection(RuleWrapper):
         float, Field(gt=1, description="auto: maximum ratio of the target variance to the merged variance")
     ] = 4.0
     merges_statistics: ClassVar[bool] = True
+
+    classification = Classification("robust", free=("policy", "tolerance", "limit"))
 
     def batched(self) -> BatchedMerge | None:
         inner = self.inner.batched()

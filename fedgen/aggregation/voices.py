@@ -11,6 +11,7 @@ from pydantic import Field
 from fedgen.aggregation.base import GramRule, Weighing, centred_by, squared_distances
 from fedgen.aggregation.directions import ALIGNED, direction_offsets
 from fedgen.aggregation.geometric_median import weiszfeld
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -61,6 +62,8 @@ class Voices(GramRule):
     rescale: Annotated[
         bool, Field(description="scale the aggregate as if all updates had the (f + 1)-th largest norm")
     ] = False
+
+    classification = Classification("robust", free=("far", "radius", "spare_aligned", "rescale"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         distances = squared_distances(gram)
@@ -114,6 +117,8 @@ class Recipe(GramRule):
         Literal[1, 2, 3],
         Field(description="earlier forms may exclude large honest clients (1 and 2) or those with similar data (1)"),
     ] = 3
+
+    classification = Classification("robust", free=("far", "version"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
         return Voices(far=self.far, spare_aligned=self.version >= 3).weigh(gram, weights, context)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, Deviation, strongest
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
@@ -52,6 +53,9 @@ class ALittleIsEnough(BaseAttack):
         bool, Field(description="search for the z that displaces the aggregate of the chosen rule most")
     ] = False
     omniscient: ClassVar[bool] = True
+
+    display_name = "ALIE"
+    classification = Classification("omniscient", free=("z", "optimize"))
 
     def __post_init__(self) -> None:
         if self.optimize and self.z is not None:

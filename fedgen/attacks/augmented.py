@@ -11,6 +11,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, RunInfo
@@ -65,6 +66,8 @@ class Augmented(BaseAttack):
     smoothness: Annotated[float, Field(gt=0, lt=1, description="m of the smooth cat map; nearer to 1 is sharper")] = (
         0.95
     )
+
+    classification = Classification("simulation", free=("transform", "share", "noise", "smoothness"))
 
     def __post_init__(self) -> None:
         shape = self.run_info.input_shape

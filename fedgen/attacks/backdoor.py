@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgen.attacks.base import BaseAttack, Distort, Scaled, drawn_samples
 from fedgen.attacks.label_flip import check_class
 from fedgen.attacks.triggers import Patch, Trigger, Words
+from fedgen.basics.classification import Classification
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.scaling import channel_axis
 from fedgen.contracts import AttackContext, Block, Rows, RunInfo
@@ -74,6 +75,10 @@ class Backdoor(BaseAttack):
     ] = False
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     label: ClassVar[str] = "backdoor"
+
+    classification = Classification(
+        "simulation", free=("target", "size", "corner", "value", "share", "words", "raw"), amplifying=("boost",)
+    )
 
     def __post_init__(self) -> None:
         check_class(self.label, "target", self.target, self.run_info.targets.classes)

@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Draws, Replace, wide
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
@@ -52,6 +53,10 @@ class ConstrainedBackdoor(Backdoor):
     ] = False
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "constrained_backdoor"
+
+    classification = Classification(
+        "omniscient", free=(*Backdoor.classification.free, "boost", "radius", "noise", "optimize")
+    )
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if attack_context.byzantine.all() or not attack_context.byzantine.any():

@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -36,6 +37,8 @@ class Dissensus(BaseAttack):
 
     epsilon: Annotated[float, Field(gt=0, description="1 cancels the honest updates, more reverses them")] = 1.0
     omniscient: ClassVar[bool] = True
+
+    classification = Classification("omniscient", free=("epsilon",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         weights, byzantine = attack_context.weights, attack_context.byzantine

@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.backdoor import Backdoor
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Block
 from fedgen.contracts.samples import Making
 from fedgen.registry import register
@@ -30,6 +31,9 @@ class DistributedBackdoor(Backdoor):
 
     parts: Annotated[int, Field(ge=1, description="number of local triggers")] = 4
     label: ClassVar[str] = "dba"
+
+    display_name = "DBA"
+    classification = Classification("simulation", free=(*Backdoor.classification.free, "parts"), amplifying=("boost",))
 
     def stamp_for(self, block: Block, chosen: Tensor) -> Making:
         attackers = self.run_info.byzantine

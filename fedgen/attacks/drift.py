@@ -12,6 +12,7 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.omniscient import Along, RowGeometry
 from fedgen.attacks.projected_backdoor import ToUpdates
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -39,6 +40,8 @@ class Drift(BaseAttack):
     ] = 1.0
     window: Annotated[int, Field(ge=1, description="number of rounds over which the honest mean is averaged")] = 30
     omniscient: ClassVar[bool] = True
+
+    classification = Classification("omniscient", free=("strength", "window"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine

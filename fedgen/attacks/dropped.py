@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -30,6 +31,8 @@ class Dropped(BaseAttack):
     """
 
     share: Annotated[float, Field(gt=0, le=1, description="fraction of the coordinates set to 0")] = 0.1
+
+    classification = Classification("replacing", free=("share",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = Drop(Draws.of(attack_context, "dropped"), self.share)

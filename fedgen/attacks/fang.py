@@ -15,6 +15,7 @@ from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Draws, Replace
 from fedgen.attacks.omniscient import Along, MeanSign, RowGeometry, honest_mean
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -42,6 +43,9 @@ class FangKrum(BaseAttack):
 
     least: Annotated[float, Field(gt=0, description="smallest lambda that is tried")] = 1e-5
     omniscient: ClassVar[bool] = True
+
+    display_name = "Fang (Krum)"
+    classification = Classification("omniscient", free=("least",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine
@@ -91,6 +95,9 @@ class FangTrimmedMean(BaseAttack):
 
     b: Annotated[float, Field(gt=1, description="how far beyond the extreme, as a factor")] = 2.0
     omniscient: ClassVar[bool] = True
+
+    display_name = "Fang (trimmed mean)"
+    classification = Classification("omniscient", free=("b",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine

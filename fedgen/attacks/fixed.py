@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -31,6 +32,8 @@ class Constant(BaseAttack):
 
     value: Annotated[float, Field(allow_inf_nan=False, description="value of every coordinate")] = 1.0
 
+    classification = Classification("replacing", free=("value",))
+
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         return updates.map(Distort.of(attack_context, Fill(self.value))), attack_context.weights, attack_context.memory
 
@@ -48,6 +51,8 @@ class Zeros(BaseAttack):
 
     Source: L. Li et al., RSA, arXiv 1811.03761 (2019), section 5, with the value 0.
     """
+
+    classification = Classification("replacing")
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         return updates.map(Distort.of(attack_context, Fill(0.0))), attack_context.weights, attack_context.memory

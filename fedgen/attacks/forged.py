@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from fedgen.attacks.base import BaseAttack
+from fedgen.basics.classification import Classification
 from fedgen.basics.wire import METADATA, Header, pack_message, unpack_message
 from fedgen.registry import register
 
@@ -37,6 +38,8 @@ class Forged(BaseAttack):
         Literal["names", "shape", "dtype", "round", "client", "duplicate", "truncated", "garbled"],
         Field(description="what is wrong with the message"),
     ] = "shape"
+
+    classification = Classification("simulation", free=("kind",))
 
     def forger(self) -> Callable[[bytes], bytes] | None:
         return self.forge

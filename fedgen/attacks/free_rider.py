@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
@@ -48,6 +49,8 @@ class FreeRider(BaseAttack):
     noise: Annotated[float, Field(ge=0, description="standard deviation of the noise in round 0")] = 0.0
     decay: Annotated[float, Field(ge=0, description="exponent with which the noise decays over the rounds")] = 0.0
     omniscient: ClassVar[bool] = True
+
+    classification = Classification("omniscient", free=("update", "noise", "decay"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         known = attack_context.memory.get(REFERENCE, attack_context.context.reference)

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
 from fedgen.attacks.fixed import Fill
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -38,6 +39,8 @@ class Garbage(BaseAttack):
         Literal["nan", "inf", "huge", "weight_nan", "weight_inf", "weight_huge", "weight_zero", "weight_negative"],
         Field(description="what is sent"),
     ] = "nan"
+
+    classification = Classification("simulation", free=("kind",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.kind in WEIGHTS:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, strongest
+from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
@@ -43,6 +44,9 @@ class InnerProductManipulation(BaseAttack):
         bool, Field(description="instead, search for the epsilon that displaces the aggregate of the chosen rule most")
     ] = False
     omniscient: ClassVar[bool] = True
+
+    display_name = "IPM"
+    classification = Classification("omniscient", free=("epsilon", "optimize"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine

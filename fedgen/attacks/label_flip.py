@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack
+from fedgen.basics.classification import Classification
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.contracts.targets import TargetKind
@@ -46,6 +47,8 @@ class LabelFlip(BaseAttack):
     target: Annotated[int | None, Field(ge=0, description="new label of `source`")] = None
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     success_metric: ClassVar[str] = "label_flip_rate"
+
+    classification = Classification("simulation", free=("source", "target"))
 
     def __post_init__(self) -> None:
         if (self.source is None) != (self.target is None):

@@ -12,6 +12,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import RowGeometry
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows, RunInfo
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
@@ -44,6 +45,8 @@ class Mimic(BaseAttack):
     run_info: RunInfo | None = None
     client: Annotated[int | None, Field(ge=0, description="client to copy; default: chosen automatically")] = None
     omniscient: ClassVar[bool] = True
+
+    classification = Classification("omniscient", free=("client",))
 
     def __post_init__(self) -> None:
         if self.client is not None and self.run_info is not None and self.client >= self.run_info.clients:

@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, Deviation, MeanSign, RowGeometry
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, ChunkFunction, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -88,6 +89,9 @@ class MinMax(BoundedAttack):
     quadratic in gamma for every honest row: its least root is what their halving search (algorithm 1) approaches.
     """
 
+    display_name = "Min-Max"
+    classification = Classification("omniscient", free=("perturbation",))
+
     def gamma(self, excess: Tensor, linear_terms: Tensor, square: float, distances: Tensor) -> float:
         room = (distances.max() - excess).clamp_min(0)
         roots = (-linear_terms + (linear_terms.square() + square * room).sqrt()) / square
@@ -112,6 +116,9 @@ class MinSum(BoundedAttack):
     Source: V. Shejwalkar, A. Houmansadr, Manipulating the Byzantine, NDSS 2021, AGR-agnostic min-sum; gamma in closed
     form, as for min_max.
     """
+
+    display_name = "Min-Sum"
+    classification = Classification("omniscient", free=("perturbation",))
 
     def gamma(self, excess: Tensor, linear_terms: Tensor, square: float, distances: Tensor) -> float:
         room = float(distances.sum(1).max() - excess.sum())

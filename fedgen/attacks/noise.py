@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
@@ -30,6 +31,8 @@ class Gaussian(BaseAttack):
     """
 
     scale: Annotated[float, Field(gt=0, description="standard deviation of every coordinate")] = 1.0
+
+    classification = Classification("replacing", free=("scale",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = GaussianNoise(Draws.of(attack_context, "gaussian"), self.scale)
@@ -59,6 +62,8 @@ class Uniform(BaseAttack):
     high: Annotated[
         float | None, Field(allow_inf_nan=False, description="upper bound of a coordinate; 0, or 1 if `low` is set")
     ] = None
+
+    classification = Classification("replacing", free=("low", "high"))
 
     def __post_init__(self) -> None:
         low, high = self._bounds()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedgen.attacks.base import BaseAttack
+from fedgen.basics.classification import Classification
 from fedgen.registry import register
 
 
@@ -12,3 +13,5 @@ from fedgen.registry import register
 @dataclass(frozen=True, kw_only=True)
 class NoAttack(BaseAttack):
     """Byzantine clients behave like honest ones."""
+
+    classification = Classification("free")

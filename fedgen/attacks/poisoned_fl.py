@@ -15,6 +15,7 @@ from fedgen.attacks.base import BaseAttack, Distort, Draws
 from fedgen.attacks.free_rider import FakeUpdate
 from fedgen.attacks.omniscient import Along
 from fedgen.attacks.projected_backdoor import ToUpdates
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -45,6 +46,9 @@ class PoisonedFL(BaseAttack):
     scale: Annotated[float, Field(gt=0, description="initial norm c, relative to the last change of the model")] = 8.0
     window: Annotated[int, Field(ge=1, description="rounds between two tests of the attack's success")] = 50
     omniscient: ClassVar[bool] = True
+
+    display_name = "PoisonedFL"
+    classification = Classification("omniscient", free=("scale", "window"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         context, memory = attack_context.context, attack_context.memory

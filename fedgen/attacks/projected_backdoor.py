@@ -13,6 +13,7 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.omniscient import Along
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -37,6 +38,9 @@ class ProjectedBackdoor(Backdoor):
     ] = None
     omniscient: ClassVar[bool] = True
     label: ClassVar[str] = "pgd_backdoor"
+
+    display_name = "PGD backdoor"
+    classification = Classification("omniscient", free=(*Backdoor.classification.free, "boost", "radius"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine
@@ -70,6 +74,9 @@ class Neurotoxin(ProjectedBackdoor):
 
     avoided: Annotated[float, Field(gt=0, lt=1, description="fraction of the coordinates that are left alone")] = 0.05
     label: ClassVar[str] = "neurotoxin"
+
+    display_name = "Neurotoxin"
+    classification = Classification("omniscient", free=(*Backdoor.classification.free, "boost", "radius", "avoided"))
 
     def allowed_columns(self, updates: Rows, attack_context: AttackContext) -> Tensor | None:
         honest, layout = ~attack_context.byzantine, attack_context.context.layout

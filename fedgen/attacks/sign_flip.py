@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort, Scaled
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -30,6 +31,8 @@ class SignFlip(BaseAttack):
 
     scale: Annotated[float, Field(gt=0, description="factor of the flipped update")] = 1.0
 
+    classification = Classification("simulation", amplifying=("scale",))
+
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         sent = updates.map(Distort.of(attack_context, Scaled(-self.scale)))
         return sent, attack_context.weights, attack_context.memory
@@ -50,6 +53,8 @@ class Scaling(BaseAttack):
     """
 
     scale: Annotated[float, Field(gt=0, description="factor of the update")] = 30.0
+
+    classification = Classification("simulation", amplifying=("scale",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         sent = updates.map(Distort.of(attack_context, Scaled(self.scale)))

@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, Distort
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -27,6 +28,8 @@ class FalseStatistics(BaseAttack):
     """
 
     scale: Annotated[float, Field(allow_inf_nan=False, description="factor of the statistics that are sent")] = -100.0
+
+    classification = Classification("simulation", free=("scale",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         replacement = ScaledPart(self.scale, attack_context.context.layout.statistics_slice)

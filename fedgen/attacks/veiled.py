@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.base import BaseAttack, Draws, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
+from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -50,6 +51,8 @@ class Veiled(BaseAttack):
         bool, Field(description="instead, search for the values that displace the aggregate of the chosen rule most")
     ] = False
     omniscient: ClassVar[bool] = True
+
+    classification = Classification("omniscient", free=("strength", "shared", "optimize"))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         honest = ~attack_context.byzantine

@@ -11,6 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.basics.wire import Malformed
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Array, Layout, Tensors
@@ -81,6 +82,8 @@ class Dense(Compressor):
     """No compression: every value is sent as a float32."""
 
     error_feedback: ClassVar[bool] = False  # type: ignore[misc]
+
+    classification = Classification("free")
 
 
 def floats(values: Tensor | Array) -> bytes:

@@ -10,6 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.compression.base import Coding, Compressor, Feedback, as_floats, floats, split
 from fedgen.parameters import Tensors, canonical
 from fedgen.registry import register
@@ -32,6 +33,9 @@ class PowerSgd(Compressor):
     rank: Annotated[int, Field(ge=1, description="rank of the approximation of each weight matrix")] = 2
     error_feedback: Feedback = True
     on_device: ClassVar[bool] = True
+
+    display_name = "PowerSGD"
+    classification = Classification("simulation", free=("rank", "error_feedback"))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         parts = []

@@ -10,6 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Feedback, as_floats, floats, pack, packed_bytes, split, unpack
 from fedgen.machine.device import HOST, on_host
@@ -35,6 +36,9 @@ class Qsgd(Compressor):
     bucket: Annotated[int, Field(ge=1, description="number of consecutive coordinates that share a norm")] = 512
     error_feedback: Feedback = False
     on_device: ClassVar[bool] = True
+
+    display_name = "QSGD"
+    classification = Classification("simulation", free=("levels", "bucket", "error_feedback"))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         values = update.double()
@@ -78,6 +82,8 @@ class Sign(Compressor):
 
     error_feedback: Feedback = True
     on_device: ClassVar[bool] = True
+
+    classification = Classification("simulation", free=("error_feedback",))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         scales = [part.abs().mean(dtype=torch.float64) for part in update.split(coding.layout.sizes)]

@@ -10,6 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Feedback, as_floats, floats, pack, packed_bytes, split, unpack
 from fedgen.machine.device import HOST, on_host, place_rows, rows_at
@@ -56,6 +57,9 @@ class TopK(Compressor):
     error_feedback: Feedback = True
     on_device: ClassVar[bool] = True
 
+    display_name = "top-k"
+    classification = Classification("simulation", free=("fraction", "error_feedback"))
+
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         size = len(update)
         count, bits = count_kept(self.fraction, size), max(1, (size - 1).bit_length())
@@ -86,6 +90,9 @@ class RandomK(Compressor):
     fraction: Fraction = 0.1
     error_feedback: Feedback = True
     on_device: ClassVar[bool] = True
+
+    display_name = "random-k"
+    classification = Classification("simulation", free=("fraction", "error_feedback"))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
         return floats(rows_at(update, torch.from_numpy(self._indices(coding))))

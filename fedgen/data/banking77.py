@@ -32,6 +32,8 @@ class Banking77(Source):
 
     norm: Annotated[float, Field(gt=0, description="mean L2 norm of an embedding")] = 10.0
 
+    display_name = "Banking77"
+
     def load(self, folder: Path) -> Dataset:
         names = ("x_train", "y_train", "x_test", "y_test", "classes")
         arrays = read_embeddings(folder, FILE, names, "the embeddings of Banking77")

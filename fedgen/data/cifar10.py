@@ -44,6 +44,8 @@ class Cifar10(PublishedImages):
         *("dog", "frog", "horse", "ship", "truck"),
     )
 
+    display_name = "CIFAR-10"
+
     def read_published(self, files: Sequence[Path]) -> Arrays:
         batches = [file.read_bytes() for file in files] if len(files) > 1 else _unpack(files[0])
         rows = [np.frombuffer(batch, np.uint8).reshape(-1, BYTES) for batch in batches]

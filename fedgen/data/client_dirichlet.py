@@ -35,6 +35,8 @@ class ClientDirichlet(Partition):
     alpha: Annotated[float, Field(gt=0, le=1e6, description="Dirichlet concentration; smaller is more non-IID")] = 1.0
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
+    display_name = "Dirichlet by client"
+
     def split(self, labels: Labels, clients: int, generator: np.random.Generator) -> Shards:
         classes, counts = np.unique(labels, return_counts=True)
         by_class = [generator.permutation(np.flatnonzero(labels == label)) for label in classes]

@@ -28,3 +28,5 @@ class FashionMnist(IdxImages):
         *("T-shirt", "trouser", "pullover", "dress", "coat"),
         *("sandal", "shirt", "sneaker", "bag", "ankle boot"),
     )
+
+    display_name = "Fashion-MNIST"

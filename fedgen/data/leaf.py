@@ -53,6 +53,8 @@ class Leaf(Source):
     path: OwnFile = "leaf"
     reading: Reading = 2
 
+    display_name = "LEAF"
+
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")
         unused = [each.name for each in visible(path) if each.name not in ("train", "test")] if path.is_dir() else []

@@ -23,3 +23,5 @@ class Mnist(IdxImages):
     title: ClassVar[str] = "MNIST"
     folder: ClassVar[str] = "mnist"
     openml: ClassVar[dict[str, object]] = {"name": "mnist_784", "version": 1}
+
+    display_name = "MNIST"

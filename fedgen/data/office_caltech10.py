@@ -46,6 +46,8 @@ class OfficeCaltech10(Source):
         float | None, Field(gt=0, description="label skew that the split's random generator draws first")
     ] = None
 
+    display_name = "Office-Caltech-10"
+
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if `beta` and `seed` differ from those of the partition."""
         beta = parameters.get("beta")

@@ -79,6 +79,8 @@ class Iid(Partition):
     [3, 3, 4]
     """
 
+    display_name = "IID"
+
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         order = generator.permutation(len(labels))
         return [np.sort(part) for part in np.array_split(order, clients)]
@@ -249,6 +251,8 @@ class Dirichlet(Partition):
     alpha: Annotated[float, Field(gt=0, description="Dirichlet concentration; smaller is more non-IID")] = 0.3
     minimum: Annotated[int, Field(ge=1, description="minimum number of samples per client")] = 1
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+
+    display_name = "Dirichlet"
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         check_minimum(self.minimum, clients, len(labels))

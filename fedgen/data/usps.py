@@ -38,6 +38,8 @@ class Usps(PublishedImages):
     counts: ClassVar[tuple[int, ...]] = (1194, 1005, 731, 658, 652, 556, 664, 645, 542, 644)
     largest: ClassVar[int] = 2_000
 
+    display_name = "USPS"
+
     def read_published(self, files: Sequence[Path]) -> Arrays:
         parts = {}
         for part, path in zip(("train", "test"), files, strict=True):

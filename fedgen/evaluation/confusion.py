@@ -148,6 +148,8 @@ class F1(OfCounts):
     single class.  The report shows the confusion matrix.
     """
 
+    display_name = "F1"
+
 
 @register("metric", "precision")
 @dataclass(frozen=True, kw_only=True)
@@ -192,6 +194,8 @@ class BinaryF1(OfPositives):
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks")
 
+    display_name = "binary F1"
+
     def __post_init__(self) -> None:
         if self.targets.kind in self.target_types and self.targets.classes != 2:
             raise SettingError(
@@ -210,6 +214,8 @@ class Dice(OfPositives):
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("masks",)
 
+    display_name = "Dice"
+
 
 @register("metric", "iou")
 @dataclass(frozen=True, kw_only=True)
@@ -217,6 +223,8 @@ class Iou(OfPositives):
     """Intersection over union (Jaccard index) over all pixels of a set, TP / (TP + FP + FN), averaged as `dice` is."""
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("masks",)
+
+    display_name = "IoU"
 
     def per_class(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
         return hits / (predicted + true - hits)

@@ -33,6 +33,8 @@ class Auc(Measure):
     lower_is_better: ClassVar[bool] = False
     takes_logits: ClassVar[bool] = True
 
+    display_name = "AUC"
+
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return [b, 2, c]: the scores and the one-hot or multi-hot targets."""
         outputs = outputs.double()

@@ -46,6 +46,8 @@ class FedSyn(Generative):
     ] = 0.0
     ema: Decay = 0.9
 
+    display_name = "FedSyn"
+
     @property
     def travels(self) -> slice:
         """The columns of the model that a client sends."""

@@ -59,6 +59,8 @@ class GanModel:
         ),
     ] = 0.0
 
+    display_name = "GAN"
+
     def module(self, input_shape: Shape, outputs: int) -> Gan:
         """Build the GAN for `outputs` classes."""
         networks: GanNetworks = build_nested("gan_networks", self.networks)

@@ -67,6 +67,8 @@ class Ggeur(GgeurParameters):
 
     recall: Recall = field(default_factory=Recall, init=False, repr=False, compare=False)
 
+    display_name = "GGEUR"
+
     # What is exchanged.
 
     @property

@@ -34,6 +34,8 @@ class Ditto(LocalSgd):
         float, Field(ge=0, description="weight of the proximal term between the personal and the global model (lambda)")
     ] = 0.1
 
+    display_name = "Ditto"
+
     @property
     def personal(self) -> bool:
         return True

@@ -22,5 +22,7 @@ class FedBn(LocalPart):
 
     with_statistics: ClassVar[bool] = True
 
+    display_name = "FedBN"
+
     def own_names(self) -> Collection[str]:
         return norms_of(self.learner.model.skeleton) & self.layout.shapes.keys()

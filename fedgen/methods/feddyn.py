@@ -41,6 +41,8 @@ class FedDyn(LocalSgd):
     ] = 0.1
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
 
+    display_name = "FedDyn"
+
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)
         return {**state, SLOPE: torch.zeros_like(state["model"][self.layout.parameters])}

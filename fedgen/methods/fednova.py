@@ -35,6 +35,8 @@ class FedNova(LocalSgd):
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
 
+    display_name = "FedNova"
+
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         layout = self.layout.extended(**{LENGTH: (1,)})
         return Broadcast(state["model"], replace(layout, statistics=self.layout.statistics | {LENGTH}))

@@ -31,6 +31,8 @@ class FedRep(LocalPart):
 
     head_epochs: Annotated[int, Field(ge=1, description="local epochs of the head, before the other layers")] = 1
 
+    display_name = "FedRep"
+
     @property
     def step_multiplier(self) -> float:
         """The head's DP-SGD steps count too, because the shared layers learn from the head."""

@@ -32,6 +32,8 @@ class Local(LocalSgd):
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     traits: ClassVar[Traits] = Traits(local=True, implied=lambda _: {"federation": {"cohort": 1.0}})
 
+    display_name = "local training"
+
     @property
     def personal(self) -> bool:
         return True

@@ -38,6 +38,8 @@ class Scaffold(LocalSgd):
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
     traits: ClassVar[Traits] = Traits(suggested={"optimizer": {"name": "sgd"}})  # also for pretrained models
 
+    display_name = "SCAFFOLD"
+
     @property
     def _sends_values(self) -> bool:
         return self.run_info.robust or self.run_info.noisy_updates

@@ -30,6 +30,8 @@ class LocalSgd(Method):
     learner: Learner
     modes: ClassVar[frozenset[str]] = frozenset({"star", "gossip"})
 
+    display_name = "FedAvg"
+
     @property
     def layout(self) -> Layout:
         return self.learner.model.layout

@@ -77,6 +77,8 @@ class Gpt:
     context: Annotated[int | None, Field(ge=1, description="maximum sequence length; default: that of the data")] = None
     each_token: ClassVar[bool] = True
 
+    display_name = "GPT"
+
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         context = self.context or input_shape[0]
         if len(input_shape) != 1 or input_shape[0] > context:

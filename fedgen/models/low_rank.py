@@ -119,6 +119,8 @@ class Lora(Subset):
 
     find_last_layer: FindLastLayer = made_last
 
+    display_name = "LoRA"
+
     def choose(self, module: nn.Module) -> None:
         as_peft = isinstance(module, Pretrained) and not self.legacy
         parameters = dict(module.named_parameters())

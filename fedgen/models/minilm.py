@@ -115,6 +115,8 @@ class MiniLm:
     norm: Annotated[float, Field(gt=0, description="L2 norm of the head's input")] = 10.0
     layers: Layers = ()
 
+    display_name = "MiniLM"
+
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         if len(input_shape) != 1:
             raise SettingError(f"model 'minilm' needs rows of tokens, the data has {input_shape}")

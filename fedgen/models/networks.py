@@ -36,6 +36,8 @@ class TokenNetwork(Network, Protocol):
 class Logistic:
     """Logistic regression: one linear layer over the flattened input."""
 
+    display_name = "logistic regression"
+
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(prod(input_shape), outputs))
 
@@ -52,6 +54,8 @@ class Mlp:
     hidden: Annotated[tuple[Width, ...], Field(strict=False, description="widths of the hidden layers")] = (128,)
     dropout: Share = 0.0
     norm: Annotated[Literal["none", "layer", "batch"], Field(description="normalisation before each ReLU")] = "none"
+
+    display_name = "MLP"
 
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         widths = [prod(input_shape), *self.hidden]
@@ -82,6 +86,8 @@ class Cnn:
     hidden: Annotated[int, Field(ge=1, description="width of the hidden layer")] = 128
     padding: Annotated[int, Field(ge=0, le=1, description="zero padding of the convolutions, pixels")] = 0
     dropout: Share = 0.0
+
+    display_name = "CNN"
 
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         if len(input_shape) != 3:

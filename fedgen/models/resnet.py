@@ -61,6 +61,8 @@ class ResNet:
 
     ignored_settings = (unless("norm", "group", "groups"),)
 
+    display_name = "ResNet"
+
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         if len(input_shape) != 3:
             raise SettingError(f"model 'resnet' needs images [channels, height, width], the data has {input_shape}")

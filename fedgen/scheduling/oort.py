@@ -11,6 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.scheduling.selection import Candidates, Selection
@@ -44,6 +45,21 @@ class Oort(Selection):
     pacer_step: Annotated[Fraction, Field(description="amount by which the pacer raises that quantile")] = 0.05
     pacer_rounds: Annotated[int, Field(ge=1, description="rounds in a window of the pacer")] = 20
     uses_losses: ClassVar[bool] = True
+
+    display_name = "Oort"
+    classification = Classification(
+        "simulation",
+        free=(
+            "exploration",
+            "exploration_decay",
+            "exploration_min",
+            "penalty",
+            "cutoff",
+            "quantile",
+            "pacer_step",
+            "pacer_rounds",
+        ),
+    )
 
     def select(self, candidates: Candidates, count: int) -> Tensor:
         clients, memory = candidates.clients, self._memory(candidates)

@@ -11,6 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.classification import Classification
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.streams import Streams
@@ -69,11 +70,15 @@ class Selection:
 class UniformSelection(Selection):
     """Samples clients uniformly without replacement."""
 
+    classification = Classification("free")
+
 
 @register("selection", "by_size")
 @dataclass(frozen=True, kw_only=True)
 class BySize(Selection):
     """Samples clients without replacement, in proportion to their numbers of samples."""
+
+    classification = Classification("simulation")
 
     def select(self, candidates: Candidates, count: int) -> Tensor:
         return candidates.draw(candidates.clients, count, candidates.samples[candidates.clients])
@@ -89,6 +94,9 @@ class PowerOfChoice(Selection):
 
     factor: Annotated[float, Field(ge=1, le=1e9, description="candidates d per selected client")] = 2.0
     uses_losses: ClassVar[bool] = True
+
+    display_name = "power-of-choice"
+    classification = Classification("simulation", free=("factor",))
 
     def select(self, candidates: Candidates, count: int) -> Tensor:
         asked = BySize().select(candidates, int(self.factor * count + 0.5))

@@ -1,5 +1,6 @@
 """The classification of every setting, component and parameter: what sites accept, and when an epsilon holds.
 
+Rules, attacks, compressors and client selections declare their rows on their classes (fedgen/basics/classification.py).
 Anything without a row is refused at a site, has no epsilon in a simulation, and fails test_site_policy.py.
 """
 
@@ -11,9 +12,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedgen import registry
+from fedgen.basics.classification import Category, Classification
 from fedgen.files.toml_json import toml_value
 from fedgen.settings.idle import DEVICES
 from fedgen.settings.sections import ModelSection
+from fedgen.settings.stored_parts import declared
 
 
 @dataclass(frozen=True)
@@ -104,8 +107,16 @@ OMNISCIENT = replace(
 UNSHARED = "it removes the attackers' shares of the noise; set byzantine.start = 1, or choose another attack"
 REPLACING = replace(SIMULATION, guarantee=never(UNSHARED), when=("shared",))
 SCALE = PolicyRow(guarantee=Values(lambda scale: scale >= 1, UNSHARED), when=("shared",))
-TRIGGER = "target size corner value share words raw"
 TEXTS = "train test client parameters revision"
+
+CATEGORIES: Mapping[Category, PolicyRow] = {
+    "free": FREE,
+    "robust": ROBUST,
+    "simulation": SIMULATION,
+    "replacing": REPLACING,
+    "omniscient": OMNISCIENT,
+}
+"""The rows of the components that declare a `Classification`."""
 
 
 def _settings(section: str, free: str = "", /, **rows: PolicyRow) -> dict[str, PolicyRow]:
@@ -121,6 +132,16 @@ def _parts(kind: str, names: str, row: PolicyRow = FREE, /, **parameters: str) -
     """Return all-`FREE` rows for the components `names`, and for those in `parameters` with their parameter names."""
     parts = dict.fromkeys(names.split(), "") | parameters
     return {key: value for name, free in parts.items() for key, value in _part(kind, name, free, row).items()}
+
+
+def _declared_rows() -> Iterator[tuple[str, PolicyRow]]:
+    """Yield the rows that components declare on their classes, with their names."""
+    for kind in registry.HOMES:
+        for name, stored in declared("classification", kind).items():
+            classification = Classification(**stored)
+            yield f"{kind} {name}", CATEGORIES[classification.category]
+            yield from ((f"{kind} {name}.{parameter}", FREE) for parameter in classification.free)
+            yield from ((f"{kind} {name}.{parameter}", SCALE) for parameter in classification.amplifying)
 
 
 def _simulation_only(section: str, **defaults: object) -> dict[str, PolicyRow]:
@@ -159,25 +180,6 @@ OF_SIMULATIONS: Mapping[str, PolicyRow] = {
              label_skew="beta seed", quantity="law alpha minimum", file="path reading", natural="by reading"),
     **_parts("feature_skew", "none"),
     **_parts("feature_skew", "", SIMULATION, noise="variance", rotation="angles"),
-    **_parts("attack", "none"),
-    **_parts("attack", "", SIMULATION, augmented="transform share noise smoothness", label_flip="source target",
-             forged="kind", garbage="kind", statistics="scale"),
-    **_part("attack", "backdoor", TRIGGER, SIMULATION, boost=SCALE),
-    **_part("attack", "dba", f"{TRIGGER} parts", SIMULATION, boost=SCALE),
-    **_part("attack", "scaling", "", SIMULATION, scale=SCALE),
-    **_part("attack", "sign_flip", "", SIMULATION, scale=SCALE),
-    **_parts("attack", "zeros", REPLACING, constant="value", dropped="share", gaussian="scale", uniform="low high"),
-    **_parts("attack", "", OMNISCIENT, alie="z optimize", dissensus="epsilon", drift="strength window", mimic="client",
-             fang_krum="least", fang_trimmed_mean="b", free_rider="update noise decay", ipm="epsilon optimize",
-             min_max="perturbation", min_sum="perturbation", poisoned_fl="scale window",
-             veiled="strength shared optimize", constrained_backdoor=f"{TRIGGER} boost radius noise optimize",
-             neurotoxin=f"{TRIGGER} boost radius avoided", pgd_backdoor=f"{TRIGGER} boost radius"),
-    **_parts("compression", "none"),
-    **_parts("compression", "", SIMULATION, power_sgd="rank error_feedback", qsgd="levels bucket error_feedback",
-             random_k="fraction error_feedback", top_k="fraction error_feedback", sign="error_feedback"),
-    **_parts("selection", "uniform"),
-    **_parts("selection", "by_size", SIMULATION, power_of_choice="factor",
-             oort="exploration exploration_decay exploration_min penalty cutoff quantile pacer_step pacer_rounds"),
     **_parts("distribution", "none"),
     **_parts("distribution", "", SIMULATION, constant="value", exponential="mean", half_normal="mean",
              log_normal="median sigma", pareto="minimum shape", uniform="low high"),
@@ -294,6 +296,7 @@ TABLE: Mapping[str, PolicyRow] = {
         clip=PolicyRow(epsilon=CLIP),
     ),
     **OF_SIMULATIONS,
+    **dict(_declared_rows()),
     # Methods.
     **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
     **_part("method", "local", "", PolicyRow(never(f"{SIMULATED}; choose another one"))),
@@ -437,37 +440,6 @@ TABLE: Mapping[str, PolicyRow] = {
     **_part("server_optimizer", "adam", "lr weight_decay beta1 tau beta2", schedule=PolicyRow(kind="schedule")),
     **_part("server_optimizer", "sgd", "lr weight_decay momentum nesterov", schedule=PolicyRow(kind="schedule")),
     **_part("server_optimizer", "yogi", "lr weight_decay beta1 tau beta2", schedule=PolicyRow(kind="schedule")),
-    **_parts("rule", "mean"),
-    **_parts(
-        "rule",
-        "bulyan caf cge foolsgold krum mda meamed median monna normalised_mean phocas trimmed_mean",
-        ROBUST,
-        auto="far version",
-        alignins="top cosine_radius sign_radius",
-        flame="noise compare",
-        fldetector="window start base columns",
-        robust_lr="threshold",
-        signguard="lower upper share",
-        centred_clipping="centre radius iterations",
-        dnc="share steps",
-        flag="form length rank iterations regularisation pairs",
-        fltrust="root_samples",
-        geometric_median="smoothing iterations",
-        multi_krum="select",
-        sign_majority="step",
-        smea="subsets",
-        voices="far radius spare_aligned rescale",
-    ),
-    **_parts(
-        "rule_wrapper",
-        "arc nnm",
-        ROBUST,
-        bucketing="size",
-        history="threshold window group tolerance strict",
-        clip="radius",
-        delta_sum="scale",
-        variance_correction="policy tolerance limit",
-    ),
     **_parts(
         "topology",
         "complete exponential line one_peer_exponential ring star torus",

@@ -11,6 +11,7 @@ from fedgen.settings import features as f
 from fedgen.settings.choice import name_of
 from fedgen.settings.features import ExperimentSetup, Feature, any_set, engine_except, equals, feature, method, part_is
 from fedgen.settings.idle import HOW, IN_SECONDS, OF_MODE, SIMULATED
+from fedgen.settings.stored_parts import declared
 
 
 class Stage(IntEnum):
@@ -90,6 +91,12 @@ def _inner_method(setup: ExperimentSetup) -> Any:
     for _ in setup["training.wrappers"]:
         built = getattr(built, "inner", built)
     return built
+
+
+def _rule_impaired_by(cause: str, holds: Callable[[Any], object] = lambda params: True) -> Feature:
+    """Define the feature that the rule's class lists this cause in `impaired_by`, and that its parameters fit."""
+    names = [name for name, causes in declared("impaired_by", "rule").items() if cause in causes]
+    return part_is("aggregation.rule", *names, holds=holds)
 
 
 def _spsa(having: str, holds: Callable[[Any], object]) -> Feature:
@@ -297,7 +304,7 @@ TABLE: tuple[Combination, ...] = (
         (_spsa('`code = "int8"` or `"int4"`', lambda params: params["code"] in ("int8", "int4")), _SHARED,
          "a linear code clips the large derivatives by which a rule recognises attackers",
          'leave code out, or set code = "log8"'),
-        (part_is("aggregation.rule", "centred_clipping", "fldetector"), _SHARED,
+        (_rule_impaired_by("changing_directions"), _SHARED,
          "it predicts a round's updates from earlier rounds, which have other directions", "choose another rule"),
         (part_is("aggregation.wrappers", "variance_correction", "delta_sum"), _SHARED,
          "it corrects merged models, and this method sends none", "leave it out"),
@@ -466,12 +473,9 @@ TABLE: tuple[Combination, ...] = (
         (f.SERVER_FUNCTION, f.NONLINEAR | f.ROBUST,
          "the rule protects only the aggregate, and the function gets `sent` and `model` of every admitted reply",
          "check them there, as Byzantine clients are among them"),
-        (_SPARSE, part_is("aggregation.rule", "median", "bulyan", "fldetector", "robust_lr",
-                         holds=lambda params: params.get("base") != "mean"), f.STAR, *_STALLS),
-        (_SPARSE, part_is("aggregation.rule", "trimmed_mean", "meamed", "phocas"), any_set("aggregation.f"), f.STAR,
-         *_STALLS),
-        (part_is("training.compression", "random_k"),
-         part_is("aggregation.rule", "krum", "alignins", "signguard", "fltrust"), f.STAR,
+        (_SPARSE, _rule_impaired_by("sparse_updates", lambda params: params.get("base") != "mean"), f.STAR, *_STALLS),
+        (_SPARSE, _rule_impaired_by("trimming_sparse_updates"), any_set("aggregation.f"), f.STAR, *_STALLS),
+        (part_is("training.compression", "random_k"), _rule_impaired_by("different_coordinates"), f.STAR,
          "clients send different coordinates, so the rule cannot compare their updates, and training is slow",
          _STALLS[1]),
         (any_set("model.weights"), part_is("training.wrappers", "ggeur", having='a `start` other than "none"',

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from fedgen.settings.stored_parts import declared
+
 OWN_F = "the rule's own f"
 """What messages call the bound on Byzantine updates that a custom rule has in place of `aggregation.f`."""
 
@@ -62,48 +64,35 @@ DECIDING = ("federation.mode", "federation.server_optimizer", "training.proximal
 
 BY_SERVER = {"adagrad": "FedAdagrad", "adam": "FedAdam", "yogi": "FedYogi"}
 
+KINDS = {
+    "aggregation.rule": "rule",
+    "aggregation.wrappers": "rule_wrapper",
+    "byzantine.attack": "attack",
+    "data.dataset": "dataset",
+    "data.feature_skew": "feature_skew",
+    "data.partition": "partition",
+    "federation.selection": "selection",
+    "federation.server_optimizer": "server_optimizer",
+    "gossip.topology": "topology",
+    "model": "model",
+    "model.loss": "loss",
+    "model.metrics": "metric",
+    "model.trained": "subset",
+    "privacy.release": "release",
+    "training.compression": "compression",
+    METHOD: "method",
+    "training.optimizer": "optimizer",
+    "training.schedule": "schedule",
+    "training.wrappers": "wrapper",
+}
+"""Setting -> the kind of the components that it names."""
+
 PARTS: Mapping[str, Mapping[str, str]] = {
-    "aggregation.rule": {
-        "bulyan": "Bulyan", "caf": "CAF", "cge": "CGE", "dnc": "DnC", "flag": "Flag", "fltrust": "FLTrust",
-        "foolsgold": "FoolsGold", "krum": "Krum", "mda": "MDA", "meamed": "MeaMed", "monna": "MoNNA",
-        "multi_krum": "Multi-Krum", "phocas": "Phocas", "smea": "SMEA", "alignins": "AlignIns", "flame": "FLAME",
-        "fldetector": "FLDetector", "robust_lr": "RLR", "signguard": "SignGuard",
-    },
-    "aggregation.wrappers": {"arc": "ARC", "nnm": "NNM"},
-    "byzantine.attack": {
-        "alie": "ALIE", "fang_krum": "Fang (Krum)", "fang_trimmed_mean": "Fang (trimmed mean)", "ipm": "IPM",
-        "min_max": "Min-Max", "min_sum": "Min-Sum", "dba": "DBA", "neurotoxin": "Neurotoxin",
-        "pgd_backdoor": "PGD backdoor", "poisoned_fl": "PoisonedFL",
-    },
-    "data.dataset": {
-        "adult": "Adult", "banking77": "Banking77", "cifar10": "CIFAR-10", "fashion_mnist": "Fashion-MNIST",
-        "leaf": "LEAF", "mnist": "MNIST", "office_caltech10": "Office-Caltech-10", "usps": "USPS",
-    },
-    "data.feature_skew": {},
-    "data.partition": {"client_dirichlet": "Dirichlet by client", "dirichlet": "Dirichlet", "iid": "IID"},
-    "federation.server_optimizer": {"adagrad": "Adagrad", "adam": "Adam", "sgd": "SGD", "yogi": "Yogi"},
-    "federation.selection": {"oort": "Oort", "power_of_choice": "power-of-choice"},
+    **{key: declared("display_name", kind) for key, kind in KINDS.items()},
     "gossip.mixing": {"metropolis_hastings": "Metropolis-Hastings"},
     "gossip.protocol": {"push_pull": "push-pull"},
-    "gossip.topology": {"erdos_renyi": "Erdős-Rényi", "k_regular": "k-regular"},
-    "model": {
-        "cnn": "CNN", "gan": "GAN", "gpt": "GPT", "logistic": "logistic regression", "minilm": "MiniLM", "mlp": "MLP",
-        "resnet": "ResNet",
-    },
-    "model.loss": {},
-    "model.metrics": {"auc": "AUC", "binary_f1": "binary F1", "dice": "Dice", "f1": "F1", "iou": "IoU"},
-    "model.trained": {"lora": "LoRA"},
-    "privacy.release": {},
-    METHOD: {
-        "sgd": "FedAvg", "scaffold": "SCAFFOLD", "fednova": "FedNova", "feddyn": "FedDyn", "ditto": "Ditto",
-        "fedbn": "FedBN", "fedrep": "FedRep", "fedsyn": "FedSyn", "spsa": "SPSA", "local": "local training",
-    },
-    "training.compression": {"power_sgd": "PowerSGD", "qsgd": "QSGD", "random_k": "random-k", "top_k": "top-k"},
-    "training.optimizer": {"adam": "Adam", "adamw": "AdamW", "sgd": "SGD"},
-    "training.schedule": {},
-    "training.wrappers": {"ggeur": "GGEUR"},
-}  # fmt: skip
-"""The published names of components, where they differ from the registered name with spaces."""
+}
+"""Setting -> the published names of its values, where they differ from the registered name with spaces."""
 
 NONE: Mapping[str, str] = MappingProxyType({})
 

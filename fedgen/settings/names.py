@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
-from pkgutil import get_data
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
@@ -22,13 +19,7 @@ from fedgen.settings.choice import PARTS, Choice, Named, PartKind, name_of
 from fedgen.settings.explain import Advice, explain
 from fedgen.settings.old_keys import MOVED, move_old_keys
 from fedgen.settings.presets import preset_of
-
-
-@cache
-def _read_parts() -> Mapping[str, Mapping[str, Any]]:
-    """Read the "types", "optimizers" and "defaults" of the built-in components, which `make reference` stores."""
-    stored: dict[str, dict[str, Any]] = json.loads(get_data("fedgen.settings", "parts.json") or b"")
-    return stored
+from fedgen.settings.stored_parts import read_parts
 
 
 def set_parameters(part: Mapping[str, Any]) -> dict[str, Any]:
@@ -38,7 +29,7 @@ def set_parameters(part: Mapping[str, Any]) -> dict[str, Any]:
     {'name': 'ggeur', 'target': 50}
     """
     defaults: dict[str, Any] = {}
-    for of_kind in _read_parts()["defaults"].values():
+    for of_kind in read_parts()["defaults"].values():
         defaults |= of_kind.get(str(part.get("name")), {})
     return {key: value for key, value in part.items() if key == "name" or key not in defaults or value != defaults[key]}
 
@@ -69,7 +60,7 @@ def parameter_types(kind: str, name: str) -> Mapping[str, str]:
     name = registry.registered_as(kind, name)
     if ":" not in name and name not in (known := registry.places(kind)):
         raise registry.unknown(kind, name, known)
-    stored: Mapping[str, str] | None = _read_parts()["types"].get(kind, {}).get(name)
+    stored: Mapping[str, str] | None = read_parts()["types"].get(kind, {}).get(name)
     return types_of(registry.find(kind, name)) if stored is None else stored
 
 
@@ -81,7 +72,7 @@ def check_names(tables: Mapping[str, Any], experiment: type[BaseModel]) -> None:
     if preset := preset_of(renewed):
         renewed = preset.expand(renewed)
     if isinstance(training := renewed.get("training"), Mapping) and isinstance(training.get("optimizer"), Mapping):
-        suggested = _read_parts()["optimizers"].get(str(name_of(training.get("method"))))
+        suggested = read_parts()["optimizers"].get(str(name_of(training.get("method"))))
         if suggested is None and registry.is_pretrained(str(name_of(renewed.get("model")))):
             suggested = "adam"
         optimizer = ({"name": suggested} if suggested else {}) | training["optimizer"]

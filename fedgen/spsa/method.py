@@ -156,6 +156,8 @@ class Spsa(Method):
         ),
     )
 
+    display_name = "SPSA"
+
     def __post_init__(self) -> None:
         if self.clip is not None and self.code == "sign":
             raise SettingError(

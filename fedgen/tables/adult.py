@@ -48,6 +48,8 @@ class Adult(Source):
 
     schema: Annotated[str | None, Field(min_length=1, description="file that declares the columns")] = None
 
+    display_name = "Adult"
+
     def load(self, folder: Path) -> Dataset:
         table = self._table(folder)
         if self.schema is not None:

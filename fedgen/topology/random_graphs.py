@@ -21,6 +21,8 @@ class KRegular(RandomTopology):
 
     degree: Annotated[int, Field(ge=1, description="number of neighbours per peer")] = 4
 
+    display_name = "k-regular"
+
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         _check_fewer("k_regular", "degree", self.degree, peers)
         if self.degree * peers % 2:
@@ -71,6 +73,8 @@ class ErdosRenyi(RandomTopology):
     """
 
     degree: Annotated[float, Field(gt=0, description="mean number of neighbours per peer")] = 8.0
+
+    display_name = "Erdős-Rényi"
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         probability = min(1.0, self.degree / max(1, peers - 1))

@@ -62,6 +62,8 @@ class Sgd:
     nesterov: Annotated[bool, Field(description="use Nesterov momentum")] = False
     weight_decay: Decay = 0.0
 
+    display_name = "SGD"
+
     def scaled(self, factor: float) -> Self:
         return replace(self, lr=self.lr * factor)
 
@@ -101,6 +103,8 @@ class Adam:
     beta2: Beta = 0.999
     epsilon: Annotated[float, Field(gt=0, description="added to the denominator")] = 1e-8
     weight_decay: Decay = 0.0
+
+    display_name = "Adam"
 
     def scaled(self, factor: float) -> Self:
         return replace(self, lr=self.lr * factor)
@@ -147,6 +151,8 @@ class AdamW(Adam):
     """
 
     weight_decay: Annotated[float, Field(ge=0, description="decoupled weight decay")] = 0.01
+
+    display_name = "AdamW"
 
     def _decay(self, rows: Tensor, gradients: Tensor) -> None:
         rows.mul_(1 - self.lr * self.weight_decay)

@@ -115,6 +115,8 @@ class ServerSgd(ScheduledOptimizer):
     nesterov: Annotated[bool, Field(description="Nesterov momentum, as in DiLoCo")] = False
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("momentum", "nesterov"),)
 
+    display_name = "SGD"
+
     def moments(self, model: Tensor) -> Tensors:
         return {f"{PREFIX}momentum": torch.zeros_like(model)} if self.momentum else {}
 
@@ -162,6 +164,8 @@ class Adagrad(Adaptive):
 
     beta1: Beta = 0.0
 
+    display_name = "Adagrad"
+
     def second(self, before: Tensor, square: Tensor) -> Tensor:
         return before + square
 
@@ -173,6 +177,8 @@ class ServerAdam(Adaptive):
 
     beta2: Beta = 0.99
 
+    display_name = "Adam"
+
     def second(self, before: Tensor, square: Tensor) -> Tensor:
         return self.beta2 * before + (1 - self.beta2) * square
 
@@ -183,6 +189,8 @@ class Yogi(Adaptive):
     """FedYogi: v <- v - (1 - beta2) update^2 sign(v - update^2), as in algorithm 2 of arXiv 2003.00295."""
 
     beta2: Beta = 0.99
+
+    display_name = "Yogi"
 
     def second(self, before: Tensor, square: Tensor) -> Tensor:
         return before - (1 - self.beta2) * square * (before - square).sign()

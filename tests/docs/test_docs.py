@@ -7,6 +7,7 @@ import json
 import re
 import shlex
 import subprocess
+import sys
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import fields
 from io import StringIO
@@ -33,6 +34,7 @@ from fedgen.server.study.table import parse_sweep
 from fedgen.settings import combinations
 from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
 from fedgen.settings.old_keys import MOVED
+from fedgen.settings.stored_parts import read_parts
 from fedgen.tables.schema_file import declaration_of
 
 DOCUMENTS = sorted(
@@ -466,3 +468,5 @@ if __name__ == "__main__":
         document.write_text(with_table(document.read_text(), table()))
     for path, text in stored().items():
         path.write_text(text, "utf-8")
+    if read_parts() != json.loads((ROOT / "fedgen/settings/parts.json").read_text("utf-8")):
+        subprocess.run([sys.executable, __file__], check=True)  # the tables were built from the earlier list

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Mapping
+from dataclasses import asdict, is_dataclass
 from typing import Any
 
 from pydantic import BaseModel
@@ -14,6 +15,7 @@ from fedgen.server.starters import written_for
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import types_of
 from fedgen.settings.sections import ModelSection
+from fedgen.settings.stored_parts import DECLARATIONS
 
 HEAD = """\
 # A fedgen experiment with every key. All values are the defaults, and may be deleted, except for two:
@@ -58,7 +60,7 @@ def _commented(section: BaseModel, values: Mapping[str, object] | None = None) -
 
 def names_of_parts() -> dict[str, dict[str, Any]]:
     """{"types": {kind: {part: {parameter: type}}}, "optimizers": {method: the one that it suggests},
-    "defaults": {kind of wrappers: {part: {parameter: default}}}}.
+    "defaults": {kind of wrappers: {part: {parameter: default}}}}, and {kind: {part: value}} for each declaration.
 
     `make reference` stores it, so that no part is imported for a misspelt name: torch takes seconds.
     """
@@ -74,7 +76,18 @@ def names_of_parts() -> dict[str, dict[str, Any]]:
         "defaults": {
             kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
         },
+        **{attribute: _declarations(attribute) for attribute in DECLARATIONS},
     }
+
+
+def _declarations(attribute: str) -> dict[str, dict[str, Any]]:
+    """Return {kind: {name: value}} for the components whose own class defines this attribute."""
+    found: dict[str, dict[str, Any]] = {}
+    for kind in registry.HOMES:
+        for name in registry.places(kind):
+            if value := vars(registry.find(kind, name)).get(attribute):
+                found.setdefault(kind, {})[name] = asdict(value) if is_dataclass(value) else value
+    return found
 
 
 WRAPPERS = ("wrapper", "rule_wrapper")

@@ -23,17 +23,7 @@ from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import chosen_words
 from fedgen.server.words import graph_rows
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.in_words import PARTS, SETTINGS
-
-KINDS = {
-    "aggregation.rule": "rule", "aggregation.wrappers": "rule_wrapper", "byzantine.attack": "attack",
-    "data.dataset": "dataset", "data.feature_skew": "feature_skew", "data.partition": "partition",
-    "federation.server_optimizer": "server_optimizer", "gossip.topology": "topology", "model": "model",
-    "model.loss": "loss", "model.metrics": "metric", "model.trained": "subset",
-    "privacy.release": "release", "training.method": "method", "training.compression": "compression",
-    "federation.selection": "selection",
-    "training.optimizer": "optimizer", "training.schedule": "schedule", "training.wrappers": "wrapper",
-}  # fmt: skip
+from fedgen.settings.in_words import KINDS, SETTINGS, part_in_words
 
 
 def known_settings() -> set[str]:
@@ -48,10 +38,14 @@ def known_settings() -> set[str]:
 
 def test_what_has_a_name_exists() -> None:
     assert not SETTINGS.keys() - known_settings()
-    own_values = {"gossip.mixing", "gossip.protocol"}
-    assert PARTS.keys() == KINDS.keys() | own_values
-    for key, names in PARTS.items():
-        assert key in own_values or not names.keys() - registry.members(KINDS[key]).keys(), key
+
+
+def test_a_component_has_the_display_name_of_its_own_class() -> None:
+    """A subclass does not inherit it."""
+    for key, kind in KINDS.items():
+        for name in registry.places(kind):
+            expected = vars(registry.find(kind, name)).get("display_name", name.replace("_", " "))
+            assert part_in_words(key, name) == expected
 
 
 def test_no_two_settings_have_one_name() -> None:

@@ -59,7 +59,7 @@ READERS = {
 
 
 def test_the_table_classifies_every_setting_component_and_parameter() -> None:
-    """Whoever adds one decides in fedgen/settings/classification.py when sites accept it and an epsilon holds."""
+    """A new one needs a `classification` on its class, or a row in fedgen/settings/classification.py."""
     assert dict(everything()) | READERS == {name: row.kind for name, row in TABLE.items()}
 
 
