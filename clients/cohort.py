@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -255,17 +256,16 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
 def admit_block(components: Components, inputs: ExchangeInputs, sent: SentUpdates) -> TrainedBlock:
     """Run the server's side, which needs no samples: admit the updates, and reduce the admitted ones."""
     broadcast, reduction = inputs.broadcast, inputs.reduction
-    byzantine = components.byzantine_among(sent.clients, inputs.round)
+    is_byzantine = partial(components.byzantine_among, round=inputs.round)
     rows = reduction.rows_of(sent.rows, sent.weights, components.slice_width)
     limits = components.limits(broadcast.changes)
     admission = admission_of(rows, sent.weights, broadcast.reference, broadcast.reply_layout, limits)
-    admission = reduction.enforce(admission, sent.weights, byzantine).without(sent.malformed)
+    admission = reduction.enforce(admission, sent.clients, sent.weights, is_byzantine).without(sent.malformed)
     report = _report_of(sent, admission)
     if admission.reasons:
         rows = reduction.rows_of(admission.select(sent.rows), report.weights, rows.slice)
-        byzantine = admission.select(byzantine)
     if isinstance(reduction, Sum):
-        honest = reduction.add_honest(rows, report.weights, byzantine)
+        honest = reduction.add_honest(rows, report.clients, report.weights, is_byzantine)
         return TrainedBlock(report, total=reduction.add(rows, report.weights), honest=honest)
     stripes = columns_of(rows.size, inputs.stripe or max(1, rows.size))
     return TrainedBlock(report, chunks=tuple(RemoteRef(rows.data[:, stripe]) for stripe in stripes))

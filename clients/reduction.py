@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import ClassVar
@@ -19,6 +20,9 @@ from fedgen.rows import AddedRows, LocalRows
 
 FLOAT32_COLUMNS = 1 << 20
 """The size of an update from which sums are in float32."""
+
+IsByzantine = Callable[[Tensor], Tensor]
+"""Maps clients[n] to bool[n], those that attack in this round."""
 
 
 def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
@@ -54,8 +58,8 @@ class Reduction:
         """Return updates[n, d] with weights[n] in the form in which they are measured and reduced."""
         return LocalRows(updates, slice_width)
 
-    def enforce(self, admission: Admission, weights: Tensor, byzantine: Tensor) -> Admission:
-        """Return the part of an admission that the server can enforce. byzantine bool[n] marks the attackers."""
+    def enforce(self, admission: Admission, clients: Tensor, weights: Tensor, is_byzantine: IsByzantine) -> Admission:
+        """Return the part of an admission that the server can enforce, given the senders clients[n]."""
         return admission
 
 
@@ -82,13 +86,15 @@ class Sum(Reduction, ABC):
     def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
         """Return the sum [d] of the result of `rows_of`, given the same weights[n]."""
 
-    def add_honest(self, rows: LocalRows, weights: Tensor, byzantine: Tensor) -> Tensor | None:
-        """Return the sum [d] of the honest rows, or None if it is not needed or all rows are honest."""
-        if not (self.with_honest and byzantine.any()):
+    def add_honest(self, rows: LocalRows, clients: Tensor, weights: Tensor, is_byzantine: IsByzantine) -> Tensor | None:
+        """Return the sum [d] of the honest rows, or None if it is not needed or all clients[n] are honest."""
+        if not self.with_honest:
             return None
-        honest = ~byzantine
-        updates = rows.data[honest.to(rows.data.device)]
-        return self.add(self.rows_of(updates, weights[honest], rows.slice), weights[honest])
+        honest = ~is_byzantine(clients)
+        if honest.all():
+            return None
+        updates, weights = rows.data[honest.to(rows.data.device)], weights[honest]
+        return self.add(self.rows_of(updates, weights, rows.slice), weights)
 
     def leaf(self, total: Tensor, honest: Tensor | None) -> Tensor:
         """Stack the results of `add` and `add_honest` to a leaf [k, d]. Only with `with_honest` is there a row 1."""
@@ -135,10 +141,10 @@ class SecureSum(Sum):
 
     dtype: ClassVar[torch.dtype] = torch.int64
 
-    def enforce(self, admission: Admission, weights: Tensor, byzantine: Tensor) -> Admission:
+    def enforce(self, admission: Admission, clients: Tensor, weights: Tensor, is_byzantine: IsByzantine) -> Admission:
         """The server sees only the weights. Honest clients check their own updates, and Byzantine clients do not."""
         has_valid_weight = admit(torch.zeros_like(weights), weights, norm_limit=inf).mask
-        return admission.despite(byzantine & has_valid_weight)
+        return admission.despite(is_byzantine(clients) & has_valid_weight)
 
     def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
         return on_grid(rows.data, self._factors(weights))
