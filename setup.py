@@ -1,8 +1,12 @@
-"""The compiled kernels; all else that setuptools needs to know is in pyproject.toml."""
+"""The packages and the compiled kernels; all else that setuptools needs to know is in pyproject.toml."""
 
 from glob import glob
 
-from setuptools import Extension, setup
+from setuptools import Extension, find_packages, setup
+
+# The links fedgen/clients and fedgen/server are for development only: zip archives and some checkouts lose them.
+FOLDERS = {"fedgen": "fedgen", "fedgen.clients": "clients", "fedgen.server": "server"}
+SUBPACKAGES = {f"{package}.{inner}" for package, folder in FOLDERS.items() for inner in find_packages(folder)}
 
 KERNELS = Extension(
     "fedgen.native.compiled",
@@ -14,4 +18,9 @@ KERNELS = Extension(
     py_limited_api=True,  # it knows nothing of Python, and so fits any
 )
 
-setup(ext_modules=[KERNELS], options={"bdist_wheel": {"py_limited_api": "cp311"}})
+setup(
+    packages=sorted({*FOLDERS, *SUBPACKAGES}),
+    package_dir=FOLDERS,
+    ext_modules=[KERNELS],
+    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+)

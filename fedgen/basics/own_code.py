@@ -64,7 +64,8 @@ def _installed_in(folder: Path) -> frozenset[str]:
 @cache
 def _library_roots() -> tuple[Path, ...]:
     python = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib")}
-    layers = [(HOME / layer).resolve() for layer in ("clients", "server")]
+    # An editable installation from a checkout without symbolic links imports these two from the top-level folders.
+    layers = [((HOME if (HOME / name).is_dir() else HOME.parent) / name).resolve() for name in ("clients", "server")]
     return (*map(Path, python), HOME, HOME.resolve(), *layers)
 
 
