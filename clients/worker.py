@@ -14,7 +14,6 @@ from importlib.abc import MetaPathFinder, SourceLoader
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
-from resource import RUSAGE_SELF, getpagesize, getrusage
 from types import ModuleType
 from typing import TypeVar
 
@@ -37,6 +36,7 @@ from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import GIVEN
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.faults import INSTALL
+from fedgen.machine.linux import peak_bytes, processor_name, resident_bytes
 from fedgen.machine.memory import BLOCK_BYTES_MOST, free_heap
 from fedgen.machine.process import deterministic_if_possible, prepare_process
 from fedgen.settings.experiment import Experiment
@@ -151,17 +151,7 @@ def introduction(federation: Federation) -> dict[str, str]:
     versions = {"python": platform.python_version(), "torch": torch.__version__, "numpy": np.__version__}
     partition = hashlib.sha256(b"".join(shard.numpy().tobytes() for shard in federation.shards)).hexdigest()
     gpu = "" if federation.learner.device == HOST else gpu_model("cuda")
-    return {"processor": processor(), "GPU": gpu, **versions, "data": f"{federation.dataset.sha256} {partition}"}
-
-
-def processor() -> str:
-    """Name of this machine's processor."""
-    info = Path("/proc/cpuinfo")
-    if info.exists():
-        for line in info.read_text().splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
+    return {"processor": processor_name(), "GPU": gpu, **versions, "data": f"{federation.dataset.sha256} {partition}"}
 
 
 SIZE_LIMIT_BYTES = 16 << 20
@@ -312,7 +302,7 @@ class Heap:
         The results of a block fragment the heap, and glibc before 2.38 seldom fits aligned arrays into the holes. With
         many blocks per round, the heap would grow to many times what is in use.
         """
-        if sys.platform != "linux" or (self.usual_bytes and peak_bytes() <= self.usual_bytes + GROWTH_BYTES):
+        if self.usual_bytes and peak_bytes() <= self.usual_bytes + GROWTH_BYTES:
             return
         size = resident_bytes()
         if self.usual_bytes is None:
@@ -320,15 +310,6 @@ class Heap:
         elif size > self.usual_bytes + GROWTH_BYTES:
             free_heap()
             self.usual_bytes = None
-
-
-def peak_bytes() -> int:
-    """Return the peak memory of this process on Linux, which is quicker to read than its current memory."""
-    return 1024 * getrusage(RUSAGE_SELF).ru_maxrss
-
-
-def resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_bytes().split()[1]) * getpagesize()
 
 
 HEAP = Heap()

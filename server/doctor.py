@@ -21,6 +21,7 @@ from typing import Any, Literal
 from fedgen.basics.amounts import human_bytes
 from fedgen.errors import FedgenError
 from fedgen.files.folders import files_below
+from fedgen.machine import linux
 from fedgen.server.store.run_folder import ray_parent
 
 State = Literal["ok", "warning", "problem"]
@@ -28,9 +29,8 @@ MARKS: dict[State, str] = {"ok": "✓", "warning": "▲", "problem": "✕"}
 
 PACKAGES = ("torch", "ray", "numpy", "scipy", "pydantic", "safetensors", "flwr", "grpcio", "prometheus-client")
 LEAST_MEMORY, LEAST_DISK, LEAST_SHARED = 2 * 2**30, 2**30, 2**28
-LONGEST_TEMP = 23
-"""Longest path of the temporary folder: Ray's sockets are 84 characters deeper, and may have 107 in all."""
-DRIVER = Path("/proc/driver/nvidia/version")
+LONGEST_TEMP = linux.longest_socket_path() - 84
+"""Longest path of the temporary folder: Ray's sockets are 84 characters deeper."""
 ANSWER_S = 120
 """The timeout for a node's checks."""
 
@@ -74,8 +74,8 @@ def _finding(subject: str, value: str, fix: str = "", state: State = "problem") 
 def _python() -> Iterator[Finding]:
     old = sys.version_info < (3, 11)
     yield _finding("Python", platform.python_version(), "install Python 3.11 or later" if old else "")
-    linux = sys.platform == "linux"
-    yield _finding("system", platform.platform(), "" if linux else "fedgen is tested on Linux only", "warning")
+    untested = "" if linux.is_linux() else "fedgen is tested on Linux only, and some speed-ups need it"
+    yield _finding("system", platform.platform(), untested, "warning")
 
 
 def _packages() -> Iterator[Finding]:
@@ -87,16 +87,17 @@ def _packages() -> Iterator[Finding]:
 
 
 def _processor() -> Iterator[Finding]:
-    flags = Path("/proc/cpuinfo").read_text().partition("flags")[2].partition("\n")[0].split()
+    flags = linux.processor_flags()
     wide = next((name for name in ("avx512f", "avx2", "avx") if name in flags), "no AVX")
-    cores = len(os.sched_getaffinity(0))
     slow = "training is several times slower; use another machine type" if flags and "avx2" not in flags else ""
-    yield _finding("processor", f"{cores} cores, {wide}", slow, "warning")
+    yield _finding("processor", f"{linux.cores()} cores, {wide if flags else platform.machine()}", slow, "warning")
 
 
 def _memory() -> Iterator[Finding]:
-    lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
-    free = int(lines["MemAvailable"].split()[0]) * 1024
+    free = linux.available_bytes()
+    if free is None:
+        yield Finding("memory", "ok", "not measured on this system")
+        return
     fix = "end other programs, or lower training.block" if free < LEAST_MEMORY else ""
     yield _finding("memory", f"{human_bytes(free)} free", fix, "warning")
 
@@ -112,10 +113,10 @@ def _disk() -> Iterator[Finding]:
         free = shutil.disk_usage(path).free
         fix = "free some disk space; a run needs checkpoints and logs" if free < LEAST_DISK else ""
         yield _finding(subject, f"{human_bytes(free)} free in {path}", fix)
-    shared = Path("/dev/shm")
-    size = shutil.disk_usage(shared).total if shared.exists() else 0
-    fix = "Ray stores updates there: start the container with --shm-size=2g" if size < LEAST_SHARED else ""
-    yield _finding("/dev/shm", human_bytes(size), fix, "warning")
+    if shared := linux.shared_memory_bytes():
+        size, _ = shared
+        fix = "Ray stores updates there: start the container with --shm-size=2g" if size < LEAST_SHARED else ""
+        yield _finding(str(linux.SHARED_MEMORY), human_bytes(size), fix, "warning")
     length = len(str(ray_parent()))
     fix = "Ray's sockets need a shorter path: make /tmp writable, or set TMPDIR" if length > LONGEST_TEMP else ""
     yield _finding("path of the temporary folder", f"{length} characters", fix)
@@ -155,16 +156,10 @@ def _token() -> Iterator[Finding]:
     yield _finding("Ray's token", str(path), f"others can read it: chmod 600 {path}" if open_to_others else "")
 
 
-def driver_version() -> str:
-    """Return the version of NVIDIA's driver; "" without one."""
-    driver = DRIVER.read_text() if DRIVER.exists() else ""
-    return next(iter(re.findall(r"\d+\.\d[\d.]*", driver)), "")
-
-
 def _gpu() -> Iterator[Finding]:
     import torch
 
-    version = driver_version()
+    version = linux.nvidia_driver_version()
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
         yield Finding("GPU", "ok", f"{', '.join(names)}, driver {version}, CUDA {torch.version.cuda}")

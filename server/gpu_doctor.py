@@ -22,7 +22,8 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.errors import SettingError
 from fedgen.machine.device import gpu_model, gpus, peak_gpu_bytes
 from fedgen.machine.generator import drawing_on_host
-from fedgen.server.doctor import driver_version, node_names
+from fedgen.machine.linux import nvidia_driver_version, rdma_devices
+from fedgen.server.doctor import node_names
 from fedgen.server.pools.limits import soft_limit
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names
@@ -121,7 +122,7 @@ def examine_gpus(address: str | None) -> list[GpuReport]:
 def examine_gpu() -> GpuReport:
     """Examine the GPU of this process."""
     versions = (
-        f"{gpu_model('cuda') or 'torch sees no GPU'}, driver {driver_version() or 'unknown'}, "
+        f"{gpu_model('cuda') or 'torch sees no GPU'}, driver {nvidia_driver_version() or 'unknown'}, "
         f"CUDA {torch.version.cuda or 'none'}, torch {torch.__version__}, fedgen {__version__}"
     )
     rows = []
@@ -142,7 +143,7 @@ def _setup() -> dict[str, object]:
         "visible_gpus": gpus(),
         "variables": {name: value for name, value in os.environ.items() if name.startswith(NCCL_VARIABLES)},
         "memlock_bytes": "unlimited" if (limit := soft_limit(resource.RLIMIT_MEMLOCK)) is None else limit,
-        "rdma_devices": sorted(path.name for path in Path("/dev/infiniband").glob("uverbs*")),
+        "rdma_devices": rdma_devices(),
     }
 
 

@@ -1,4 +1,4 @@
-# The targets of .ci/run in parallel jobs, the oldest and newest versions, and every week all exhaustive tests.
+# The targets of .ci/run in parallel jobs, the oldest and newest versions, macOS, and every week all exhaustive tests.
 name: CI
 
 on:
@@ -37,6 +37,22 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }}
+
+  # Many other tests need Linux, so this job runs only the installations and whole commands.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make setup
+      - run: .venv/bin/mypy --platform darwin
+      - run: make run
+      - run: .venv/bin/pytest -m '' tests/machine/test_without_linux.py tests/project/test_wheel.py
 
   extra:
     runs-on: ubuntu-24.04

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from pathlib import Path
 from threading import Event as Flag
 from threading import Lock, Thread
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
@@ -18,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from fedgen.basics.idle import NoEffect
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
+from fedgen.machine.linux import resident_bytes
 from fedgen.registry import register
 from fedgen.settings.runtime_sections import PrometheusSection
 from fedgen.tracking.observer import Observer, Plan
@@ -162,7 +161,7 @@ class Series:
     def collect(self) -> list[Metric]:
         """Count what is new; the metrics themselves are collected after it."""
         self.blocks().set(self.plan.blocks_waiting())
-        self.resident().set(_resident_bytes())
+        self.resident().set(resident_bytes())
         with self._telling:
             self._count_usage(self.plan.usage())
             while self._untold:
@@ -232,14 +231,6 @@ class Series:
         from prometheus_client import push_to_gateway
 
         push_to_gateway(gateway, "fedgen", self.registry, {"run": self.run}, timeout=5)
-
-
-def _resident_bytes() -> int:
-    """Return the resident memory of this process, or 0 without /proc."""
-    try:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0
 
 
 def _gpu_bytes() -> int:

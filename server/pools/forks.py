@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import ctypes
 import os
 import signal
 import subprocess
@@ -12,11 +11,12 @@ import threading
 import traceback
 import warnings
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from socket import socket
 from typing import IO, Protocol
+
+from fedgen.machine.linux import die_before_parent, end_with_parent, is_linux
 
 QUIET = ("fedgen", "rich", "ipykernel", "IPython", "threading", "flwr")
 """Packages whose threads a fork does not need: they compute nothing, and hold no lock that a worker needs."""
@@ -34,8 +34,8 @@ def why_no_fork(threads: int) -> str:
     """Return why a fork could not compute with this many torch threads, or "" if it can."""
     torch = sys.modules.get("torch")
     others = [_package(each) for each in threading.enumerate() if each is not threading.current_thread()]
-    if sys.platform != "linux":
-        return "only Linux can fork processes"
+    if not is_linux():
+        return "forking is safe only on Linux"
     if threads != 1:
         return f"training.threads = {threads}"
     if torch is not None and torch.cuda.is_initialized():
@@ -102,7 +102,7 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
         end_with_parent()
         if os.getppid() != parent:
             os._exit(code)
-        _die_first()
+        die_before_parent()  # which can replace it
         os.setsid()  # Ctrl-C reaches the first process alone, which ends the others
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -120,20 +120,6 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
-
-
-def end_with_parent() -> None:
-    """Make Linux kill this process when its parent ends."""
-    if sys.platform == "linux":
-        set_parent_death_signal = 1
-        ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGKILL)
-
-
-def _die_first() -> None:
-    """Make Linux kill this process before its parent when memory runs out, because the parent can replace it."""
-    path = Path("/proc/self/oom_score_adj")
-    with suppress(OSError):
-        path.write_text(str(min(1000, int(path.read_text()) + 100)))
 
 
 def spawn(main: str, connection: socket, output: IO[bytes] | None = None) -> Process:

@@ -17,8 +17,8 @@ from fedgen.errors import FedgenError
 from fedgen.errors import StopRequested as StopRequested
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory
+from fedgen.machine.linux import cores as cores
 from fedgen.parameters import canonical
-from fedgen.server.pools.limits import cores as cores
 from fedgen.tracking.usage import ClusterUsage, WorkerUsage
 
 Shared = TypeVar("Shared")

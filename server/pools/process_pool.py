@@ -1,8 +1,7 @@
-"""The process pool: worker processes on this machine, which are forked if possible and so start immediately."""
+"""The process pool: worker processes on this Linux machine, which are forked if possible and so start immediately."""
 
 from __future__ import annotations
 
-import os
 import pickle
 import signal
 import socket
@@ -24,6 +23,7 @@ from fedgen.clients.remote import portable, resolve_remote
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.machine.linux import cpu_time_s, message_sockets
 from fedgen.parameters import canonical
 from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, spawn, why_no_fork
 from fedgen.server.pools.limits import limit_reached
@@ -133,7 +133,7 @@ class ProcessPool:
         return () if self._costs is not None and not self._slots else (THIS_MACHINE,) * self._workers()
 
     def _start_worker(self) -> ProcessSlot:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours, theirs = message_sockets()
         with theirs:
             try:
                 return ProcessSlot(self._start_process(ours, theirs), ours)
@@ -302,7 +302,7 @@ class ProcessPool:
 
     def _watch(self, slot: ProcessSlot) -> None:
         """Replace a worker that has a block and uses no CPU time."""
-        worked_s = _processor_s(slot.process.pid)
+        worked_s = cpu_time_s(slot.process.pid)
         now = monotonic()
         if worked_s > slot.worked_s:
             slot.worked_s, slot.since = worked_s, now
@@ -338,10 +338,3 @@ class ProcessPool:
             self._end(slot)
         self._slots = []
         self._apart = {}
-
-
-def _processor_s(process: int) -> float:
-    with suppress(OSError, IndexError, ValueError), open(f"/proc/{process}/stat", "rb") as file:
-        fields = file.read().rpartition(b")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return 0.0

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.basics.own_code import sendable
 from fedgen.clients.worker import Worker
-from fedgen.server.pools.forks import end_with_parent
+from fedgen.machine.linux import end_with_parent
 from fedgen.server.pools.pool import (
     SHARE,
 )

@@ -22,6 +22,7 @@ from torch import Tensor
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, device_of, gpus, on_host, use_gpu
+from fedgen.machine.linux import shared_memory_bytes
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.ray_telemetry import without_telemetry
@@ -249,7 +250,8 @@ def _open_ray(ray: ModuleType, address: str, named_by: str, workers: int, interr
 
 def store_settings(ray: ModuleType) -> dict[str, int]:
     """Shrink Ray's object store to fit shared memory, so that it stays off the disk. Below 256 MiB, Ray decides."""
-    fits = int(0.95 * ray._private.utils.get_shared_memory_bytes())
+    _, free = shared_memory_bytes() or (0, 0)
+    fits = int(0.95 * free)
     default = ray._private.ray_constants.DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * ray._common.utils.get_system_memory()
     return {"object_store_memory": fits} if 2**28 <= fits < default else {}
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.machine.device import HOST
+from fedgen.machine.linux import map_with_pages
 from fedgen.server.pools.shared_messages import LARGE, SharedMessage
 
 
@@ -89,6 +90,6 @@ class Window:
         if number not in _MAPPED:
             for cleared in [other for other, mapped in _MAPPED.items() if not mapped.size()]:
                 del _MAPPED[cleared]
-            _MAPPED[number] = mmap.mmap(self.message.file, self.message.size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            _MAPPED[number] = map_with_pages(self.message.file, self.message.size)
         numbers = torch.frombuffer(_MAPPED[number], dtype=self.dtype)
         return numbers[self.first : self.first + torch.Size(self.shape).numel()].view(self.shape)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copyreg
-import ctypes
 import errno
 import os
 import pickle
@@ -11,13 +10,14 @@ import resource
 import socket
 import struct
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from io import BytesIO
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
+from fedgen.machine.linux import descriptor_path, memory_file
 from fedgen.server.pools.limits import soft_limit
 
 LARGE = 1 << 15
@@ -33,21 +33,6 @@ HEAD = struct.Struct("=QQ")
 """A message's header: its number of files, and the size of its record in the last file, or 0 if it is inline."""
 
 COUNT = struct.Struct("=Q")
-
-MFD_CLOEXEC = 1
-
-
-def _memory_file() -> int:
-    """Open an anonymous file in memory through the C library, as conda's builds of Python lack `os.memfd_create`."""
-    file: int = _c_library().memfd_create(b"fedgen", MFD_CLOEXEC)
-    if file < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return file
-
-
-@cache
-def _c_library() -> ctypes.CDLL:
-    return ctypes.CDLL(None, use_errno=True)
 
 
 class SharedMessage:
@@ -74,7 +59,7 @@ class SharedMessage:
     @classmethod
     def blank(cls, size: int) -> SharedMessage:
         """Create `size` zero bytes, which take no memory until they are touched."""
-        message = cls(_memory_file(), size)
+        message = cls(memory_file(), size)
         os.ftruncate(message.file, size)
         return message
 
@@ -88,7 +73,7 @@ class SharedMessage:
     def opened(self, inside: Sequence[SharedMessage] = ()) -> Any:
         """Read the record. Its tensors stay in shared memory, and are copied on write."""
         # Unlike Python's mmap, torch's keeps no file open.
-        mapped = torch.from_file(f"/proc/self/fd/{self.file}", shared=False, size=self.size, dtype=torch.uint8)
+        mapped = torch.from_file(descriptor_path(self.file), shared=False, size=self.size, dtype=torch.uint8)
         return _unpack(mapped.numpy().data, inside)
 
     def __del__(self) -> None:
@@ -97,7 +82,7 @@ class SharedMessage:
 
 
 def send(link: socket.socket, record: object) -> None:
-    """Send a record and the shared messages in it over a SOCK_SEQPACKET socket."""
+    """Send a record and the shared messages in it over one of two `message_sockets`."""
     parts, inside = _pack(record)
     if sum(part.nbytes for part in parts) > LARGE:
         whole = SharedMessage._write(parts)

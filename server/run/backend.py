@@ -12,6 +12,7 @@ from typing import Literal
 from fedgen.federation import Federation
 from fedgen.federation.resolve import coordinates_on_host, on_device
 from fedgen.machine.device import gpus
+from fedgen.machine.linux import is_linux
 from fedgen.server.pools.pool import cores
 from fedgen.settings.experiment import Experiment
 
@@ -26,7 +27,19 @@ class Backend:
 
 
 def backend_of(federation: Federation, environment: Mapping[str, str] = os.environ) -> Backend:
-    """Choose the backend. `environment` may set RAY_ADDRESS."""
+    """Choose the backend. `environment` may set RAY_ADDRESS.
+
+    The process pool needs Linux. Elsewhere Ray replaces it, but only if the run asks for workers, as Ray starts slowly.
+    """
+    backend = _preferred_backend(federation, environment)
+    if backend.name != "processes" or is_linux():
+        return backend
+    if backend.sparing:
+        return Backend("serial", "local worker processes need Linux; set runtime.workers to use Ray workers")
+    return Backend("ray", "local worker processes need Linux")
+
+
+def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -> Backend:
     runtime = federation.experiment.runtime
     if runtime.backend != "auto":
         return Backend(runtime.backend)

@@ -7,9 +7,9 @@ import re
 import signal
 import threading
 from contextlib import suppress
-from pathlib import Path
 
 from fedgen.errors import SettingError
+from fedgen.machine.linux import running_processes
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.result import Result
 
@@ -55,18 +55,13 @@ class Chaos(Observer):
 
 
 def descendants(name: str) -> list[int]:
-    """Processes that this process has started, directly or not, and whose command line contains `name`; on Linux."""
-    parents: dict[int, int] = {}
-    named = []
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended
-            parents[int(folder.name)] = int((folder / "stat").read_text().rpartition(")")[2].split()[1])
-            if name in (folder / "cmdline").read_text():
-                named.append(int(folder.name))
+    """Processes that this process has started, directly or not, and whose command line contains `name`."""
+    processes = list(running_processes())
+    parents = {process.pid: process.parent for process in processes}
 
     def ours(pid: int) -> bool:
         while pid and pid != os.getpid():
             pid = parents.get(pid, 0)
         return bool(pid)
 
-    return [pid for pid in named if ours(pid)]
+    return [process.pid for process in processes if name in process.command and ours(process.pid)]

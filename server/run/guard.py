@@ -8,7 +8,6 @@ child process, and the small parent completes the folder of a child that was end
 from __future__ import annotations
 
 import atexit
-import ctypes
 import os
 import signal
 import sys
@@ -20,6 +19,8 @@ from pathlib import Path
 from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING
+
+from fedgen.machine.linux import end_with_parent, is_linux, wait_for_child, wait_for_signal
 
 if TYPE_CHECKING:
     from fedgen.server.pools.pool import Interrupt
@@ -125,7 +126,7 @@ class LostRun:
 def run_guarded() -> LostRun | None:
     """Fork on Linux and return None in the child. The parent exits with it, and returns only if its run was lost."""
     global _parent
-    if sys.platform != "linux":
+    if not is_linux():
         return None
     reading, writing = os.pipe()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, *STOPPING})
@@ -178,8 +179,7 @@ def end(code: int | None = None) -> None:
 
 def _end_with(parent: int) -> None:
     """Let Linux kill this process with its parent."""
-    set_parent_death_signal = 1
-    ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGKILL)
+    end_with_parent()
     if os.getppid() != parent:
         os._exit(1)
 
@@ -187,15 +187,15 @@ def _end_with(parent: int) -> None:
 def _exit_code(child: int) -> int:
     """Wait for the child, and forward signals that only this process received."""
     while True:
-        received = signal.sigwaitinfo({signal.SIGCHLD, *STOPPING})
-        sent_by_terminal = received.si_code > 0  # to both processes
-        if received.si_signo in STOPPING and not sent_by_terminal:
-            signal.sigtimedwait({signal.SIGCHLD}, SETTLE_S)
+        number, sent_by_terminal = wait_for_signal({signal.SIGCHLD, *STOPPING})
+        must_forward = number in STOPPING and not sent_by_terminal  # a terminal signals both processes
+        if must_forward:
+            wait_for_child(SETTLE_S)
         ended, status = os.waitpid(child, os.WNOHANG)
         if ended:
             return os.waitstatus_to_exitcode(status)
-        if received.si_signo in STOPPING and not sent_by_terminal:
-            os.kill(child, received.si_signo)
+        if must_forward:
+            os.kill(child, number)
 
 
 def _reason(code: int) -> str:

@@ -21,7 +21,6 @@ from uuid import uuid4
 from fedgen import registry
 from fedgen.basics.json_types import Json, Table
 from fedgen.basics.own_code import HOME
-from fedgen.clients.worker import processor
 from fedgen.data.targets import reading_of
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -31,6 +30,7 @@ from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.machine.device import gpu_model
+from fedgen.machine.linux import processor_name
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
@@ -277,7 +277,7 @@ def describe(
         "fedgen": __version__,
         "python": platform.python_version(),
         "platform": platform.platform(),
-        "cpu": processor(),
+        "cpu": processor_name(),
         "cores": os.cpu_count(),
         "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
         "device": gpu_model(federation.experiment.training.device) or federation.experiment.training.device,

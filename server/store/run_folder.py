@@ -32,7 +32,7 @@ def ray_parent() -> Path:
 
 @cache
 def ray_home() -> Path:
-    """The folder of this process for Ray: short, as socket paths are limited to 107 characters, and private."""
+    """The folder of this process for Ray: short, as socket paths are limited to about 100 characters, and private."""
     home = Path(tempfile.mkdtemp(prefix=PREFIX, dir=ray_parent()))
     atexit.register(remove_ray_home, home)
     return home

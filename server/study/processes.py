@@ -25,6 +25,7 @@ from fedgen.clients.worker import install_main
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import reusing_data
+from fedgen.machine.linux import open_descriptors
 from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, spawn
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
 from fedgen.server.pools.ray_workers import workers_kept
@@ -192,7 +193,7 @@ def _serve(connection: int, log: Path) -> None:
     """Redirect inherited files and sockets to /dev/null, so that their other ends notice a close, and serve runs."""
     null = os.open(os.devnull, os.O_RDWR)
     output = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in open_descriptors():
         if descriptor not in (connection, null, output):
             try:
                 os.fstat(descriptor)

@@ -22,6 +22,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
 from fedgen.machine.device import device_name
+from fedgen.machine.linux import is_linux
 from fedgen.server.compare.differences import decisive, is_within
 from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings
@@ -322,9 +323,9 @@ def _at_once(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
         return 1
     if wanted != "auto":
         return min(wanted, max(runs, 1))
-    has_shared_hardware = (
-        runtime.backend == "ray" or _names_cluster(experiment) or device_name(experiment.training.device) != "cpu"
-    )
+    asks_for_workers = runtime.backend == "processes" or (runtime.backend == "auto" and runtime.workers != "auto")
+    uses_ray = runtime.backend == "ray" or _names_cluster(experiment) or (asks_for_workers and not is_linux())
+    has_shared_hardware = uses_ray or device_name(experiment.training.device) != "cpu"
     cores_per_run = 1 if runtime.workers == "auto" else runtime.workers
     return 1 if has_shared_hardware else max(1, min(cores() // cores_per_run, runs))
 

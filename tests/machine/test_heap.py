@@ -40,7 +40,7 @@ import numpy as np
 import torch
 from fedgen.clients.sharded import Sharded
 from fedgen.clients.remote import Remote
-from fedgen.clients.worker import resident_bytes
+from fedgen.machine.linux import resident_bytes
 from fedgen.machine.memory import free_heap, keep_heap
 from fedgen.server.rounds.measures import mean_of
 

@@ -233,7 +233,7 @@ def test_a_model_that_was_probed_gives_its_weights_back(folder: Path) -> None:
 PEAK = """
 import re, sys, pickle
 import transformers.models.gpt2.modeling_gpt2
-from fedgen.clients.worker import resident_bytes
+from fedgen.machine.linux import resident_bytes
 from fedgen.federation import Federation
 
 small, large = pickle.load(sys.stdin.buffer)

@@ -43,11 +43,14 @@ DAYS = {("fedgen.tables.dates", "datetime"), ("fedgen.files.workbook", "datetime
 # They call a ClientApp in the process, and are imported only when a Flower app runs.
 FLOWER = {(f"fedgen.flower.{name}", "flwr") for name in ("private", "messages", "loading")}
 
+# It reads the kernel's files, and creates the local sockets of the process pool.
+SYSTEM = "fedgen.machine.linux"
+
 # Observers tell others of a run, and no part that computes may import them.
 OUTWARD = "fedgen.tracking."
 REACHED = {"socket", "time", "datetime"}
 
-READERS = ("fedgen.registry", "fedgen.files.", "fedgen.tables.", "fedgen.data.", OUTWARD)
+READERS = ("fedgen.registry", "fedgen.files.", "fedgen.tables.", "fedgen.data.", OUTWARD, SYSTEM)
 
 OPENERS = re.compile(
     r"(np|numpy|torch)\.(load|save)|(.*\.)?(open|read_text|read_bytes|write_text|write_bytes|fromfile|tofile|memmap"
@@ -84,7 +87,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
         target = layer_of(name)
         if target and LAYERS.index(target) > LAYERS.index(layer) and module != FACADE and (module, name) not in LAZY:
             found.append(f"{module}:{line} {layer} must not import {name}, which lies above it")
-        allowed = REACHED if module.startswith(OUTWARD) else set()
+        allowed = REACHED if module.startswith(OUTWARD) else {"socket"} if module == SYSTEM else set()
         if name.split(".")[0] in FORBIDDEN[layer] - allowed and (module, name.split(".")[0]) not in DAYS | FLOWER:
             found.append(f"{module}:{line} {layer} must not import {name}")
         if name.split(".")[0] in ("clients", "server"):
@@ -129,7 +132,7 @@ ROOMS: dict[str, set[str]] = {
     "settings": {"files"},
     "data": {"files", "machine", "settings"},
     "evaluation": {"machine"},
-    "tracking": {"files", "settings", "evaluation"},
+    "tracking": {"files", "machine", "settings", "evaluation"},
     "models": {"files", "machine", "settings", "data"},
     "topology": {"files", "machine", "settings"},
     "generative": {"files", "machine", "settings", "models"},

@@ -12,6 +12,7 @@ from messages import missing
 from process_pools import copying, experiment  # noqa: F401
 
 from fedgen import run
+from fedgen.machine import linux
 from fedgen.server.pools import limits, process_pool
 from fedgen.server.store.journal import read_lines
 
@@ -25,8 +26,8 @@ def cgroup(tmp_path, monkeypatch):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(text)
 
-    monkeypatch.setattr(limits, "CGROUPS", tmp_path)
-    monkeypatch.setattr(limits, "MEMBERSHIP", tmp_path / "membership")
+    monkeypatch.setattr(linux, "CGROUPS", tmp_path)
+    monkeypatch.setattr(linux, "MEMBERSHIP", tmp_path / "membership")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
     return write
 
@@ -45,7 +46,7 @@ def cgroup(tmp_path, monkeypatch):
 )
 def test_a_cpu_quota_limits_the_cores(membership, files, cores, cgroup):
     cgroup(membership, files)
-    assert limits.cores() == cores
+    assert linux.cores() == cores
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from fedgen.server.pools import ray_cluster
 from fedgen.server.pools.ray_cluster import store_settings
 
 GIB = 2**30
@@ -21,6 +22,7 @@ def test_the_store_fits_into_shared_memory(
 
     if (resolve_object_store_memory := getattr(ray._private.utils, "resolve_object_store_memory", None)) is None:
         pytest.skip("this version of Ray has no function that returns its default size")
+    monkeypatch.setattr(ray_cluster, "shared_memory_bytes", lambda: (2 * shared * GIB, shared * GIB))
     monkeypatch.setattr("ray._private.utils.get_shared_memory_bytes", lambda: shared * GIB)
     monkeypatch.setattr("ray._common.utils.get_system_memory", lambda: memory * GIB)
     settings = store_settings(ray)
@@ -34,5 +36,5 @@ def test_too_little_shared_memory_is_left_to_ray(monkeypatch: pytest.MonkeyPatch
     """64 MB, as containers have by default: no store is so small."""
     import ray
 
-    monkeypatch.setattr("ray._private.utils.get_shared_memory_bytes", lambda: 64 * 2**20)
+    monkeypatch.setattr(ray_cluster, "shared_memory_bytes", lambda: (64 * 2**20, 64 * 2**20))
     assert store_settings(ray) == {}
