@@ -2,7 +2,6 @@
 
 from base64 import b64encode
 from io import BytesIO
-from pathlib import Path
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -19,7 +18,9 @@ def settings_of(result: Result) -> Experiment:
 
 def sent(result: Result) -> np.ndarray:
     """Return the bytes that a peer has sent by the end of each record, on average."""
-    return np.cumsum([record.bytes.up for record in result.records]) / settings_of(result).data.clients
+    # Lost messages count only as sent. The generators of `data.synthetic` count only as received, but peers send them.
+    totals = [max(record.bytes.up, record.bytes.down) for record in result.records]
+    return np.cumsum(totals) / settings_of(result).data.clients
 
 
 def rule_weights(result: Result, group: str) -> tuple[list[int], list[float]]:
@@ -36,12 +37,13 @@ def image_strip(images: np.ndarray) -> str:
     return f"data:image/png;base64,{b64encode(file.getvalue()).decode()}"
 
 
-def draw_accuracy(axes: Axes, result: Result, label: str) -> None:
+def draw_accuracy(axes: Axes, result: Result, label: str, earlier_bytes: float = 0) -> None:
+    """Plot the accuracy against the bytes per peer, which start at `earlier_bytes`."""
     evaluated = [record.evaluated for record in result.records]
     x, y = sent(result)[evaluated], result.history["accuracy"][evaluated]
     if result.initial_metrics:
         x, y = [0, *x], [result.initial_metrics["accuracy"], *y]
-    axes.plot(x, y, marker=".", label=label)
+    axes.plot(earlier_bytes + np.asarray(x), y, marker=".", label=label)
     axes.set(xlabel="sent per peer", ylabel="test accuracy of the honest peers")
     axes.xaxis.set_major_formatter(EngFormatter("B"))
     axes.yaxis.set_major_formatter(PercentFormatter(1))
@@ -54,13 +56,15 @@ def draw_weights(axes: Axes, result: Result) -> None:
     axes.set(xlabel="round", ylabel="mean weight (1 = equal)")
 
 
-def draw_figure(file: Path, generator: Result, classifier: Result, baseline: Result, adapted: Result) -> None:
-    """Save the accuracy of stages 2 and 3 above the rule's weights in all stages."""
+def draw_figure(generator: Result, classifier: Result, baseline: Result, adapted: Result) -> Figure:
+    """Draw the accuracy of stages 2 and 3 above the rule's weights in all stages."""
     figure = Figure((11, 6.4), layout="constrained")
     axes = figure.subplot_mosaic("aaabbb;112233", height_ratios=(4, 3))
-    draw_accuracy(axes["a"], classifier, "with generated samples")
+    generator_bytes = sent(generator)[-1]
+    axes["a"].axvspan(0, generator_bytes, color="tab:blue", alpha=0.1, linewidth=0, label="training the generator")
+    draw_accuracy(axes["a"], classifier, "with generated samples", generator_bytes)
     draw_accuracy(axes["a"], baseline, "baseline: own samples only")
-    axes["a"].set_title("Stage 2: the classifier")
+    axes["a"].set_title("Stages 1 and 2: the generator and the classifier")
     draw_accuracy(axes["b"], adapted, "SPSA")
     if adapted.initial_metrics:
         before = adapted.initial_metrics["accuracy"]
@@ -72,4 +76,4 @@ def draw_figure(file: Path, generator: Result, classifier: Result, baseline: Res
     for each in axes.values():
         each.grid(alpha=0.3)
         each.legend()
-    figure.savefig(file, dpi=100)
+    return figure

@@ -9,7 +9,7 @@ import numpy as np
 from figures import draw_figure, image_strip, rule_weights, sent, settings_of
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from fedgen import Result, sample
+from fedgen import Result, load_generator
 from fedgen.basics.amounts import human_bytes
 from fedgen.exhibits import Text
 from fedgen.federation.samples import load_dataset
@@ -44,11 +44,12 @@ def per_cent(share: float | None) -> str:
 def sample_rows(generator: Result) -> list[tuple[str, str, str]]:
     """Return the name of each class, with a strip of real and one of generated images."""
     data = load_dataset(settings_of(generator)).dataset
+    trained = load_generator(generator.folder)
     rows = []
     for label, name in enumerate(data.classes[:MOST_CLASSES]):
         real = data.x[(data.y == label).nonzero().flatten()[:REAL]]
         real = real if data.scaling is None else data.scaling.restored(real)
-        generated = sample(generator, GENERATED, name, seed=label).x
+        generated = trained.sample(GENERATED, name, seed=label).x
         rows.append((name, image_strip(real.numpy()) if len(real) else "", image_strip(generated)))
     return rows
 
@@ -87,15 +88,16 @@ def variant_rows(variants: Variants) -> list[list[str]]:
     return rows
 
 
-def write_page(out: Path, runs: Runs, variants: Variants, changes: Sequence[str]) -> Path:
+def write_page(out: Path, runs: Runs, variants: Variants, changes: Sequence[str], quick: bool = False) -> Path:
     """Write figure.png and index.html, and return the page's path. `changes` are the values of --set."""
-    draw_figure(out / "figure.png", runs.generator, runs.classifier, runs.baseline, runs.adapted)
+    draw_figure(runs.generator, runs.classifier, runs.baseline, runs.adapted).savefig(out / "figure.png", dpi=100)
     templates = Environment(loader=FileSystemLoader(Path(__file__).parent), autoescape=True, undefined=StrictUndefined)
     templates.filters["per_cent"] = per_cent
     text = templates.get_template("page.html.jinja").render(
         runs=runs,
         settings=settings_of(runs.classifier),
         changes=changes,
+        quick=quick,
         stages=[summary_of(each) for each in (runs.generator, runs.classifier, runs.adapted)],
         samples=sample_rows(runs.generator),
         most_classes=MOST_CLASSES,

@@ -1,4 +1,7 @@
-"""The five methods in one system: python examples/five_methods/run.py [--mnist | --images DIR --shifted DIR]"""
+"""The five methods in one system.
+
+python examples/five_methods/run.py [--quick] [--mnist | --images DIR --shifted DIR]
+"""
 
 import argparse
 import sys
@@ -19,6 +22,7 @@ def parse_options() -> argparse.Namespace:
     data.add_argument("--mnist", action="store_true", help="use MNIST and USPS instead of the built-in digits")
     data.add_argument("--images", type=Path, metavar="DIR", help="your images, in a folder for each class")
     parser.add_argument("--shifted", type=Path, metavar="DIR", help="images of the same classes from another domain")
+    parser.add_argument("--quick", action="store_true", help="use fewer peers and rounds, to end in under a minute")
     parser.add_argument("--leave-out", action="store_true", help="add a table that leaves each method out in turn")
     parser.add_argument("--address", help="an existing Ray cluster")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a key of every stage")
@@ -40,7 +44,7 @@ def domains_of(options: argparse.Namespace) -> tuple[Changes, ...]:
 def main() -> None:
     options = parse_options()
     changes = dict(map(parse_override, options.set)) | ({"runtime.address": options.address} if options.address else {})
-    stages = Stages(options.out.resolve(), domains_of(options), changes)
+    stages = Stages(options.out.resolve(), domains_of(options), changes, options.quick)
     stages.check()
 
     print("Stage 1 of 3: the generator", file=sys.stderr)
@@ -54,7 +58,8 @@ def main() -> None:
         print(result.sha256, result.folder.name)
 
     variants = {title: run_variant(stages, variant) for title, variant in VARIANTS.items() if options.leave_out}
-    print(write_page(stages.out, Runs(generator, classifier, baseline, adapted), variants, options.set))
+    runs = Runs(generator, classifier, baseline, adapted)
+    print(write_page(stages.out, runs, variants, options.set, options.quick))
 
 
 if __name__ == "__main__":

@@ -18,6 +18,14 @@ GENERATOR, CLASSIFIER, ADAPTATION = (HERE / f"{name}.toml" for name in ("1-gener
 Changes = dict[str, Any]
 """Values that replace those of a stage's file, by dotted key."""
 
+TEN_PEERS: Changes = {"data.clients": 10, "byzantine.clients": 2, "aggregation.f": 2}
+QUICK: dict[Path, Changes] = {
+    GENERATOR: {**TEN_PEERS, "federation.rounds": 2, "training.method.judged": 300},
+    CLASSIFIER: {**TEN_PEERS, "federation.rounds": 36, "federation.evaluate_every": 9},
+    ADAPTATION: {**TEN_PEERS, "federation.rounds": 20},
+}
+"""The changes of the quick mode, by file."""
+
 
 @dataclass(frozen=True)
 class Stages:
@@ -25,12 +33,14 @@ class Stages:
 
     Attributes:
         domains: The changes to `data.dataset` before the shift, and after it.
-        changes: The user's changes to every stage, which take precedence over `domains`.
+        changes: The user's changes to every stage, which take precedence over `domains` and `quick`.
+        quick: Whether the stages are shortened by `QUICK`.
     """
 
     out: Path
     domains: tuple[Changes, Changes]
     changes: Changes
+    quick: bool = False
 
     def check(self) -> None:
         """Raise SettingError if a stage could not begin, or if the data of the two domains do not fit together."""
@@ -62,7 +72,8 @@ class Stages:
         return self._run(self._load(file, start, changes))
 
     def _load(self, file: Path, inputs: Changes, changes: Changes) -> fedgen.Experiment:
-        return fedgen.load_experiment(file, merge_changes(inputs, self.changes, changes))
+        shorter = QUICK[file] if self.quick else {}
+        return fedgen.load_experiment(file, merge_changes(inputs, shorter, self.changes, changes))
 
     def _run(self, experiment: fedgen.Experiment) -> fedgen.Result:
         """Run a stage in a folder that is named after its settings and data. An earlier run is reused, or resumed."""

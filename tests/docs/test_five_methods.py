@@ -1,4 +1,4 @@
-"""examples/five_methods, with two rounds per stage."""
+"""examples/five_methods. CI runs its quick mode, mostly with two rounds per stage; the full run is weekly."""
 
 import importlib
 import os
@@ -29,12 +29,23 @@ def example(monkeypatch):
 
 def run_script(folder, *words):
     command = [sys.executable, str(HOME / "run.py"), *words]
-    command += ["--set", "federation.rounds=2", "--set", "tracking.report=false"]
     folder.mkdir(exist_ok=True)
     environment = {**os.environ, "RAY_AUTH_MODE": "disabled"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return [line.split()[0] for line in done.stdout.splitlines()[-4:-1]]
+
+
+def results_in(home):
+    """Return the runs that the script has made in a directory, by name."""
+    folders = (file.parent for file in home.glob("runs/five-methods/*/result.json"))
+    return {folder.name.rsplit("-", 2)[0]: fedgen.Result.open(folder) for folder in folders}
+
+
+def assert_attackers_are_weighted_down(figures, *results):
+    for result in results:
+        honest, byzantine = (np.mean(figures.rule_weights(result, each)[1]) for each in ("honest", "byzantine"))
+        assert byzantine < honest / 3
 
 
 def write_images(folder, classes, mode="RGB", size=(8, 8), count=120):
@@ -56,7 +67,8 @@ def own_images(tmp_path_factory):
     """A serial run of the script on a colour and a grey folder: its directory, its arguments and its hashes."""
     home = tmp_path_factory.mktemp("own")
     day, night = write_images(home / "day", CLASSES), write_images(home / "night", CLASSES, "L", (9, 12))
-    words = "--images", str(day), "--shifted", str(night)
+    words = "--images", str(day), "--shifted", str(night), "--quick"
+    words += "--set", "federation.rounds=2", "--set", "tracking.report=false"
     return home, words, run_script(home, *words, "--set", "runtime.backend=serial")
 
 
@@ -75,27 +87,58 @@ def test_a_ray_cluster_gives_the_same_hashes_and_a_page(own_images, tmp_path):
 
 
 @pytest.mark.slow
-def test_half_as_many_rounds_reach_a_good_accuracy_and_weight_the_attackers_down(example, tmp_path):
-    """The generator is GGEUR's Gaussians after five rounds of FedSyn, which keeps the test short."""
-    stages = example("stages").Stages(tmp_path, ({}, {}), {"tracking.report": False, "runtime.backend": "serial"})
-    classifier = stages.classifier(stages.generator({"federation.rounds": 5}), {"federation.rounds": 50})
-    adapted = stages.adaptation(classifier, {"federation.rounds": 29})
-    assert classifier.metrics["accuracy"] > 0.75
-    assert adapted.metrics["accuracy"] > adapted.initial_metrics["accuracy"] + 0.05
-    for result in (classifier, adapted):
-        honest, byzantine = (
-            np.mean(example("figures").rule_weights(result, each)[1]) for each in ("honest", "byzantine")
-        )
-        assert byzantine < honest / 3
+def test_the_quick_mode_learns_and_weights_the_attackers_down(example, tmp_path):
+    changes = {"tracking.report": False, "runtime.backend": "serial"}
+    stages = example("stages").Stages(tmp_path, ({}, {}), changes, quick=True)
+    classifier = stages.classifier(stages.generator({}), {})
+    adapted = stages.adaptation(classifier, {})
+    assert classifier.metrics["accuracy"] > 0.6
+    assert adapted.metrics["accuracy"] > adapted.initial_metrics["accuracy"] + 0.02
+    assert_attackers_are_weighted_down(example("figures"), classifier, adapted)
 
 
-def test_every_variant_is_a_different_valid_experiment(example):
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_the_full_run_beats_its_baselines(example, tmp_path):
+    run_script(tmp_path)
+    results = results_in(tmp_path)
+    classifier, adapted = results["classifier"], results["adaptation"]
+    assert classifier.metrics["accuracy"] > max(0.87, results["classifier-baseline"].metrics["accuracy"])
+    assert adapted.metrics["accuracy"] > adapted.initial_metrics["accuracy"] + 0.1
+    assert_attackers_are_weighted_down(example("figures"), results["generator"], classifier, adapted)
+
+
+@pytest.mark.slow
+def test_the_plot_counts_the_bytes_of_training_and_sharing_the_generator(example, own_images):
+    results = results_in(own_images[0])
+    generator, classifier = results["generator"], results["classifier"]
+    figure = example("figures").draw_figure(
+        generator, classifier, results["classifier-baseline"], results["adaptation"]
+    )
+    with_generator, baseline = (line.get_xdata()[-1] for line in figure.axes[0].lines)
+
+    peers, neighbours, rounds = 10, 8, 2
+    parameters = 8 * (3 * 9 + 1) + 16 * (8 * 9 + 1) + 64 * (16 * 4 + 1) + len(CLASSES) * (64 + 1)
+    assert baseline == rounds * neighbours * 4 * parameters
+    assert [record.round for record in generator.records] == [-1, 0, 1]  # -1 pools the class statistics
+    training = sum(record.bytes.up for record in generator.records) / peers
+    download = (classifier.records[0].bytes.down - classifier.records[0].bytes.up) / peers
+    assert min(training, download) > 0
+    assert with_generator == pytest.approx(training + download + baseline)
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_every_variant_is_a_different_valid_experiment(example, quick):
     stages, identities = example("stages"), set()
     variants = example("leave_out").VARIANTS.values()
     for variant in variants:
         files = (stages.GENERATOR, stages.CLASSIFIER, variant.last_file)
         changes = zip(files, (variant.generator, variant.classifier, variant.adaptation), strict=True)
-        experiments = [fedgen.load_experiment(file, each) for file, each in changes if each is not None]
+        experiments = [
+            fedgen.load_experiment(file, stages.merge_changes(stages.QUICK[file] if quick else {}, each))
+            for file, each in changes
+            if each is not None
+        ]
         identities.add(tuple((each.identity, each.federation.rounds) for each in experiments))
     assert len(identities) == len(variants)
 
@@ -105,7 +148,7 @@ def test_a_variant_is_tuned_on_validation_data_and_gets_a_row(example, tmp_path,
     leave_out = example("leave_out")
     monkeypatch.setattr(leave_out, "SEEDS", (0, 1))
     monkeypatch.setattr(leave_out, "FACTORS", (1e-6, 1))
-    stages = example("stages").Stages(tmp_path, ({}, {}), {**SHORT, "runtime.backend": "serial"})
+    stages = example("stages").Stages(tmp_path, ({}, {}), {**SHORT, "runtime.backend": "serial"}, quick=True)
     runs = leave_out.run_variant(stages, leave_out.VARIANTS["without FedSyn: GGEUR's Gaussians"])
 
     classifiers = {folder: fedgen.load_experiment(folder / "resolved.toml") for folder in tmp_path.glob("classifier-*")}
@@ -146,9 +189,7 @@ def test_another_file_adapts_on_the_data_of_stage_3_and_its_bytes_are_counted(ex
 def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights_and_warnings(example, own_images):
     home, *_ = own_images
     out = home / "runs/five-methods"
-    results = {
-        file.parent.name.rsplit("-", 2)[0]: fedgen.Result.open(file.parent) for file in out.glob("*/result.json")
-    }
+    results = results_in(home)
     page = (out / "index.html").read_text("utf-8")
     rows = {
         "generated samples": results["generator"].metrics["tstr_knn_accuracy"],
@@ -163,7 +204,8 @@ def test_colour_and_grey_folders_of_two_sizes_give_a_page_with_baselines_weights
     assert f"mean weight of {honest:.2f}" in page
     assert all(each.message[1:] in unescape(page) for each in results.values())
 
-    stages = example("stages").Stages(out, example("domains").own_domains(home / "day", home / "night"), SHORT)
+    domains = example("domains").own_domains(home / "day", home / "night")
+    stages = example("stages").Stages(out, domains, SHORT, quick=True)
     assert stages.adaptation(results["classifier"], {}).folder == results["adaptation"].folder
     original = (image := home / "night/Käfer/0.png").read_bytes()
     Image.new("L", (12, 9)).save(image)
