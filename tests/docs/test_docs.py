@@ -48,7 +48,10 @@ COMPATIBILITY = ROOT / "docs/reference/compatibility.md"
 TUTORIAL = ROOT / "docs/tutorial.md"
 """Its blocks need those before them: a slow test follows it from the first to the last."""
 
-SHORT = ("README.md", "docs/start.md", *(f"docs/howto/{name}.md" for name in ("own-code", "own-data", "robustness")))
+README = ROOT / "README.md"
+"""A test of its own runs its blocks, and compares their output."""
+
+SHORT = ("docs/start.md", *(f"docs/howto/{name}.md" for name in ("own-code", "own-data", "robustness")))
 """Documents whose Python blocks run within seconds; `make extratest` runs the others."""
 
 LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
@@ -237,7 +240,7 @@ def names(paths: list[Path]) -> list[str]:
     return [path.relative_to(ROOT).as_posix() for path in paths]
 
 
-WITH_PYTHON = [path for path in DOCUMENTS if path != TUTORIAL and fences(path.read_text(), "python")]
+WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and fences(path.read_text(), "python")]
 
 
 @pytest.mark.all_cases
@@ -352,8 +355,9 @@ def test_readme_counts_the_parts_that_are_registered() -> None:
 
 
 def sample(command: str) -> list[str]:
-    """What README.md shows of a command's output."""
-    (fence,) = [each for each in fences((ROOT / "README.md").read_text(), "console") if f"$ {command}\n" in each.text]
+    """What docs/start.md shows of a command's output."""
+    blocks = fences((ROOT / "docs/start.md").read_text(), "console")
+    (fence,) = [each for each in blocks if f"$ {command}\n" in each.text]
     return [line for line in fence.text.splitlines()[1:] if line not in ("...", "")]
 
 
@@ -366,7 +370,7 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return done.stdout.splitlines()
 
 
-def test_readme_shows_what_make_run_prints(quickstart: list[str]) -> None:
+def test_the_start_page_shows_what_make_run_prints(quickstart: list[str]) -> None:
     """Every line has the form of one that is printed; the last ones have their numbers too, to a per cent."""
     shown, first = sample("make run"), "fedgen run examples/quickstart.toml"
     assert shown[0] == f".venv/bin/{first}" in (ROOT / "Makefile").read_text().replace("$(BIN)", ".venv/bin")
@@ -376,6 +380,22 @@ def test_readme_shows_what_make_run_prints(quickstart: list[str]) -> None:
     for line, printed in zip(shown[-2:], quickstart[-2:], strict=True):
         told, real = (float(re.search(r"accuracy (\d+\.\d+) %", each)[1]) for each in (line, printed))  # type: ignore[index]
         assert abs(told - real) < 1, printed
+
+
+@pytest.mark.extra
+def test_readme_shows_what_its_code_prints(tmp_path: Path) -> None:
+    """Every line has the form of the printed one, and its numbers to two points beyond their standard deviation."""
+    text = README.read_text()
+    done = execute(README.name, text, tmp_path)
+    assert done.returncode == 0, done.stderr
+    shown = "".join(fence.text for fence in fences(text, "text"))
+    for line, real in zip(shown.splitlines(), done.stdout.rstrip().splitlines(), strict=True):
+        assert re.fullmatch(shape_of(" ".join(line.split())), " ".join(real.split())), real
+        expected, found = ([float(number) for number in re.findall(r"\d+\.\d+", each)] for each in (line, real))
+        deviation = expected[1] if "±" in line else 0
+        assert line == "..." or found == pytest.approx(expected, abs=2 + deviation), real
+    assert (tmp_path / "runs/attack/paper.tex").exists()
+    assert list((tmp_path / "runs/attack/figures").glob("*.pdf"))
 
 
 @pytest.mark.slow
