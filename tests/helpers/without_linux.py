@@ -10,6 +10,7 @@ import resource
 import signal
 import socket
 import sys
+import tempfile
 from types import SimpleNamespace
 from typing import Any
 
@@ -36,6 +37,7 @@ def remove_linux() -> None:
     linux.sys = SimpleNamespace(platform="darwin")
     multiprocessing.set_start_method("spawn")
     del os.fork
+    tempfile._O_TMPFILE_WORKS = False  # set on import, from an attribute that is removed below
     for module, names in ATTRIBUTES.items():
         for name in names:
             vars(module).pop(name, None)
