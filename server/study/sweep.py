@@ -346,7 +346,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
     """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ."""
     name = runs[0].experiment.experiment.name
     settings = {run.name: strict(dict(run.point)) for run in runs}
-    base = decisive(runs[0].experiment.model_dump(mode="json"))
+    base: Table = decisive(runs[0].experiment.model_dump(mode="json"))
     select = None if table.select is None else table.select.model_dump(mode="json")
     others = {run.name: changed_settings(base, decisive(run.experiment.model_dump(mode="json"))) for run in runs}
     new = Index(
