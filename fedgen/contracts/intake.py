@@ -70,7 +70,7 @@ class InputReader(ABC):
     def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:
         """Yield the samples at `path` in blocks. Unreadable ones raise SettingError, or are `blank` with `skip`."""
 
-    def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         """Yield the samples of a training file, without its empty rows. `folder` is the data directory."""
         return self.read(path, False, folder)
 

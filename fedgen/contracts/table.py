@@ -108,4 +108,4 @@ class Tables:
     conditions_of: Callable[[Where, Any], Sequence[RowCondition]]
     write_rows: Callable[[Path, Any, Mapping[str, Array], Format], None]
     load_sampler: Callable[[Any, Tensors, int, bool], Any]
-    judge: Callable[[Any, object, object, str | None], dict[str, float]]
+    evaluate: Callable[[Any, object, object, str | None], dict[str, float]]

@@ -203,9 +203,9 @@ class EncodedInputReader(InputReader):
         for raw in self.inner.read(path, skip, folder):
             yield self._encode_samples(module, raw)
 
-    def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         module = self._module(folder)
-        for raw in self.inner.lessons(path, folder):
+        for raw in self.inner.read_labelled(path, folder):
             yield self._encode_samples(module, raw)
 
     def take(self, data: Any, skip: bool, folder: Path) -> RawSamples:

@@ -236,7 +236,7 @@ def read_labelled(
     errors = ErrorCollector()
     remarks: dict[str, None] = {}
     try:
-        for raw in preparation.intake.lessons(path, folder):
+        for raw in preparation.intake.read_labelled(path, folder):
             if every_row and raw.blank.any():
                 errors.lines.append(f"{path}: {int(raw.blank.sum()):,} rows would be left out; fill their empty cells")
             with errors.collecting():

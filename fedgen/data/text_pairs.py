@@ -48,7 +48,7 @@ class TokenPairs(Tokens):
     def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:
         return self._blocks(path, skip, blank_rows=True)
 
-    def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         return self._blocks(path, False, blank_rows=False)
 
     def _blocks(self, path: Path, skip: bool, blank_rows: bool) -> Iterator[RawSamples]:

@@ -235,7 +235,7 @@ class TextInputReader(InputReader):
             places = [(path, line) for line in lines[block]]
             yield self._raw_samples(texts[block], places, skip, folder, self._beside(labels[block], len(places), first))
 
-    def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         texts, labels, _ = self._texts(path, False)
         for first in range(0, len(texts), TOGETHER):
             block = texts[first : first + TOGETHER]

@@ -80,7 +80,7 @@ class Table:
         typed: Columns that were stored as floats, so that their points say nothing about the others' decimal mark.
         marked: Whether the file needs a byte order mark to be recognised as UTF-8.
         no_answers: {column: missing-value codes}.
-        doubts: One sentence for each column that may be misread, the worst first.
+        warnings: One sentence for each column that may be misread, the worst first.
     """
 
     columns: Mapping[str, Sequence[str]]
@@ -97,7 +97,7 @@ class Table:
     typed: frozenset[str] = frozenset()
     marked: bool = False
     no_answers: Mapping[str, Collection[str]] = field(default_factory=dict)
-    doubts: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     _distinct: dict[str, tuple[Sequence[str], Set[str]]] = field(default_factory=dict, repr=False, compare=False)
     _valued: dict[str, tuple[Set[str], Collection[str], Set[str]]] = field(
         default_factory=dict, repr=False, compare=False
@@ -189,7 +189,7 @@ def concat_tables(first: Table, second: Table, needed: Sequence[str]) -> Table:
         columns=columns,
         places=places,
         remarks=(*first.remarks, *second.remarks),
-        doubts=(*first.doubts, *second.doubts),
+        warnings=(*first.warnings, *second.warnings),
         no_answers=no_answers,
     )
 

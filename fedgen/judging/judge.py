@@ -79,7 +79,7 @@ def evaluate_samples(
     if unused := [name for name, given in foreign.items() if given]:
         warn(f"judge: {' and '.join(unused)} cannot be used with {kind}; leave that out", stacklevel=2)
     if not isinstance(synthetic, tuple):
-        return registry.tables().judge(synthetic, real, test, label)
+        return registry.tables().evaluate(synthetic, real, test, label)
     if isinstance(real, tuple) and isinstance(test, tuple):
         return _evaluate_samples(synthetic, real, test, classifiers, standardise, encoder)
     raise SettingError("synthetic is a pair (x, y), so that real and test must be such pairs, too")

@@ -46,7 +46,7 @@ def amounts(column: Column, x: Array) -> NDArray[np.float64]:
     values = x[:, column.first].astype(np.float64)
     if column.gaps:
         values = np.where(x[:, column.first + 1] > 0.5, np.nan, values)
-    return on_grid(column, values) * kind.in_formulas(column)
+    return on_grid(column, values) * kind.formula_scale(column)
 
 
 def formula_features(schema: Schema, x: Array) -> dict[str, NDArray[np.float64]]:
@@ -58,7 +58,7 @@ def formula_features(schema: Schema, x: Array) -> dict[str, NDArray[np.float64]]
     while pending:
         name = next(name for name, (_, formula) in pending.items() if known.keys() >= {*formula.columns})
         column, formula = pending.pop(name)
-        unit = kind_of(column.kind, name).in_formulas(column)
+        unit = kind_of(column.kind, name).formula_scale(column)
         values = on_grid(column, np.broadcast_to(formula(known) / unit, len(x)))
         known[name] = values * unit
         features[name] = values[:, None]
@@ -180,13 +180,15 @@ def _condition(text: str, columns: Mapping[str, Column], name: str, sign: str, v
     if numeric:
         if not number(value):
             raise SettingError(
-                f"--where {text!r}: {name!r} has numbers, and {value!r} is none; give each condition by itself"
+                f"--where {text!r}: {name!r} has numbers, and {value!r} is not a number; give each condition separately"
             )
         return Condition(name, sign, values=(float(value),))
     if known and sign in ("=", "!=") and value not in known:
         raise SettingError(f"--where {text!r}: {name!r} is never {value!r}; {suggest(value, known)}")
     if not known and not _are_comparable(value, like := _example_cell(column)):
-        raise SettingError(f"--where {text!r}: {name!r} is written like {like!r}, and {value!r} is not; write it so")
+        raise SettingError(
+            f"--where {text!r}: {name!r} is written like {like!r}, and {value!r} is not; use that format"
+        )
     return Condition(name, sign, values=(value,))
 
 

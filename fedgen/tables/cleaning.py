@@ -82,10 +82,10 @@ def without_blank_columns(table: Table, roles: Roles, training: NDArray[np.bool_
 
 
 def lost_owners(whole: Table, used: Table, roles: Roles, column: str, settings: TableSettings) -> Iterator[str]:
-    """Yield a remark on each owner whose rows were all dropped. `column` is that of the partition, if any."""
+    """Yield a remark on each client whose rows were all dropped. `column` is the partition column, if any."""
     column = roles.client or column
     empty = settings.empty
-    if not settings.reader.doubts or column not in whole.columns or len(whole.places) == len(used.places):
+    if not settings.reader.extra_checks or column not in whole.columns or len(whole.places) == len(used.places):
         return
     owners = [*map(reading, whole.columns[column])]
     for owner in sorted({*owners} - {*map(reading, used.columns[column])}):
@@ -135,7 +135,7 @@ def unify_categories(
     return replace(table, columns={**table.columns, **changed}) if changed else table
 
 
-def with_one_answer(table: Table, name: str) -> tuple[Table, tuple[str, ...]]:
+def unify_yes_no(table: Table, name: str) -> tuple[Table, tuple[str, ...]]:
     """Unify the spellings of a yes/no column, and return the table and (no, yes), or () for other columns."""
     is_yes_by_cell = answers(table.distinct(name))
     if is_yes_by_cell is None:
@@ -158,25 +158,25 @@ def partition_columns(table: Table, roles: Roles, training: NDArray[np.bool_]) -
     }
 
 
-NUMBERED = re.compile(r"[-+(]?[€$£¥₹] ?[0-9].*|[0-9.,]+ ?(USD|EUR|GBP|CHF|JPY)|[0-9]+([-/.])[0-9]+\2[0-9]+.*")
+PRICE_OR_DATE = re.compile(r"[-+(]?[€$£¥₹] ?[0-9].*|[0-9.,]+ ?(USD|EUR|GBP|CHF|JPY)|[0-9]+([-/.])[0-9]+\2[0-9]+.*")
 """Prices and dates."""
 
 
-PRESSURE = re.compile("[0-9]{2,3} ?/ ?[0-9]{2,3}")
+BLOOD_PRESSURE = re.compile("[0-9]{2,3} ?/ ?[0-9]{2,3}")
 
 
 def _may_be_numbers(categories: Collection[str]) -> bool:
     """Return whether most categories are blood pressures, or are many and contain digits without being codes."""
     if len(categories) <= MANY:
-        return sum(bool(PRESSURE.match(name)) for name in categories) > max(2, len(categories) / 2)
+        return sum(bool(BLOOD_PRESSURE.match(name)) for name in categories) > max(2, len(categories) / 2)
     return 2 * sum(bool(DIGIT.search(name)) and not ENTRY.fullmatch(name) for name in categories) > len(categories)
 
 
-def note_unparsed(names: Iterable[tuple[str, Collection[str]]], doubts: bool) -> Iterator[str]:
+def note_unparsed(names: Iterable[tuple[str, Collection[str]]], extra_checks: bool) -> Iterator[str]:
     """Yield a remark on each column whose categories look like prices or dates that could not be parsed."""
     for column, categories in names:
-        if (len(categories) > 2 and all(map(NUMBERED.fullmatch, categories))) or (
-            doubts and _may_be_numbers(categories)
+        if (len(categories) > 2 and all(map(PRICE_OR_DATE.fullmatch, categories))) or (
+            extra_checks and _may_be_numbers(categories)
         ):
             example = min(filter(DIGIT.search, categories))
             yield (

@@ -24,7 +24,7 @@ class ClientTables:
 
     @classmethod
     def of(cls, folder: Path, path: str | Sequence[str] | Mapping[str, str], test: object) -> ClientTables | None:
-        """Find the tables that `path` lists, or that its folder has besides the `test` file. None for a single file."""
+        """Find the tables listed in `path`, or those in that folder except the `test` file. None for a single file."""
         if not isinstance(path, str):
             return cls(client_paths(folder, path))
         if not (home := locate(folder, path, KEY)).is_dir():
@@ -41,7 +41,7 @@ class ClientTables:
         return cls(client_paths(folder, [*map(str, tables)]), note_unused(home.name, "files", others))
 
     def read(self, read: Callable[[Path, Table | None], Table], column: str) -> Table:
-        """Read each file with read(path, the first table), and name its client in `column`."""
+        """Read each file with read(path, the first table), and store its client's name in `column`."""
         tables: list[Table] = []
         remarks = self.remarks
         for client, path in self.files.items():

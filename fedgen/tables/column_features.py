@@ -129,7 +129,7 @@ def code_column(table: Table, column: DeclaredColumn, empty: Collection[str], sc
     report_reading(table.places[0][0].name, f"{len(cells):,} rows, column {column.name!r}")
     if (numbers := _parse_unconstrained(table, column, empty)) is not None:
         return CodedColumn(column, numbers)
-    parse = meaning_of(column, empty)
+    parse = parser_of(column, empty)
     known: dict[str, float] = {}
     undeclared = set[str]()
     errors = ErrorCollector()
@@ -175,7 +175,7 @@ def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], beyond: Coll
     names = [name for name in column.categories if name and name.lower() != OTHER]
     known = nearest(most_common, names) or next(iter(names), OTHER)
     line = f"same = {{ {toml_key(most_common)} = {toml_value(known)} }}"
-    return f"{remark}; where {most_common!r} is {known!r}, the schema says so by {line}"
+    return f"{remark}; where {most_common!r} is {known!r}, declare that in the schema with {line}"
 
 
 def _parse_unconstrained(table: Table, column: DeclaredColumn, empty: Collection[str]) -> Values | None:
@@ -194,15 +194,15 @@ def _format_cell(cell: str, column: DeclaredColumn) -> str:
     """Format a parsed cell for a message, writing dates and times in their own notation."""
     if column.kind in ("number", "category", "yes/no") or not number(cell):
         return cell
-    of_one = CodedColumn(column, np.array([float(cell)])).describe(0)
-    return str(kind_of(column.kind, column.name).cells(of_one, np.array([[float(cell)]]))[0])
+    described = CodedColumn(column, np.array([float(cell)])).describe(0)
+    return str(kind_of(column.kind, column.name).cells(described, np.array([[float(cell)]]))[0])
 
 
-Meaning: TypeAlias = Callable[[str], tuple[float | None, str]]
-"""Maps a cell to its value (NaN if missing) and to the schema's objection with a remedy, if any."""
+CellParser: TypeAlias = Callable[[str], tuple[float | None, str]]
+"""Maps a cell to (value, error): NaN for a missing value, and how the cell violates the schema, or ""."""
 
 
-def meaning_of(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
+def parser_of(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
     """Return the parser of a column's cells. `empty` has the lower-case missing values."""
     return {"category": _category_parser, "yes/no": _yes_no_parser}.get(column.kind, _number_parser)(column, empty)
 
@@ -219,7 +219,7 @@ def _step_if_off_grid(column: DeclaredColumn, value: float) -> str:
     return f"{minutes} minutes from {column.range[0] if column.range else '0:00'}" if seconds_off > 0.5 else ""
 
 
-def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
+def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
     integers_only = column.type == "whole number"
     what = {"number": "a number", "whole number": "a whole number"}.get(column.type, f"a {column.type}")
 
@@ -232,7 +232,7 @@ def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
         if integers_only and value % 1:
             return None, 'declares whole numbers; correct it, or set type = "number"'
         if steps := _step_if_off_grid(column, value):
-            return None, f"declares steps of {steps} on; correct it, or take step out"
+            return None, f"declares steps of {steps} on; correct it, or remove step"
         if column.type == "date":
             value = round(floor(value * YEAR + 1e-4) / YEAR, 9)
         if column.low is None or column.high is None or column.low <= value <= column.high:
@@ -244,7 +244,7 @@ def _number_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
     return meaning
 
 
-def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
+def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
     index_by_name = {name: float(index) for index, name in enumerate(column.categories)}
     index_by_spelling = {reading(name): index for name, index in index_by_name.items()}
     missing_index = next((index for index, name in enumerate(column.categories) if name.lower() in empty), nan)
@@ -263,7 +263,7 @@ def _category_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
     return meaning
 
 
-def _yes_no_parser(column: DeclaredColumn, empty: Collection[str]) -> Meaning:
+def _yes_no_parser(column: DeclaredColumn, empty: Collection[str]) -> CellParser:
     no, yes = map(reading, column.categories)
 
     def meaning(cell: str) -> tuple[float | None, str]:
@@ -294,7 +294,8 @@ def target_remarks(labels: Array) -> list[str]:
 class FeatureRows:
     """The usable rows of a table as x[s, d] and labels[s], which are class indices or regression targets.
 
-    `file_rows[s]` are their indices in the file. `features` has the columns of x in order, and `answers` the label's.
+    `file_rows[s]` are their indices in the file. `features` declares the columns of x in order, and `answers`
+    the label column.
     """
 
     table: Table

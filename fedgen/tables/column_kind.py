@@ -15,7 +15,7 @@ from fedgen.files.categories import answers, reading
 from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, are_numbers
 from fedgen.files.toml_json import toml_key
-from fedgen.tables.reader import TODAY, TableReader
+from fedgen.tables.reader import CURRENT_READER, TableReader
 from fedgen.tables.same import Same
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class ReadingHints:
     empty: Collection[str]
     decimal: Mark | None = None
     like: Table | None = None
-    reader: TableReader = TODAY
+    reader: TableReader = CURRENT_READER
     same: Mapping[str, Same] = field(default_factory=dict)
 
 
@@ -46,14 +46,15 @@ class CellForm:
 
 
 class ColumnKind(ABC):
-    """A column type. Types whose cells encode numbers in a special notation inherit from `Worded`.
+    """A column type. Types whose cells encode numbers in a special notation inherit from `NotationKind`.
 
-    `name` is stored in columns.json, and `plural` appears in errors. `of_all` types also parse labels and owners.
+    `name` is stored in columns.json, and `plural` appears in errors. Types that set `parses_all_columns` also parse
+    the label and client columns.
     """
 
     name: ClassVar[str]
     plural: ClassVar[str] = "numbers"
-    of_all: ClassVar[bool] = False
+    parses_all_columns: ClassVar[bool] = False
 
     def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
         """Convert the cells of this type in the named columns to Python number literals."""
@@ -71,12 +72,12 @@ class ColumnKind(ABC):
         """Return the smallest difference between two values, or None for a categorical column."""
         return None
 
-    def in_formulas(self, column: Column) -> float:
+    def formula_scale(self, column: Column) -> float:
         """Return the factor that converts values to the unit of formulas, which is days for dates and times."""
         return 1.0
 
 
-class Worded(ColumnKind):
+class NotationKind(ColumnKind):
     """A type with one feature, whose cells encode numbers in a special notation, such as dates."""
 
     @abstractmethod
@@ -101,7 +102,7 @@ class Worded(ColumnKind):
         """Return the missing-value codes among the distinct cells, given the result of `numbers`."""
         return ()
 
-    def doubtful(self, name: str, numbers: Mapping[str, float], unit: str) -> Collection[str]:
+    def implausible(self, name: str, numbers: Mapping[str, float], unit: str) -> Collection[str]:
         """Return the implausible cells of a column."""
         return ()
 
@@ -111,19 +112,21 @@ class Worded(ColumnKind):
         kinds = dict(table.kinds)
         formats = dict(table.formats)
         no_answers = dict(table.no_answers)
-        doubts = [*table.doubts]
+        warnings = [*table.warnings]
         for name in names:
             distinct = table.cells_with_value(name, hints.empty)
             numbers, unit = self.numbers(table, name, distinct, hints)
-            if numbers and hints.reader.doubts:
+            if numbers and hints.reader.extra_checks:
                 replaced = {*map(reading, hints.same.get(name, ()))}
                 earlier_sentinels = {} if hints.like is None else hints.like.no_answers
                 sentinels = {*self.no_answers(distinct, numbers, unit), *earlier_sentinels.get(name, ())} & distinct
                 if sentinels := {sentinel for sentinel in sentinels if reading(sentinel) not in replaced}:
                     no_answers[name] = sentinels
                     numbers = {cell: value for cell, value in numbers.items() if cell not in sentinels}
-                if doubtful := [cell for cell in self.doubtful(name, numbers, unit) if reading(cell) not in replaced]:
-                    doubts.insert(0, _future_date_remark(name, doubtful, columns[name]))
+                if implausible := [
+                    cell for cell in self.implausible(name, numbers, unit) if reading(cell) not in replaced
+                ]:
+                    warnings.insert(0, _future_date_remark(name, implausible, columns[name]))
             if numbers:
                 written = {cell: repr(value) for cell, value in numbers.items()}
                 columns[name] = [written.get(cell, cell) for cell in columns[name]]
@@ -137,7 +140,7 @@ class Worded(ColumnKind):
             kinds=kinds,
             formats=formats,
             no_answers=no_answers,
-            doubts=tuple(doubts),
+            warnings=tuple(warnings),
         )
 
     def form(self, cells: Collection[str], unit: str) -> CellForm | None:
@@ -146,14 +149,14 @@ class Worded(ColumnKind):
         return CellForm(unit=unit, decimals=self.decimals(np.array([*map(float, cells)]), unit))
 
 
-def _future_date_remark(name: str, doubtful: Collection[str], cells: Iterable[str]) -> str:
+def _future_date_remark(name: str, implausible: Collection[str], cells: Iterable[str]) -> str:
     """Return a remark on dates that lie implausibly in the future."""
-    cell = min(doubtful)
-    rows = sum(map({*doubtful}.__contains__, cells))
+    cell = min(implausible)
+    rows = sum(map({*implausible}.__contains__, cells))
     return (
-        f"column {name!r} has {cell}{' or the like' * (len(doubtful) > 1)} in {rows:,} row{'s' * (rows > 1)}, which is "
-        f'in the future; correct it, or set same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }} if it is '
-        "unknown"
+        f"column {name!r} has {cell}{' or the like' * (len(implausible) > 1)} in {rows:,} row{'s' * (rows > 1)}, "
+        f'which is in the future; correct it, or set same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }} '
+        "if it is unknown"
     )
 
 

@@ -19,23 +19,23 @@ from fedgen.files.categories import are_codes, most_categories
 from fedgen.files.numerals import Mark, Numerals
 from fedgen.files.table import Table, are_numbers, number
 from fedgen.files.toml_json import toml_key
-from fedgen.tables.column_kind import Category, CellForm, ColumnKind, ReadingHints, Worded, YesNo
+from fedgen.tables.column_kind import Category, CellForm, ColumnKind, NotationKind, ReadingHints, YesNo
 from fedgen.tables.dates import (
-    BIRTHS,
-    MOSTLY,
+    BIRTH_SERIALS,
+    MIN_DATE_FRACTION,
     SERIALS,
     SINCE,
     YEAR,
-    TwoForms,
-    TwoReadings,
+    AmbiguousDates,
+    ConflictingFormats,
     format_dates,
     format_of,
     future_dates,
-    has_births,
     has_date_name,
+    has_date_word,
+    is_birth_date_name,
     placeholder_dates,
     serials_of,
-    speaks_of_dates,
     whole_days,
 )
 from fedgen.tables.hours import DAY, HOURS, clock, has_seconds, lengths_of
@@ -49,10 +49,10 @@ GROUPED = re.compile(r"[-+]?([1-9][0-9]{0,2}\.[0-9]{3}|[0-9]+)")
 """A number whose point may also be a thousands separator."""
 
 
-MOST_DECIMALS = 20
+MAX_DECIMALS = 20
 """The maximum number of decimals to which values are rounded; with more, rounding would change them."""
 
-FINEST = 9
+MAX_STEP_DECIMALS = 9
 """The maximum number of decimal places that distinguish two numbers."""
 
 
@@ -60,7 +60,7 @@ class Number(ColumnKind):
     """A numeric column, written with as many decimals as the file has."""
 
     name = "number"
-    of_all = True
+    parses_all_columns = True
 
     def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
         return plain_numbers(table, names, hints)
@@ -70,14 +70,14 @@ class Number(ColumnKind):
 
     def cells(self, column: Column, x: Array) -> Array:
         values = x[:, 0]
-        if column.decimals is None or column.decimals > MOST_DECIMALS:
+        if column.decimals is None or column.decimals > MAX_DECIMALS:
             return values
         return values.round().astype(np.int64) if column.decimals == 0 else values.round(column.decimals)
 
     def step(self, column: Column) -> float | None:
         if column.step is not None:
             return column.step
-        return 10.0 ** -(FINEST if column.decimals is None else min(column.decimals, FINEST))
+        return 10.0 ** -(MAX_STEP_DECIMALS if column.decimals is None else min(column.decimals, MAX_STEP_DECIMALS))
 
 
 def decimals(cell: str) -> int:
@@ -135,7 +135,7 @@ def plain_numbers(table: Table, names: Iterable[str], hints: ReadingHints) -> Ta
     columns = dict(table.columns)
     units = {name: numerals.unit for name, numerals in numerals_by_column.items() if numerals.unit}
     forms = {}
-    doubts = [*table.doubts]
+    warnings = [*table.warnings]
     for name, numerals in numerals_by_column.items():
         mark = _decimal_mark(table, name, numerals, marks, hints)
         read = numerals.readings[mark]
@@ -145,7 +145,7 @@ def plain_numbers(table: Table, names: Iterable[str], hints: ReadingHints) -> Ta
         if name in units:
             forms[name] = _number_form(next(iter(numerals.readings.values())), units[name])
         if bounds := {cell: read[cell] for cell in numerals.bounds & read.keys()}:
-            doubts.append(_censoring_remark(table, name, bounds))
+            warnings.append(_censoring_remark(table, name, bounds))
     return replace(
         table,
         columns=columns,
@@ -153,7 +153,7 @@ def plain_numbers(table: Table, names: Iterable[str], hints: ReadingHints) -> Ta
         number_forms={**table.number_forms, **forms},
         decimal=known,
         marks=marks,
-        doubts=tuple(doubts),
+        warnings=tuple(warnings),
     )
 
 
@@ -180,11 +180,11 @@ def _censoring_remark(table: Table, name: str, numbers: Mapping[str, str]) -> st
     )
 
 
-def no_numbers(cells: Iterable[str], hints: ReadingHints) -> set[str]:
-    """Return a numeric column's cells that are not numbers or have an unusual unit, and so hide its format.
+def invalid_numbers(cells: Iterable[str], hints: ReadingHints) -> set[str]:
+    """Return the cells of a numeric column that are not numbers or have another unit than most cells.
 
     >>> hints = ReadingHints([""])
-    >>> no_numbers(["70,5", "old", "71,5", ""], hints), no_numbers(["1 kg", "2 kg", "3 m"], hints)
+    >>> invalid_numbers(["70,5", "old", "71,5", ""], hints), invalid_numbers(["1 kg", "2 kg", "3 m"], hints)
     ({'old'}, {'3 m'})
     """
     distinct = {cell for cell in {*cells} if cell.lower() not in hints.empty}
@@ -211,7 +211,7 @@ def _decimal_mark(table: Table, name: str, numerals: Numerals, marks: Mapping[st
         return next(iter(numerals.readings))
     if name in table.typed:
         return "."
-    related_marks = hints.like.marks if hints.like is not None and hints.reader.doubts else {}
+    related_marks = hints.like.marks if hints.like is not None and hints.reader.extra_checks else {}
     shared_columns = marks.keys() & related_marks.keys()
     same_convention = (
         all(marks[other] == related_marks[other] for other in shared_columns)
@@ -251,18 +251,18 @@ def date_numbers(
 ) -> tuple[Mapping[str, float], str]:
     """Parse a column's distinct dates or times to ({cell: number}, unit). Raises SettingError if they are ambiguous."""
     is_date_column = hints.like is not None and hints.like.units.get(name) == SINCE
-    is_date_column |= hints.reader.doubts and has_date_name(name)
-    days = BIRTHS if hints.reader.doubts and has_births(name) else SERIALS
+    is_date_column |= hints.reader.extra_checks and has_date_name(name)
+    days = BIRTH_SERIALS if hints.reader.extra_checks and is_birth_date_name(name) else SERIALS
     try:
         serials = serials_of("date" if is_date_column else name, cells, days) if cells else None
         dates = serials or hints.reader.dates(cells, name)
-    except TwoReadings as error:
+    except AmbiguousDates as error:
         row = table.columns[name].index(str(error))
         raise SettingError(
             f"{table.place(row)}: column {name!r} has {str(error)!r}, which can be read as two dates; write dates "
             f"as 2025-01-31, or set ignore = [{name!r}]"
         ) from error
-    except TwoForms as error:
+    except ConflictingFormats as error:
         first, second = error.args
         raise SettingError(
             f"{table.place(table.columns[name].index(second))}: column {name!r} has {second!r}, and {first!r} "
@@ -274,7 +274,7 @@ def date_numbers(
 def _late_births(table: Table) -> Iterator[str]:
     """Yield a remark on each column with past birth dates over a year after all other dates of the table."""
     dated = [name for name, unit in table.units.items() if unit == SINCE and name in table.columns]
-    births = [name for name in dated if has_births(name)]
+    births = [name for name in dated if is_birth_date_name(name)]
     last = {name: max(map(float, filter(number, table.distinct(name))), default=0.0) for name in dated if births}
     latest = max((name for name in last if name not in births), key=last.__getitem__, default=None)
     for name in births:
@@ -285,7 +285,7 @@ def _late_births(table: Table) -> Iterator[str]:
             )
 
 
-class Date(Worded):
+class Date(NotationKind):
     """A column of dates or times of day, in any format."""
 
     name = "date"
@@ -298,12 +298,12 @@ class Date(Worded):
 
     def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
         table = super().read(table, names, hints)
-        return replace(table, doubts=(*table.doubts, *_late_births(table))) if hints.reader.doubts else table
+        return replace(table, warnings=(*table.warnings, *_late_births(table))) if hints.reader.extra_checks else table
 
     def no_answers(self, cells: Collection[str], numbers: Mapping[str, float], unit: str) -> Collection[str]:
         return placeholder_dates(cells, numbers) if unit == SINCE else ()
 
-    def doubtful(self, name: str, numbers: Mapping[str, float], unit: str) -> Collection[str]:
+    def implausible(self, name: str, numbers: Mapping[str, float], unit: str) -> Collection[str]:
         return future_dates(name, numbers) if unit == SINCE else ()
 
     def format(self, name: str, cells: Collection[str]) -> str:
@@ -330,7 +330,7 @@ class Date(Worded):
             return 24 / parts
         return 1 / YEAR if column.decimals == 0 else 1 / YEAR / parts
 
-    def in_formulas(self, column: Column) -> float:
+    def formula_scale(self, column: Column) -> float:
         return YEAR if column.unit == SINCE else 1 / 24
 
 
@@ -345,10 +345,10 @@ def span_numbers(
 ) -> tuple[Mapping[str, float], str]:
     """Parse a column's distinct durations to ({cell: hours}, unit), or return ({}, "") if too few are durations."""
     lengths = lengths_of(cells)
-    return (lengths, SPAN_HOURS) if cells and len(lengths) >= MOSTLY * len(cells) else ({}, "")
+    return (lengths, SPAN_HOURS) if cells and len(lengths) >= MIN_DATE_FRACTION * len(cells) else ({}, "")
 
 
-class TimeSpan(Worded):
+class TimeSpan(NotationKind):
     """A column of durations, which differ from times of day by being negative or longer than a day."""
 
     name = "time span"
@@ -357,7 +357,7 @@ class TimeSpan(Worded):
     def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
         """Parse the columns with a negative duration or one over a day, also if only the related table had one."""
         related_kinds = {} if hints.like is None else hints.like.kinds
-        min_hours = 0 if hints.reader.doubts else -inf
+        min_hours = 0 if hints.reader.extra_checks else -inf
         durations = [
             name
             for name in names
@@ -387,27 +387,29 @@ class TimeSpan(Worded):
     def step(self, column: Column) -> float | None:
         return column.step or (1 / 60 if column.decimals != 2 else 1 / 3600)
 
-    def in_formulas(self, column: Column) -> float:
+    def formula_scale(self, column: Column) -> float:
         return 1 / DAY
 
 
-WORDED = {"date": date_numbers, "time span": span_numbers}
-"""The parser of each `Worded` type."""
+NOTATION_PARSERS = {"date": date_numbers, "time span": span_numbers}
+"""The parser of each `NotationKind` type."""
 
 KINDS: tuple[ColumnKind, ...] = (YesNo(), Number(), TimeSpan(), Date())
-"""The types in the order in which they may claim a column."""
+"""The types in the order in which they are tried on a column."""
 
 CATEGORY = Category()
 """The type of all other columns."""
 
 
 def read(table: Table, names: Iterable[str], apart: Collection[str], hints: ReadingHints) -> Table:
-    """Convert the named columns to Python number literals. `apart` has the label and owner columns."""
+    """Convert the named columns to Python number literals. `apart` names the label and client columns."""
     names = [*names]
-    if hints.reader.doubts:
+    if hints.reader.extra_checks:
         table = with_codes(table, names, hints.empty)
     for kind in KINDS:
-        unread_names = [name for name in names if name not in table.kinds and (kind.of_all or name not in apart)]
+        unread_names = [
+            name for name in names if name not in table.kinds and (kind.parses_all_columns or name not in apart)
+        ]
         table = kind.read(table, unread_names, hints)
     return table
 
@@ -418,7 +420,7 @@ def with_codes(table: Table, names: Iterable[str], empty: Collection[str]) -> Ta
     max_categories = most_categories(len(table.places))
     for name in names:
         distinct = table.cells_with_value(name, empty)
-        are_few = len(distinct) <= max_categories and not speaks_of_dates(name)
+        are_few = len(distinct) <= max_categories and not has_date_word(name)
         values_repeat = 2 * len(distinct) <= len(table.places)
         if are_few and (are_codes(distinct) or (values_repeat and is_code_column(name, distinct))):
             codes.append(name)

@@ -48,9 +48,7 @@ def _unresolved_formula_error(pending: Mapping[str, Column], known: Mapping[str,
     name, column = next(iter(pending.items()))
     unresolved = next(source for source in column.source_columns if source not in known)
     reason = (
-        "follows from itself"
-        if unresolved in pending
-        else f"is not a column with numbers; {suggest(unresolved, known)}"
+        "depends on itself" if unresolved in pending else f"is not a column with numbers; {suggest(unresolved, known)}"
     )
     return SettingError(f"{path}, column {name!r}: from = {column.source!r}: {unresolved!r} {reason}")
 
@@ -62,8 +60,8 @@ def _complete_column(column: Column, known: Mapping[str, Column], path: Path) ->
     type = column.kind or type_of(column.formula, known)
     if not type:
         raise SettingError(
-            f"{path}, column {column.name!r}: from = {column.source!r} does more with dates than to subtract them, or "
-            "to add numbers of days"
+            f"{path}, column {column.name!r}: from = {column.source!r} has invalid date arithmetic; only subtract "
+            "dates, or add numbers of days"
         )
     kind, unit = KINDS[type]
     digits = column.decimals

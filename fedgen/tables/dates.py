@@ -31,17 +31,19 @@ FORMS: Mapping[str, tuple[str, ...]] = {
 }
 """The `datetime.strptime` formats for each separator."""
 
-CALLED_SO = ("%d%m%Y", "%m%d%Y", "%d-%m-%y", "%m-%d-%y", "%y-%m-%d")
+FORMS_IF_DATE_NAME = ("%d%m%Y", "%m%d%Y", "%d-%m-%y", "%m-%d-%y", "%y-%m-%d")
 """Formats that apply only to columns named like dates, as they may be codes in others."""
 
-SHORTEST = ("%d%m%y", "%m%d%y", "%y%m%d")
+SIX_DIGIT_FORMS = ("%d%m%y", "%m%d%y", "%y%m%d")
 """The six-digit formats, with the same restriction."""
 
 SIGNS = {"%d": "DD", "%m": "MM", "%Y": "YYYY", "%y": "YY"}
 
 FORMATS: Mapping[str, str] = {
     re.sub("%[dmYy]", lambda sign: SIGNS[sign[0]], form): form
-    for form in dict.fromkeys((*(form for forms in FORMS.values() for form in forms), *CALLED_SO, *SHORTEST))
+    for form in dict.fromkeys(
+        (*(form for forms in FORMS.values() for form in forms), *FORMS_IF_DATE_NAME, *SIX_DIGIT_FORMS)
+    )
 }
 """The `datetime.strptime` format for each user-facing one, such as DD.MM.YYYY."""
 
@@ -64,8 +66,31 @@ MONTHS = (
 MONTH_OF_YEAR = re.compile("(0?[1-9]|1[0-2])[./]((?:19|20)[0-9]{2})")
 """A month and year, such as 11/2024."""
 
-CALLED = {"date", "day", "datum", "tag", "birth", "birthday", "dob", "geburt", "geburtsdatum", "admitted", "admission"}
-CALLED |= {"aufnahme", "eintritt", "austritt", "discharged", "discharge", "visited", "visit", "seen", "since", "until"}
+DATE_WORDS = {
+    "date",
+    "day",
+    "datum",
+    "tag",
+    "birth",
+    "birthday",
+    "dob",
+    "geburt",
+    "geburtsdatum",
+    "admitted",
+    "admission",
+}
+DATE_WORDS |= {
+    "aufnahme",
+    "eintritt",
+    "austritt",
+    "discharged",
+    "discharge",
+    "visited",
+    "visit",
+    "seen",
+    "since",
+    "until",
+}
 """Words in the names of columns whose integers may be days."""
 
 COMPOUND = re.compile(
@@ -79,7 +104,7 @@ PLANS = {"due", "expires", "expiry", "expiration", "planned", "plan", "next", "u
 PLANS |= {"termin", "fällig", "ablauf", "bis", "gültig", "échéance", "prévu", "vence", "scadenza"}
 """Words in the names of columns whose dates may be in the future."""
 
-AHEAD = 30
+MAX_YEARS_AHEAD = 30
 """The number of years that planned dates may lie in the future."""
 
 AMOUNTS = {"income", "sales", "salary", "amount", "price", "cost", "costs", "revenue", "total", "count", "umsatz"}
@@ -90,20 +115,20 @@ RATIOS = {"titre", "titer", "titres", "ratio", "verdünnung", "dilution"}
 SERIALS = range(25_569, 55_153)
 """Days as Excel counts them, from 1970 to 2050."""
 
-BIRTHS = range(3_654, 55_153)
+BIRTH_SERIALS = range(3_654, 55_153)
 """Excel's serial numbers of birth dates, from 1910 on."""
 
-ZERO = datetime(1899, 12, 30, tzinfo=UTC)
+EXCEL_EPOCH = datetime(1899, 12, 30, tzinfo=UTC)
 
-MOSTLY = 0.9
-"""The fraction of date cells from which the others count as errors."""
+MIN_DATE_FRACTION = 0.9
+"""The minimum fraction of dates in a date column. Its other cells count as errors."""
 
 
-class TwoReadings(ValueError):
+class AmbiguousDates(ValueError):
     """A column's dates are ambiguous. The argument is an example."""
 
 
-class TwoForms(ValueError):
+class ConflictingFormats(ValueError):
     """A column's dates have contradictory formats. The arguments are one example of each."""
 
 
@@ -120,7 +145,9 @@ Readings = list[dict[str, int]]
 
 
 def dates_of(cells: Collection[str], name: str = "") -> Dates | None:
-    """Parse a column's distinct cells if nearly all are dates, or all are times. Raises TwoReadings or TwoForms.
+    """Parse a column's distinct cells if nearly all are dates, or all are times.
+
+    Raises AmbiguousDates or ConflictingFormats.
 
     >>> dates_of(["2001-01-01 12:00", "31. Dezember 1999"]).values
     {'2001-01-01 12:00': 1.003442918, '31. Dezember 1999': -0.002737907}
@@ -131,13 +158,13 @@ def dates_of(cells: Collection[str], name: str = "") -> Dates | None:
         return Dates({cell: hours for cell, hours in times.items() if hours <= DAY}, HOURS)
     named_like_date = has_date_name(name)
     shorthand = Shorthand.of(name)
-    by_mark = partial(_readings_by_separator, called=named_like_date, last=shorthand.last)
-    return days_by(cells, shorthand, partial(_are_mostly_days, called=named_like_date), by_mark)
+    by_mark = partial(_readings_by_separator, named_like_date=named_like_date, last=shorthand.last)
+    return days_by(cells, shorthand, partial(_are_mostly_days, named_like_date=named_like_date), by_mark)
 
 
-def _are_mostly_days(days: Collection[str], called: bool) -> bool:
+def _are_mostly_days(days: Collection[str], named_like_date: bool) -> bool:
     """Return whether at least half of the cells are dates on their own. A lone 1.2024 does not count as a month."""
-    return 2 * sum(bool(readings_of({day}, called, 0.0, SHORTEST)) for day in days) >= len(days)
+    return 2 * sum(bool(readings_of({day}, named_like_date, 0.0, SIX_DIGIT_FORMS)) for day in days) >= len(days)
 
 
 def days_by(
@@ -159,7 +186,7 @@ def days_by(
     for other in readings[1:]:
         for day in readings[0].keys() & other.keys():
             if other[day] != readings[0][day]:
-                raise TwoReadings(next(cell for cell, (date_text, _) in split.items() if date_text == day))
+                raise AmbiguousDates(next(cell for cell, (date_text, _) in split.items() if date_text == day))
     return _combine_dates(split, readings[0], shorthand)
 
 
@@ -168,7 +195,7 @@ class Shorthand:
     """The rules for abbreviated dates.
 
     `last` and `last_beside_names` are the latest years that two digits may mean, alone and beside a month's name.
-    `months` accepts 11/2024, May-24 and further formats that readings 1 and 2 lack.
+    `months` accepts 11/2024, May-24 and further formats that reader versions 1 and 2 lack.
     """
 
     last: int
@@ -177,12 +204,12 @@ class Shorthand:
 
     @classmethod
     def of(cls, name: str) -> Shorthand:
-        """Return the rules for a column name: two-digit years are in the past, unless the column holds plans.
+        """Return the rules for a column name: two-digit years are in the past, unless the dates are planned ones.
 
-        >>> Shorthand.of("next_visit").last - Shorthand.of("birth").last == AHEAD
+        >>> Shorthand.of("next_visit").last - Shorthand.of("birth").last == MAX_YEARS_AHEAD
         True
         """
-        last = datetime.now(UTC).year + AHEAD * bool(_words(name) & PLANS)
+        last = datetime.now(UTC).year + MAX_YEARS_AHEAD * bool(_words(name) & PLANS)
         return cls(last, last, True)
 
 
@@ -210,7 +237,7 @@ def dates_in(
     if further:
         others = {day for day in days - known.keys() if _separator(day) not in ("", _separator(format))}
         for mark in {*map(_separator, others)}:
-            readings = readings_of({day for day in others if _separator(day) == mark}, False, MOSTLY)
+            readings = readings_of({day for day in others if _separator(day) == mark}, False, MIN_DATE_FRACTION)
             known |= readings[0] if len(readings) == 1 else {}
     return _combine_dates(split, known, shorthand)
 
@@ -235,7 +262,7 @@ def _is_previous_century(day: str, since: int, last: int) -> bool:
     return since >= (last + 1 - 2000) * YEAR and bool(has_two_digits)
 
 
-NO_DAYS = {
+PLACEHOLDER_DAYS = {
     (datetime.strptime(day, "%Y-%m-%d").replace(tzinfo=UTC) - START).days / YEAR
     for day in (
         *("0001-01-01", "1753-01-01", "1800-01-01", "1899-12-30", "1899-12-31", "1900-01-01", "1970-01-01"),
@@ -244,9 +271,9 @@ NO_DAYS = {
 }
 """The epochs and maximum dates that programs write for an unknown date."""
 
-NO_DAY = re.compile(r"0000([-./])00\1?00( 0.*)?|00([-./])00\3(00)?00( 0.*)?")
+ZERO_DATE = re.compile(r"0000([-./])00\1?00( 0.*)?|00([-./])00\3(00)?00( 0.*)?")
 
-APART = 5
+MIN_PLACEHOLDER_GAP = 5
 """The minimum number of years between such a placeholder and all other dates."""
 
 
@@ -256,18 +283,20 @@ def placeholder_dates(cells: Collection[str], values: Mapping[str, float]) -> li
     >>> placeholder_dates(["9999-12-31", "0000-00-00", "2024-01-01"], {"9999-12-31": 7999.997, "2024-01-01": 24.0})
     ['0000-00-00', '9999-12-31']
     """
-    placeholders = {cell for cell, value in values.items() if any(abs(value - day) < 2 / YEAR for day in NO_DAYS)}
+    placeholders = {
+        cell for cell, value in values.items() if any(abs(value - day) < 2 / YEAR for day in PLACEHOLDER_DAYS)
+    }
     days = [value for cell, value in values.items() if cell not in placeholders]
     if not days:
         return []
-    first, last = min(days) - APART, max(days) + APART
+    first, last = min(days) - MIN_PLACEHOLDER_GAP, max(days) + MIN_PLACEHOLDER_GAP
     return sorted(
         {cell for cell in placeholders if not first < values[cell] < last}
-        | {cell for cell in cells if cell not in values and NO_DAY.fullmatch(cell)}
+        | {cell for cell in cells if cell not in values and ZERO_DATE.fullmatch(cell)}
     )
 
 
-MOST_AHEAD = 0.05
+MAX_FUTURE_FRACTION = 0.05
 """The fraction of distinct future dates up to which they are taken for errors."""
 
 
@@ -279,8 +308,8 @@ def future_dates(name: str, values: Mapping[str, float]) -> list[str]:
     """
     today = (datetime.now(UTC) - START).days / YEAR
     ahead = sorted(cell for cell, value in values.items() if value > today + 1.5 / YEAR)
-    are_plans = len(ahead) > MOST_AHEAD * len(values) or _words(name) & PLANS
-    return [] if are_plans and not has_births(name) else ahead
+    are_plans = len(ahead) > MAX_FUTURE_FRACTION * len(values) or _words(name) & PLANS
+    return [] if are_plans and not is_birth_date_name(name) else ahead
 
 
 def whole_days(values: Array, unit: str) -> bool:
@@ -307,10 +336,10 @@ YEARS = {"year", "yr", "jahr", "annee", "année", "ano", "año", "anno", "jaar",
 YEARS_OF_BIRTH = {"birthyear", "yearofbirth", "yob", "birthyr", "jahrgang", "geburtsjahr", "gebjahr", "geboortejaar"}
 
 
-def has_births(name: str) -> bool:
+def is_birth_date_name(name: str) -> bool:
     """Return whether a column is named like a date of birth.
 
-    >>> [*map(has_births, ["date of birth", "birthdate", "birth weight", "date"])]
+    >>> [*map(is_birth_date_name, ["date of birth", "birthdate", "birth weight", "date"])]
     [True, True, False, False]
     """
     words = _words(name)
@@ -318,10 +347,10 @@ def has_births(name: str) -> bool:
     return bool(words & BIRTH or others) and all(re.match("birthd|geburtsd|geburtst", word) for word in others)
 
 
-def has_years_of_birth(name: str) -> bool:
+def is_birth_year_name(name: str) -> bool:
     """Return whether a column is named like a year of birth, so that 71 means 1971.
 
-    >>> [*map(has_years_of_birth, ["Geb.-Jahr", "yearOfBirth", "YOB", "births a year", "year"])]
+    >>> [*map(is_birth_year_name, ["Geb.-Jahr", "yearOfBirth", "YOB", "births a year", "year"])]
     [True, True, True, False, False]
     """
     words = {word.lower() for word in re.findall("[^\\W\\d_A-Z]+|[A-Z]+[^\\W\\d_A-Z]*", name)}
@@ -345,26 +374,26 @@ def serials_of(name: str, cells: Collection[str], days: range = SERIALS) -> Date
     >>> serials_of("admitted", ["36526", "45292.5"]).values, serials_of("cost", ["36526"])
     ({'36526': 0.0, '45292.5': 24.001861777}, None)
     """
-    if not speaks_of_dates(name):
+    if not has_date_word(name):
         return None
     if not all(re.fullmatch(r"[0-9]{4,5}(\.[0-9]+)?", cell) and int(float(cell)) in days for cell in cells):
         return None
-    first = (START - ZERO).days
+    first = (START - EXCEL_EPOCH).days
     return Dates({cell: round((float(cell) - first) / YEAR, 9) for cell in cells}, SINCE)
 
 
-def speaks_of_dates(name: str) -> bool:
+def has_date_word(name: str) -> bool:
     """Return whether a word of the column's name suggests that its integers are dates.
 
-    >>> speaks_of_dates("admission_date"), speaks_of_dates("sales to date")
+    >>> has_date_word("admission_date"), has_date_word("sales to date")
     (True, False)
     """
-    return bool(_words(name) & CALLED) and not _words(name) & AMOUNTS
+    return bool(_words(name) & DATE_WORDS) and not _words(name) & AMOUNTS
 
 
 def has_date_name(name: str) -> bool:
     """Return whether a column is named like a date, also in a compound such as birthdate."""
-    return speaks_of_dates(name) or (bool(COMPOUND.search(name)) and not _words(name) & AMOUNTS)
+    return has_date_word(name) or (bool(COMPOUND.search(name)) and not _words(name) & AMOUNTS)
 
 
 def _words(name: str) -> set[str]:
@@ -376,17 +405,17 @@ def _separator(day: str) -> str:
     return next((mark for mark in "-./" if mark in day), "")
 
 
-def _readings_by_separator(days: Collection[str], called: bool, last: int) -> Readings:
-    """Apply `readings_of` per separator. Raises TwoForms if dates with one separator contradict each other."""
+def _readings_by_separator(days: Collection[str], named_like_date: bool, last: int) -> Readings:
+    """Apply `readings_of` per separator. Raises ConflictingFormats if dates with one separator conflict."""
     by_separator = []
     for mark in sorted({*map(_separator, days)}):
         of_mark = {day for day in days if _separator(day) == mark}
-        if readings := _likeliest(readings_of(of_mark, called, MOSTLY, SHORTEST), last):
+        if readings := _likeliest(readings_of(of_mark, named_like_date, MIN_DATE_FRACTION, SIX_DIGIT_FORMS), last):
             by_separator.append(readings)
-        elif len(of_mark) > (1 - MOSTLY) * len(days):
-            _check_forms(of_mark, called)
+        elif len(of_mark) > (1 - MIN_DATE_FRACTION) * len(days):
+            _check_forms(of_mark, named_like_date)
     combined = [{day: since for readings in by_separator for day, since in readings[0].items()}]
-    if len(combined[0]) < MOSTLY * len(days):
+    if len(combined[0]) < MIN_DATE_FRACTION * len(days):
         return []
     return combined + [reading for readings in by_separator for reading in readings[1:]]
 
@@ -401,38 +430,42 @@ def _likeliest(readings: Readings, last: int) -> Readings:
     return [read for read, count in zip(readings, later, strict=True) if count == min(later)]
 
 
-def _check_forms(days: Collection[str], called: bool) -> None:
-    """Raise TwoForms if nearly all cells are dates, but no single format fits them."""
-    by_form = [_parse_format(days, form, called) for form in FORMS[_separator(next(iter(days)))]]
+def _check_forms(days: Collection[str], named_like_date: bool) -> None:
+    """Raise ConflictingFormats if nearly all cells are dates, but no single format fits them."""
+    by_form = [_parse_format(days, form, named_like_date) for form in FORMS[_separator(next(iter(days)))]]
     first = max(by_form, key=len)
-    if len({day for read in by_form for day in read}) < MOSTLY * len(days):
+    if len({day for read in by_form for day in read}) < MIN_DATE_FRACTION * len(days):
         return
     second = max(by_form, key=lambda read: len(read.keys() - first.keys()))
-    raise TwoForms(min(first.keys() - second.keys()), min(second.keys() - first.keys()))
+    raise ConflictingFormats(min(first.keys() - second.keys()), min(second.keys() - first.keys()))
 
 
-def readings_of(days: Collection[str], called: bool, least: float, called_so: Collection[str] = ()) -> Readings:
-    """Return the readings by the formats that parse the most dates, if these are at least the fraction `least`.
+def readings_of(
+    days: Collection[str], named_like_date: bool, min_fraction: float, extra_forms: Collection[str] = ()
+) -> Readings:
+    """Return the results of the formats that parse the most dates, if they parse at least `min_fraction` of them.
 
-    With `called`, the formats `CALLED_SO` and `called_so` are tried too.
+    With `named_like_date`, the formats `FORMS_IF_DATE_NAME` and `extra_forms` are tried too.
     """
     separators = [mark for mark in "-./" if any(mark in day for day in days)] or [""]
-    forms = [form for mark in separators for form in FORMS[mark]] + [*((*CALLED_SO, *called_so) if called else ())]
-    readings = [_parse_format(days, form, called) for form in forms]
+    forms = [form for mark in separators for form in FORMS[mark]] + [
+        *((*FORMS_IF_DATE_NAME, *extra_forms) if named_like_date else ())
+    ]
+    readings = [_parse_format(days, form, named_like_date) for form in forms]
     most_parsed = max(map(len, readings))
     return (
         [read for read in readings if len(read) == most_parsed]
-        if most_parsed and most_parsed >= least * len(days)
+        if most_parsed and most_parsed >= min_fraction * len(days)
         else []
     )
 
 
-def _parse_format(days: Collection[str], form: str, called: bool) -> dict[str, int]:
-    """Return {day: days since 2000} for one format. Unless `called`, short years need leading zeros."""
+def _parse_format(days: Collection[str], form: str, named_like_date: bool) -> dict[str, int]:
+    """Return {day: days since 2000} for one format. Unless `named_like_date`, short years need leading zeros."""
     days_since_2000 = {}
     compact = form.replace("%", "").isalpha()
     for day in days:
-        if (compact or ("%y" in form and not called)) and len(day) != (6 if form in SHORTEST else 8):
+        if (compact or ("%y" in form and not named_like_date)) and len(day) != (6 if form in SIX_DIGIT_FORMS else 8):
             continue
         try:
             read = datetime.strptime(day, form).replace(tzinfo=UTC)

@@ -85,7 +85,7 @@ def rows_of(table: Table, declaration: Declaration, roles: Roles, empty: Collect
 
 
 def _as_declared(table: Table, columns: Sequence[CodedColumn]) -> Table:
-    """Return the table with each category spelt as the schema declares it."""
+    """Return the table with each category spelled as the schema declares it."""
     cells = dict(table.columns)
     for column in columns:
         if names := column.column.categories:

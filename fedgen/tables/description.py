@@ -12,7 +12,7 @@ from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, read_table
 from fedgen.tables.draft import Draft, draft_of
 from fedgen.tables.own_table import OwnTable
-from fedgen.tables.reader import TODAY
+from fedgen.tables.reader import CURRENT_READER
 from fedgen.tables.schema import MISSING
 from fedgen.tables.schema_keys import LEFT_OUT
 from fedgen.tables.totals import samples_of
@@ -31,7 +31,7 @@ def describe_data(
     path: Path, label: str | None = None, client: str | None = None, decimal: Mark | None = None, header: bool = True
 ) -> Description:
     """Describe a table file. The arguments are those of the data set `table`."""
-    table = samples_of(read_table(path, header), TODAY)
+    table = samples_of(read_table(path, header), CURRENT_READER)
     draft = draft_of(table, path, label, client, decimal)
     label = str(draft.roles.get("label") or [*table.columns][-1])
     is_classification = draft.columns[label][0].get("type") in ("category", "yes/no")
@@ -49,7 +49,7 @@ def describe_data(
     data, errors = _load_usable(source, table)
     texts = [name for name, (keys, _) in draft.columns.items() if keys.get("type") == "text"]
     remarks = [
-        *([draft.open_label] if draft.open_label else []),
+        *([draft.label_problem] if draft.label_problem else []),
         *errors,
         *(
             f"column {name!r} is {draft.columns[name][1]}; for a run, set ignore = [{name!r}]"

@@ -16,14 +16,14 @@ from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, are_numbers, matching_name, read_table
 from fedgen.files.toml_json import toml_entry, toml_key, toml_value
 from fedgen.tables import columns as kinds
-from fedgen.tables.column_kind import ColumnKind, ReadingHints, Worded
+from fedgen.tables.column_kind import ColumnKind, NotationKind, ReadingHints
 from fedgen.tables.columns import CATEGORY, MINUTES
 from fedgen.tables.dates import dates_in, format_of
 from fedgen.tables.draft_columns import Cells, ColumnFacts, Keys, Steps, guess_keys, step_of_times
 from fedgen.tables.draft_rules import SuggestedRule, find_relations
 from fedgen.tables.formulas import Formula
 from fedgen.tables.no_answers import find_sentinels
-from fedgen.tables.reader import TODAY
+from fedgen.tables.reader import CURRENT_READER
 from fedgen.tables.roles import default_label, is_identifier
 from fedgen.tables.schema import MISSING, CellLookup, Column, Schema
 from fedgen.tables.totals import samples_of
@@ -33,12 +33,12 @@ HEADER = """\
 # Ranges are rounded, as exact extremes reveal individuals, as do rare categories. Share the file without comments.
 """
 
-MANY = 20_000
-"""The number of distinct cells from which only `SOME` are used to infer a column's type."""
+SAMPLING_THRESHOLD = 20_000
+"""The number of distinct cells at or above which only `SAMPLE_SIZE` are used to infer a column's type."""
 
-SOME = 1_000
+SAMPLE_SIZE = 1_000
 
-MOST_OWNERS = 20
+MAX_OWNERS = 20
 """The maximum number of owners that a draft lists."""
 
 
@@ -46,7 +46,7 @@ MOST_OWNERS = 20
 class Draft:
     """An unreviewed schema file, with the top-level keys `roles` and the `columns` {name: (keys, comment)}.
 
-    `open_label` says why no label was chosen, and `owners` is (column, keys) for making the owner a feature.
+    `label_problem` says why no label was chosen, and `owners` is (column, keys) for making the owner a feature.
     """
 
     name: str
@@ -54,14 +54,14 @@ class Draft:
     roles: Keys
     columns: dict[str, tuple[Keys, str]]
     rules: Sequence[SuggestedRule] = ()
-    open_label: str = ""
+    label_problem: str = ""
     owners: tuple[str, Keys] | None = None
     overview: tuple[ColumnSummary, ...] = ()
 
     def __str__(self) -> str:
         lines = [HEADER.format(rows=self.rows, name=self.name)]
-        if self.open_label:
-            lines.append(f'# label = "..."  # {self.open_label}')
+        if self.label_problem:
+            lines.append(f'# label = "..."  # {self.label_problem}')
         lines += [f"{key} = {toml_value(value)}" for key, value in self.roles.items()]
         if self.rules:
             lines += ["", "# Every row obeys these rules; where a few do not, the rule is a comment.", "rules = ["]
@@ -71,7 +71,7 @@ class Draft:
         if self.owners is not None:
             name, keys = self.owners
             line = f"{toml_key(name)} = {toml_value(keys)}"
-            lines += ["# Without the mark before it, this line makes the owner a part of the rows:", f"# {line}"]
+            lines += ["# Uncomment this line to make the owner a feature:", f"# {line}"]
         return "\n".join(lines) + "\n"
 
 
@@ -79,7 +79,7 @@ def draft_schema(
     path: Path, label: str | None = None, client: str | None = None, decimal: Mark | None = None, header: bool = True
 ) -> Draft:
     """Draft the schema of a table file. The arguments are those of the data set `table`."""
-    return draft_of(samples_of(read_table(path, header), TODAY), path, label, client, decimal)
+    return draft_of(samples_of(read_table(path, header), CURRENT_READER), path, label, client, decimal)
 
 
 def draft_of(
@@ -103,11 +103,11 @@ def draft_of(
             column.without(sentinels[name] if name in table.kinds else ()),
             table.kinds.get(name, ""),
             table.units.get(name, ""),
-            name in table.hidden or (not is_worded and is_identifier(name, raw.columns[name], codes=True)),
+            name in table.hidden or (not has_notation and is_identifier(name, raw.columns[name], codes=True)),
             name in ambiguous_dates,
         )
         for name, column in cells.items()
-        for is_worded in [table.kinds.get(name, CATEGORY.name) != CATEGORY.name]
+        for has_notation in [table.kinds.get(name, CATEGORY.name) != CATEGORY.name]
         if name not in (client, test)
     }
     why = ""
@@ -123,7 +123,10 @@ def draft_of(
         if rows_by_sentinel and name in columns:
             keys, comment = columns[name]
             shown = " and ".join(f"{sentinel} in {rows:,} rows" for sentinel, rows in rows_by_sentinel.items())
-            columns[name] = {**keys, "same": dict.fromkeys(rows_by_sentinel, "")}, f"{comment}; {shown} is no answer"
+            columns[name] = (
+                {**keys, "same": dict.fromkeys(rows_by_sentinel, "")},
+                f"{comment}; {shown} is treated as missing",
+            )
     relations = find_relations(
         {name: fact for name, fact in facts.items() if name != label},
         {name: keys for name, (keys, _) in columns.items()},
@@ -152,7 +155,7 @@ def _count_sentinels(table: Table, name: str, written: Cells, numbers: Cells) ->
 
 def _owners(client: str | None, cells: Mapping[str, Cells]) -> tuple[str, Keys] | None:
     """Return the declaration of the owner column as a feature, if there are few owners."""
-    if client is None or len(cells[client].names) > MOST_OWNERS or cells[client].missing.any():
+    if client is None or len(cells[client].names) > MAX_OWNERS or cells[client].missing.any():
         return None
     return client, {"type": "category", "categories": sorted(cells[client].names)}
 
@@ -187,8 +190,10 @@ def _read(
     table = kinds.with_codes(table, table.columns, MISSING)
     ambiguous = set[str]()
     for kind in kinds.KINDS:
-        names = [name for name in table.columns if name not in table.kinds and (kind.of_all or name not in apart)]
-        for group in [[name] for name in names] if isinstance(kind, Worded) else [names]:
+        names = [
+            name for name in table.columns if name not in table.kinds and (kind.parses_all_columns or name not in apart)
+        ]
+        for group in [[name] for name in names] if isinstance(kind, NotationKind) else [names]:
             try:
                 table = _parse_as(kind, table, group, hints)
             except SettingError:
@@ -202,8 +207,10 @@ def _read(
 
 def _parse_as(kind: ColumnKind, table: Table, names: Sequence[str], hints: ReadingHints) -> Table:
     """Apply `kind.read`, first trying a subset of columns with many distinct cells to see whether it changes any."""
-    large_columns = {name: cells for name, cells in table.columns.items() if name in names and len(cells) >= MANY}
-    sampled = {name: cells[:: len(cells) // SOME] for name, cells in large_columns.items()}
+    large_columns = {
+        name: cells for name, cells in table.columns.items() if name in names and len(cells) >= SAMPLING_THRESHOLD
+    }
+    sampled = {name: cells[:: len(cells) // SAMPLE_SIZE] for name, cells in large_columns.items()}
     parsed = kind.read(replace(table, columns={**table.columns, **sampled}), names, hints)
     unchanged = {name for name, cells in sampled.items() if parsed.columns[name] is cells}
     unchanged -= {name for name in unchanged if are_numbers(sampled[name]) and not are_numbers(large_columns[name])}
@@ -226,7 +233,7 @@ def _parse_with_first_format(table: Table, name: str) -> Table:
     )
 
 
-MOSTLY = 0.95
+MIN_ON_GRID = 0.95
 """The fraction of rows that must lie on a grid for the others to be rounded to it."""
 
 
@@ -251,12 +258,12 @@ def suggested_schema(schema: Schema, x: Array) -> Schema:
 def _column_facts(column: Column, x: Array) -> ColumnFacts:
     """Reconstruct a column's profile from its features."""
     features = x[:, column.first : column.first + column.width].astype(np.float64)
-    worded = column.kind not in ("number", "category", "yes/no")
+    has_notation = column.kind not in ("number", "category", "yes/no")
     if column.kind == "category":
         names = column.categories
         codes = features.argmax(1)
     else:
-        values = features[:, 0] if worded or column.decimals is None else features[:, 0].round(column.decimals)
+        values = features[:, 0] if has_notation or column.decimals is None else features[:, 0].round(column.decimals)
         values = np.where(features[:, 1] > 0.5, np.nan, values) if column.gaps else values
         distinct, codes = np.unique(values, return_inverse=True)
         names = tuple("" if value != value else repr(value) for value in distinct.tolist())
@@ -264,7 +271,7 @@ def _column_facts(column: Column, x: Array) -> ColumnFacts:
             names = tuple(name and column.categories[name == "1.0"] for name in names)
     counts = np.bincount(codes, minlength=len(names))
     cells = Cells(names, codes.astype(np.int64), counts, np.array([not name for name in names]))
-    return ColumnFacts(column.name, cells, cells, column.kind if worded else "", column.unit)
+    return ColumnFacts(column.name, cells, cells, column.kind if has_notation else "", column.unit)
 
 
 def _infer_step(column: Column, facts: ColumnFacts) -> Column:
@@ -273,7 +280,7 @@ def _infer_step(column: Column, facts: ColumnFacts) -> Column:
     values = facts.cells.numbers[known]
     digits = column.decimals or 0
     counts = facts.cells.counts[known]
-    steps = Steps.of(values, digits, int(counts.sum())) or Steps.of_most(values, digits, counts, MOSTLY)
+    steps = Steps.of(values, digits, int(counts.sum())) or Steps.of_most(values, digits, counts, MIN_ON_GRID)
     if steps is None or column.low is None:
         return column
     return replace(column, step=steps.size, low=steps.from_(column.low))

@@ -18,7 +18,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.files.categories import EXACT, FEW, answers, most_categories, reading, spellings
 from fedgen.files.numerals import find_unusable_numbers
 from fedgen.files.table import are_numbers, number, sort_categories
-from fedgen.tables.column_kind import Worded
+from fedgen.tables.column_kind import NotationKind
 from fedgen.tables.columns import CATEGORY, MINUTES, decimals, kind_of
 from fedgen.tables.dates import SINCE, YEAR, dates_in, format_dates, format_of, whole_days
 from fedgen.tables.hours import HOURS, has_seconds
@@ -125,13 +125,13 @@ def _shortest(bound: float) -> float:
     return int(bound) if bound == int(bound) else bound
 
 
-CERTAIN = 5
-"""The evidence, (distinct values - 2) * log10(step), from which a common step is not a coincidence."""
+MIN_EVIDENCE = 5
+"""The minimum evidence, (distinct values - 2) * log10(step), that a common step is not a coincidence."""
 
-REPEATED = 20
-"""The mean number of rows per value from which gaps are not a coincidence, as with doses of 0, 10 and 40."""
+MIN_ROWS_PER_VALUE = 20
+"""The mean number of rows per value above which gaps are not a coincidence, as with doses of 0, 10 and 40."""
 
-USUAL = (1, 2, 5, 10, 20, 25, 50)
+COMMON_STEPS = (1, 2, 5, 10, 20, 25, 50)
 """Common rounding steps, which are also tried times powers of 100."""
 
 
@@ -151,14 +151,16 @@ class Steps:
         return cls._if_significant(numbers, size, int(numbers[0]) % size, digits, rows) if size else None
 
     @classmethod
-    def of_most(cls, values: NDArray[np.float64], digits: int, counts: NDArray[np.int64], least: float) -> Steps | None:
-        """Return the largest common grid that holds the fraction `least` of the rows, given `counts` per value."""
+    def of_most(
+        cls, values: NDArray[np.float64], digits: int, counts: NDArray[np.int64], min_fraction: float
+    ) -> Steps | None:
+        """Return the largest common grid that holds `min_fraction` of the rows, given `counts` per value."""
         numbers = _as_integers(values, digits)
         best = None
-        for size in (each * 100**power for power in range(4) for each in USUAL) if len(numbers) else ():
+        for size in (each * 100**power for power in range(4) for each in COMMON_STEPS) if len(numbers) else ():
             remainders, inverse = np.unique(numbers % size, return_inverse=True)
             fractions = np.bincount(inverse, counts) / counts.sum()
-            if fractions.max() >= least:
+            if fractions.max() >= min_fraction:
                 best = cls._if_significant(
                     numbers, size, int(remainders[fractions.argmax()]), digits, int(counts.sum())
                 )
@@ -167,8 +169,8 @@ class Steps:
     @classmethod
     def _if_significant(cls, numbers: NDArray[np.int64], size: int, first: int, digits: int, rows: int) -> Steps | None:
         """Return the grid, or None if so few numbers could lie on it by coincidence."""
-        repeated = size > 1 and 2 < len(numbers) <= rows / REPEATED
-        if (len(numbers) - 2) * log10(size) < CERTAIN and not repeated:
+        repeated = size > 1 and 2 < len(numbers) <= rows / MIN_ROWS_PER_VALUE
+        if (len(numbers) - 2) * log10(size) < MIN_EVIDENCE and not repeated:
             return None
         return cls(_in_units(size, digits), _in_units(first, digits), digits)
 
@@ -190,28 +192,28 @@ def _in_units(number: int, digits: int) -> float:
 
 Keys: TypeAlias = Mapping[str, object]
 
-MOST_DECIMALS = 6
-"""The most decimals of a rounded column. More digits come from a computation."""
+MAX_DECIMALS = 6
+"""The maximum number of decimals of a rounded column. More digits come from a computation."""
 
 SCALE = 12
-"""The most values of a rating scale such as 1 to 5, whose ends reveal no individual."""
+"""The maximum number of values of a rating scale such as 1 to 5, whose ends reveal no individual."""
 
 TAIL = 0.01
 """The fraction of values on each side that may lie outside the usual range."""
 
-SMALL = 0.5
+MAX_USUAL_FRACTION = 0.5
 """The largest fraction of the range that is worth declaring as the usual range."""
 
-MOSTLY = 0.9
-"""The fraction of numeric cells from which the others count as errors."""
+MIN_NUMERIC_FRACTION = 0.9
+"""The minimum fraction of numbers in a numeric column. Its other cells count as errors."""
 
-MANY = 100
-"""The number of unique integers from which they may be card or phone numbers."""
+MIN_IDENTIFIERS = 100
+"""The minimum number of unique integers to suspect identifiers, such as card or phone numbers."""
 
-CENTURIES = range(1850, 2100)
+PLAUSIBLE_YEARS = range(1850, 2100)
 """Integers that are years."""
 
-SPELLINGS = 20
+MAX_SPELLINGS = 20
 """The maximum number of spellings of a category."""
 
 RARE = 10
@@ -225,7 +227,7 @@ DAYS_FOR_FORMAT = 1_000
 class ColumnFacts:
     """A column's cells, as parsed by its `kind` in `fedgen/tables/columns.py` and as `raw` text.
 
-    `names_rows` is set for identifiers, and `open` for ambiguous dates.
+    `is_identifier` is set for identifiers, and `open` for ambiguous dates.
     """
 
     name: str
@@ -233,7 +235,7 @@ class ColumnFacts:
     raw: Cells
     kind: str = ""
     unit: str = ""
-    names_rows: bool = False
+    is_identifier: bool = False
     open: bool = False
 
     @property
@@ -245,7 +247,9 @@ class ColumnFacts:
     @property
     def is_constant(self) -> bool:
         known = self.cells.known
-        return not self.cells.absent and len({*spellings(known).values()} if len(known) <= SPELLINGS else known) == 1
+        return (
+            not self.cells.absent and len({*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known) == 1
+        )
 
     def summary(self, keys: Keys, label: bool) -> ColumnSummary:
         kind = str(keys.get("type", "derived"))
@@ -262,7 +266,7 @@ class ColumnFacts:
             )
         else:
             kind_read = kind_of(self.kind, self.name) if self.kind else None
-            digits = kind_read.decimals(numbers, self.unit) if isinstance(kind_read, Worded) else None
+            digits = kind_read.decimals(numbers, self.unit) if isinstance(kind_read, NotationKind) else None
             column = Column(self.name, "feature", self.kind or "number", unit=self.unit, decimals=digits)
             values = span(column, float(numbers.min()), float(numbers.max()))
         return ColumnSummary(self.name, kind, values, self.cells.absent, "the label" if label else "")
@@ -276,7 +280,7 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
     known = facts.cells.known
     if not known:
         return {"type": "text"}, "left out: no row has a value"
-    if facts.names_rows and not label:
+    if facts.is_identifier and not label:
         return {"type": "identifier"}, "left out: identifies the rows"
     if facts.is_constant:
         return {"type": "category", "categories": facts.raw.known[:1]}, f"the same in {facts.rows}"
@@ -284,23 +288,23 @@ def guess_keys(facts: ColumnFacts, label: bool = False) -> tuple[Keys, str]:
         return _time_keys(facts), f"from {facts.rows}{'; choose one format' if facts.open else ''}"
     numeric = np.flatnonzero(~np.isnan(facts.cells.numbers))
     is_categorical = facts.kind or (label and len(known) <= FEW)
-    if len(numeric) >= MOSTLY * len(known) and not is_categorical:
+    if len(numeric) >= MIN_NUMERIC_FRACTION * len(known) and not is_categorical:
         non_number = "" if len(numeric) == len(known) else next(name for name in known if not number(name))
         remarks = f"; {non_number!r} is not a number, correct it" if non_number else ""
         keys = _numeric_keys(facts, numeric, label)
-        if keys["type"] == "whole number" and len(known) >= MANY and facts.cells.counts.max() == 1:
+        if keys["type"] == "whole number" and len(known) >= MIN_IDENTIFIERS and facts.cells.counts.max() == 1:
             remarks += '; all are different: if they identify individuals, set type = "identifier"'
         return keys, f"from {facts.rows}{remarks}"
     if len(known) > FEW and (forms := find_unusable_numbers(known)):
         return {"type": "text"}, f"left out: {forms[1]!r}, {forms[0]}"
-    if is_yes_by_cell := answers({*spellings(known).values()} if len(known) <= SPELLINGS else known):
+    if is_yes_by_cell := answers({*spellings(known).values()} if len(known) <= MAX_SPELLINGS else known):
         spelled = [min(cell for cell, is_yes in is_yes_by_cell.items() if is_yes == wanted) for wanted in (False, True)]
         names = {} if spelled == ["no", "yes"] else {"categories": spelled}
         return {"type": "yes/no", **names, **facts.missing("drop" if label else "mark")}, f"from {facts.rows}"
     max_categories = most_categories(facts.cells.rows)
     if label and are_numbers(known):  # 1.0 is the class 1
         known = [*map(reading, known)]
-    categories = known if len(known) > SPELLINGS * max_categories else sort_categories({*spellings(known).values()})
+    categories = known if len(known) > MAX_SPELLINGS * max_categories else sort_categories({*spellings(known).values()})
     if len(categories) > max_categories:
         return {"type": "text"}, f"left out: {len(categories):,} different texts in {facts.rows}"
     absent = [
@@ -336,12 +340,12 @@ def _numeric_keys(facts: ColumnFacts, numeric: NDArray[np.int64], label: bool) -
     all_integers = not (values % 1).any()
     low, high = float(values.min()), float(values.max())
     bounds = round_bounds(low, high)
-    if all_integers and low in CENTURIES and high in CENTURIES:
+    if all_integers and low in PLAUSIBLE_YEARS and high in PLAUSIBLE_YEARS:
         bounds = years(int(low), int(high))
     rows_at_ends = min(counts[values == end].sum() for end in (low, high))
     if all_integers and 1 < len({*values.tolist()}) == high - low + 1 <= SCALE:
         bounds = (int(low), int(high)) if rows_at_ends >= RARE else bounds
-    steps = Steps.of(values, 0 if all_integers else digits, int(counts.sum())) if digits <= MOST_DECIMALS else None
+    steps = Steps.of(values, 0 if all_integers else digits, int(counts.sum())) if digits <= MAX_DECIMALS else None
     if steps is not None:
         is_rating_scale = 0 < (high - low) / steps.size < SCALE and rows_at_ends >= RARE
         bounds = (_shortest(low), _shortest(high)) if is_rating_scale else (steps.from_(bounds[0]), bounds[1])
@@ -349,7 +353,7 @@ def _numeric_keys(facts: ColumnFacts, numeric: NDArray[np.int64], label: bool) -
         "type": "whole number" if all_integers else "number",
         "range": [*bounds],
         **_usual_range(values, counts, bounds),
-        **({} if all_integers else {"decimals": min(digits, MOST_DECIMALS)}),
+        **({} if all_integers else {"decimals": min(digits, MAX_DECIMALS)}),
         **({} if steps is None else {"step": steps.size}),
         **({"unit": facts.unit} if facts.unit else {}),
         **facts.missing("drop" if label else "mark"),
@@ -364,7 +368,7 @@ def _usual_range(values: NDArray[np.float64], counts: NDArray[np.int64], bounds:
     if low == high:
         return {}
     low, high = round_bounds(low, high)
-    small = bounds[0] <= low < high <= bounds[1] and high - low <= SMALL * (bounds[1] - bounds[0])
+    small = bounds[0] <= low < high <= bounds[1] and high - low <= MAX_USUAL_FRACTION * (bounds[1] - bounds[0])
     return {"usual": [low, high]} if small else {}
 
 
@@ -385,7 +389,7 @@ def _time_keys(facts: ColumnFacts) -> Keys:
         steps = {} if type == "date" else step_of_times(facts, values)
         return {"type": type, "range": span, **steps, **_format_key(facts), **missing}
     kind = kind_of(facts.kind, facts.name)
-    assert isinstance(kind, Worded)
+    assert isinstance(kind, NotationKind)
     column = Column(facts.name, "feature", facts.kind, unit=facts.unit, decimals=kind.decimals(values, facts.unit))
     bounds = np.array(round_bounds(*ends))
     steps = step_of_times(facts, np.append(values, bounds[0])) if facts.unit in MINUTES else {}

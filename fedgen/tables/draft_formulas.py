@@ -17,7 +17,7 @@ from fedgen.tables.schema import Column
 
 Numbers = NDArray[np.float64]
 
-FEWEST = 20
+MIN_ROWS = 20
 """The minimum number of rows in which a relation must hold."""
 
 TAIL = 0.01
@@ -44,7 +44,7 @@ class FormulaColumn:
         decimals = 0 if keys["type"] in ("whole number", "date") else keys.get("decimals", 1)
         assert isinstance(decimals, int)
         column = Column(facts.name, "feature", kind, unit=facts.unit, decimals=decimals)
-        scale = kind_of(kind, facts.name).in_formulas(column)
+        scale = kind_of(kind, facts.name).formula_scale(column)
         values = facts.cells.numbers[facts.cells.codes] * scale
         step = kind_of(kind, facts.name).step(column) or 1.0
         return cls(facts.name, values, step * scale, kind == "number" and decimals > 0, kind, facts.unit)
@@ -58,7 +58,9 @@ class FormulaColumn:
     def is_amount(self) -> bool:
         """Whether the values are never negative, and mostly positive."""
         known = self.values[~np.isnan(self.values)]
-        return self.kind == "number" and len(known) >= FEWEST and bool(known.min() >= 0) and bool(np.median(known) > 0)
+        return (
+            self.kind == "number" and len(known) >= MIN_ROWS and bool(known.min() >= 0) and bool(np.median(known) > 0)
+        )
 
     @lazy_property
     def spread(self) -> float:
@@ -83,37 +85,37 @@ def spread_of(values: Numbers) -> float:
     return float(np.subtract(*np.quantile(known, [1 - TAIL, TAIL]))) if len(known) else 0.0
 
 
-SOME = 2_000
+SAMPLE_SIZE = 2_000
 """The number of rows on which formulas are searched, before they are checked on all."""
 
-MOST_TERMS = 5
+MAX_TERMS = 5
 """The maximum number of terms of a formula, besides a constant."""
 
-MOST_NEAR = 2
+MAX_NEAR_TERMS = 2
 """The maximum number of terms of an approximate formula."""
 
-MOST_FACTORS = 3
+MAX_FACTORS = 3
 """The maximum number of columns in a product."""
 
-FEW = 20
+MAX_PRODUCT_COLUMNS = 20
 """The number of columns up to which all pairwise products are tried."""
 
 DIGITS = 4
 """The maximum number of decimals of a coefficient."""
 
-WIDE = 4
+MIN_SPREAD = 4
 """The minimum spread of a column, in steps, for a formula not to be a coincidence."""
 
-CLOSE = 0.1
+MAX_RESIDUAL = 0.1
 """The largest residual spread of an approximate formula, as a fraction of the column's spread."""
 
-STRAIGHT = 0.99
-"""The correlation from which one column may be a linear function of another."""
+MIN_CORRELATION = 0.99
+"""The minimum correlation at which one column may be a linear function of another."""
 
 ROUNDING = 0.05
 """The largest error from the rounding of other columns, as a fraction of the column's spread."""
 
-MOSTLY_ON = 0.02
+GRID_TOLERANCE = 0.02
 """The tolerance for lying on the grid, as a fraction of a step."""
 
 
@@ -123,7 +125,7 @@ def formulas(columns: Sequence[FormulaColumn]) -> tuple[dict[str, Formula], dict
     Exact formulas may use columns that are derived themselves.
     """
     rows = max((len(column.values) for column in columns), default=0)
-    sampled = [replace(column, values=column.values[:: 1 + rows // SOME]) for column in columns]
+    sampled = [replace(column, values=column.values[:: 1 + rows // SAMPLE_SIZE]) for column in columns]
     computed, near = _search_formulas([column for column in sampled if column.spread])
     by_name = {column.column: column for column in columns}
     broken = {
@@ -138,7 +140,7 @@ def never_negative(formula: Formula, column: FormulaColumn, others: Mapping[str,
     """Return whether a column is never negative, although its formula often is on shuffled rows."""
     if np.nanmin(column.values) < 0:
         return False
-    return int((formula(_roll_columns({name: others[name].values for name in formula.columns})) < 0).sum()) >= FEWEST
+    return int((formula(_roll_columns({name: others[name].values for name in formula.columns})) < 0).sum()) >= MIN_ROWS
 
 
 def _roll_columns(amounts: Mapping[str, Numbers]) -> dict[str, Numbers]:
@@ -164,7 +166,7 @@ def _search_formulas(columns: Sequence[FormulaColumn]) -> tuple[dict[str, Formul
         for column in [*free]:
             others = columns[: columns.index(column)] if only_before else columns
             others = [other for other in others if column.column not in _sources(other.column, computed)]
-            if (formula := _exact_formula(column, others, MOST_FACTORS)) is not None:
+            if (formula := _exact_formula(column, others, MAX_FACTORS)) is not None:
                 computed[column.column] = formula
                 free.remove(column)
     close = {column.column: _approximate_formula(column, free[:place]) for place, column in enumerate(free)}
@@ -179,7 +181,7 @@ def _sources(name: str, computed: Mapping[str, Formula]) -> set[str]:
 
 def _exact_formula(column: FormulaColumn, others: Sequence[FormulaColumn], factors: int) -> Formula | None:
     """Find a formula that holds in all rows, with up to `factors` columns per term."""
-    if column.spread < WIDE * column.step:
+    if column.spread < MIN_SPREAD * column.step:
         return None
     known = ~np.isnan(column.values)
     others = [other for other in others if not np.isnan(other.values[known]).any()]
@@ -192,12 +194,12 @@ def _exact_formula(column: FormulaColumn, others: Sequence[FormulaColumn], facto
 
 def _approximate_formula(column: FormulaColumn, others: Sequence[FormulaColumn]) -> Formula | None:
     """Find a formula that approximates the column with a small relative or absolute error."""
-    if column.spread < WIDE * column.step:
+    if column.spread < MIN_SPREAD * column.step:
         return None
     as_product = _best_product(column, others)
     as_sum = _best_sum(column, others)
     residual, formula = min(as_product, as_sum, key=lambda each: each[0])
-    return formula if residual <= CLOSE else None
+    return formula if residual <= MAX_RESIDUAL else None
 
 
 def _best_product(column: FormulaColumn, others: Sequence[FormulaColumn]) -> tuple[float, Formula | None]:
@@ -205,7 +207,7 @@ def _best_product(column: FormulaColumn, others: Sequence[FormulaColumn]) -> tup
     amounts = [other for other in others if other.is_amount]
     if not column.is_amount or not amounts:
         return np.inf, None
-    terms = _terms(amounts, products=len(amounts) <= FEW)
+    terms = _terms(amounts, products=len(amounts) <= MAX_PRODUCT_COLUMNS)
     spread = spread_of(_logarithms(column.values))
     residuals = {powers: spread_of(_logarithms(column.values / _positive(values))) for powers, values in terms.items()}
     best = min(residuals, key=residuals.__getitem__)
@@ -217,7 +219,7 @@ def _best_sum(column: FormulaColumn, others: Sequence[FormulaColumn]) -> tuple[f
     amounts = {other.column: other.values for other in others}
     nearest: tuple[float, Formula | None] = np.inf, None
     for terms, fitted in _matching_pursuit(column, others, factors=2):
-        if len(terms) > MOST_NEAR:
+        if len(terms) > MAX_NEAR_TERMS:
             break
         spreads = {formula: spread_of(column.values - formula(amounts)) for formula in _round_formulas(terms, fitted)}
         best = min(spreads.values(), default=np.inf)
@@ -251,12 +253,12 @@ def _matching_pursuit(
     Source: Y. Pati et al., Orthogonal matching pursuit, Asilomar 1993.
     """
     plain = [other for other in others if not other.is_date]
-    known = _terms(others, products=False) | _terms(plain, products=factors > 1 and len(plain) <= FEW)
+    known = _terms(others, products=False) | _terms(plain, products=factors > 1 and len(plain) <= MAX_PRODUCT_COLUMNS)
     directions: dict[Powers, Numbers] = {((other.column, 1),): other.direction for other in others}
     directions |= {powers: direction_of(values) for powers, values in known.items() if powers not in directions}
     chosen: list[Powers] = []
     residual = column.values
-    for _ in range(MOST_TERMS):
+    for _ in range(MAX_TERMS):
         candidates = [powers for powers in known if powers not in chosen]
         if not candidates:
             return
@@ -265,7 +267,7 @@ def _matching_pursuit(
         chosen = [*chosen, newest]
         table = np.stack([column.values, *(known[powers] for powers in chosen)], 1)
         rows = np.flatnonzero(~np.isnan(table).any(1))
-        if len(rows) < FEWEST:
+        if len(rows) < MIN_ROWS:
             return
         fitted = _fit(table[rows])
         yield chosen, fitted
@@ -294,7 +296,7 @@ def _fit(table: Numbers) -> Numbers:
 
 def _is_linear_in(column: FormulaColumn, other: FormulaColumn) -> bool:
     """Return whether two columns may be the same in different units."""
-    return abs(float(column.direction @ other.direction)) >= STRAIGHT
+    return abs(float(column.direction @ other.direction)) >= MIN_CORRELATION
 
 
 def _round_formulas(terms: Sequence[Powers], fitted: Numbers) -> Iterator[Formula]:
@@ -311,7 +313,7 @@ def _holds(formula: Formula, column: FormulaColumn, others: Sequence[FormulaColu
     amounts = {other.column: other.values for other in others if other.column in formula.columns}
     values = formula(amounts)
     known = ~np.isnan(column.values)
-    if known.sum() < FEWEST or (np.isnan(values) == known).any():
+    if known.sum() < MIN_ROWS or (np.isnan(values) == known).any():
         return False
     allowed = np.full(len(values), column.step / 2)
     for other in others:
@@ -332,4 +334,4 @@ def _explains_grid(formula: Formula, values: Numbers, column: FormulaColumn, amo
     """
     steps = [each / column.step for each in (formula(_roll_columns(amounts)), values)]
     shuffled_error, real_error = (float(np.nanmean(np.abs(each - each.round()))) for each in steps)
-    return shuffled_error <= 2 * real_error + MOSTLY_ON and real_error < 0.5 - MOSTLY_ON
+    return shuffled_error <= 2 * real_error + GRID_TOLERANCE and real_error < 0.5 - GRID_TOLERANCE

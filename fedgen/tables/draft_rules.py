@@ -18,7 +18,7 @@ from fedgen.tables.roles import WORDS
 from fedgen.tables.rules import Condition, Implication
 from fedgen.tables.schema import Column
 
-MOST = 1_000
+MAX_COMPARED_LEVELS = 1_000
 """The maximum number of levels of a column that is compared with others."""
 
 ZEROS = 0.05
@@ -48,7 +48,7 @@ def categories_of(facts: ColumnFacts, keys: Keys) -> Levels | None:
     """Return one level per category, or per distinct number if these are few."""
     if (
         facts.kind
-        or len(facts.cells.names) > MOST
+        or len(facts.cells.names) > MAX_COMPARED_LEVELS
         or keys["type"] not in ("category", "yes/no", "number", "whole number")
     ):
         return None
@@ -87,23 +87,23 @@ def canonical_cells(facts: ColumnFacts, keys: Keys) -> list[str]:
     return [missing_category if name in absent else known.get(reading(name), only_category) for name in names]
 
 
-LEAST_BROKEN_AT_RANDOM = 50.0
+MIN_BROKEN_AT_RANDOM = 50.0
 """The minimum number of rows that would violate a rule if its columns were independent."""
 
-FEW = 3
+MAX_ALLOWED_VALUES = 3
 """The maximum number of values that a rule allows."""
 
-MOST_LEVELS = 100
+MAX_RULE_LEVELS = 100
 
-MOST_RULES = 20
+MAX_RULES = 20
 
-NEARLY = 0.002
+MAX_VIOLATIONS = 0.002
 """The fraction of rows, and at least one, that may violate a rule that is only suggested."""
 
 
 @dataclass(frozen=True)
 class SuggestedRule:
-    """A rule that `broken` of the `rows` it applies to violate, and that many shuffled rows would violate."""
+    """A rule that applies to `rows` rows, of which `broken` violate it. Many shuffled rows would violate it."""
 
     rule: Implication
     rows: int
@@ -124,7 +124,7 @@ class Case:
 
 def find_implications(columns: Sequence[Levels]) -> list[SuggestedRule]:
     """Return the strongest implications that all or nearly all rows obey, the shortest among equivalent ones."""
-    columns = [column for column in columns if len(column.cells) <= MOST_LEVELS]
+    columns = [column for column in columns if len(column.cells) <= MAX_RULE_LEVELS]
     merged: dict[tuple[str, tuple[Condition, ...]], list[Case]] = defaultdict(list)
     for column in columns:
         for other in columns:
@@ -141,7 +141,7 @@ def find_implications(columns: Sequence[Levels]) -> list[SuggestedRule]:
             suggestion = SuggestedRule(rule, sum(case.rows for case in cases), sum(case.broken for case in cases))
             scored_rules.append((sum(case.chance for case in cases), suggestion))
     scored_rules.sort(key=lambda pair: -pair[0])
-    return [rule for _, rule in scored_rules[:MOST_RULES]]
+    return [rule for _, rule in scored_rules[:MAX_RULES]]
 
 
 def _implications_between(column: Levels, other: Levels) -> Iterator[Case]:
@@ -149,16 +149,16 @@ def _implications_between(column: Levels, other: Levels) -> Iterator[Case]:
     width = len(other.cells)
     pairs = np.bincount(column.codes * width + other.codes, minlength=len(column.cells) * width).reshape(-1, width)
     frequencies = other.counts / len(other.codes)
-    max_levels = min(FEW, width - 1)
+    max_levels = min(MAX_ALLOWED_VALUES, width - 1)
     for index, rows in enumerate(column.counts.tolist()):
         by_frequency = np.argsort(-pairs[index], kind="stable")
         violations = rows - pairs[index][by_frequency[:max_levels]].cumsum()
         expected_violations = rows * (1 - frequencies[by_frequency[:max_levels]].cumsum())
-        tolerances = [count for count in (0, max(1, int(NEARLY * rows))) if (violations <= count).any()]
+        tolerances = [count for count in (0, max(1, int(MAX_VIOLATIONS * rows))) if (violations <= count).any()]
         if not tolerances:
             continue
         last = int((violations <= tolerances[0]).argmax())
-        if expected_violations[last] >= LEAST_BROKEN_AT_RANDOM:
+        if expected_violations[last] >= MIN_BROKEN_AT_RANDOM:
             when = column.conditions[index]
             yield Case(
                 when,
@@ -177,7 +177,7 @@ def any_condition(conditions: Sequence[Condition]) -> Condition:
     return Condition(conditions[0].column, "=", values=tuple(value for each in conditions for value in each.values))
 
 
-LEAST_DIFFERING_AT_RANDOM = 20.0
+MIN_DIFFERING_AT_RANDOM = 20.0
 """The minimum number of rows that would violate a dependency if its columns were independent."""
 
 
@@ -215,12 +215,12 @@ def _lookup_if_determined(source: Levels, column: Levels) -> dict[str, str] | No
         return None
     column_levels = pairs.argmax(1)
     share = column.counts / len(column.codes)
-    if float(((source.counts - 1).clip(0) * (1 - share[column_levels])).sum()) < LEAST_DIFFERING_AT_RANDOM:
+    if float(((source.counts - 1).clip(0) * (1 - share[column_levels])).sum()) < MIN_DIFFERING_AT_RANDOM:
         return None
     return {cell: column.cells[place] for cell, place in zip(source.cells, column_levels.tolist(), strict=True)}
 
 
-LEAST_SWAPPED_AT_RANDOM = 20
+MIN_SWAPPED_AT_RANDOM = 20
 """The minimum number of shuffled rows that would violate an ordering."""
 
 SHARE_AT_RANDOM = 0.1
@@ -233,7 +233,7 @@ ENDS |= {"von", "bis", "beginn", "ende", "anfang", "unten", "oben"}
 
 
 def range_of(name: str) -> str:
-    """Return the name of the range of which a column is named like one end, or "".
+    """Return a column's name without words such as "min" and "max", or "" if it has none.
 
     >>> range_of("price_min"), range_of("price_max"), range_of("price")
     ('price', 'price', '')
@@ -273,7 +273,7 @@ def _ordered_pairs(columns: Sequence[FormulaColumn]) -> Iterator[tuple[tuple[str
             ranges = [range_of(column.column) for column in (first, second)]
             expected = first.kind != "number" or ranges[0] == ranges[1] != ""
             if at_random >= (
-                LEAST_SWAPPED_AT_RANDOM if expected else max(LEAST_SWAPPED_AT_RANDOM, SHARE_AT_RANDOM * len(low))
+                MIN_SWAPPED_AT_RANDOM if expected else max(MIN_SWAPPED_AT_RANDOM, SHARE_AT_RANDOM * len(low))
             ):
                 yield (first.column, second.column), len(low)
 

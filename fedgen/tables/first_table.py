@@ -25,7 +25,7 @@ from fedgen.files.table import Table, are_numbers
 from fedgen.files.text import read_text
 from fedgen.tables.cleaning import partition_columns
 from fedgen.tables.roles import Roles, TableSettings, roles_of
-from fedgen.tables.table_intake import of_first
+from fedgen.tables.table_intake import first_release_reader
 
 
 def first_table(path: Path, header: bool) -> Table:
@@ -84,7 +84,7 @@ def first_dataset(table: Table, roles: Roles, test: NDArray[np.bool_] | float, s
         client=None if client is None else torch.from_numpy(client),
         clients=clients,
         columns=partition_columns(table, roles, ~test),
-        intake=of_first(table, roles, settings),
+        intake=first_release_reader(table, roles, settings),
     )
 
 

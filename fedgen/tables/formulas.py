@@ -1,4 +1,4 @@
-"""Formulas by which a column of a table follows from others: `total = quantity * price`."""
+"""Formulas that compute a column of a table from others: `total = quantity * price`."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from fedgen.tables.rules import between_backquotes, quote_column
 Powers: TypeAlias = tuple[tuple[str, int], ...]
 """The (column, exponent) pairs of a product, in written order; empty for a constant."""
 
-PIECES = re.compile(
+TOKEN = re.compile(
     r"\s*(?:`(?P<quoted>(?:\\.|[^`\\])*)`|(?P<sign>[-+*/()])|(?P<number>[0-9]+(?:\.[0-9]*)?(?:[eE][-+]?[0-9]+)?)(?![\w.])"
     r"|(?P<word>[^\W\d][\w.-]*))",
     re.DOTALL,
 )
 
-KEYBOARD = str.maketrans({"×": "*", "·": "*", "−": "-", "÷": "/"})
+ASCII_OPERATORS = str.maketrans({"×": "*", "·": "*", "−": "-", "÷": "/"})
 
-MOST_TERMS = 100
+MAX_TERMS = 100
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Formula:
     @classmethod
     def read(cls, text: str) -> Formula:
         """Parse a formula, or raise SettingError at the first invalid token."""
-        return cls(tuple(_Reader(text).whole().items()))
+        return cls(tuple(_Parser(text).whole().items()))
 
     @classmethod
     def sum_of(cls, factors: Mapping[str, float], constant: float = 0.0) -> Formula:
@@ -88,37 +88,37 @@ def _product(powers: Powers, factor: float) -> str:
     return " / ".join([" * ".join(above), *below])
 
 
-class _Reader:
+class _Parser:
     """A recursive-descent parser. Sums are {powers: coefficient}."""
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.pieces: list[tuple[str, str]] = []
+        self.tokens: list[tuple[str, str]] = []
         position = 0
-        plain = text.translate(KEYBOARD)
+        plain = text.translate(ASCII_OPERATORS)
         while plain[position:].strip():
-            piece = PIECES.match(plain, position)
-            if piece is None or piece.lastgroup is None:
+            token = TOKEN.match(plain, position)
+            if token is None or token.lastgroup is None:
                 raise self._error(plain[position:].strip())
-            self.pieces.append((piece.lastgroup, piece[piece.lastgroup]))
-            position = piece.end()
+            self.tokens.append((token.lastgroup, token[token.lastgroup]))
+            position = token.end()
 
     def whole(self) -> dict[Powers, float]:
         terms = self._sum()
-        if self.pieces or not terms:
-            raise self._error(self.pieces[0][1] if self.pieces else "0")
+        if self.tokens or not terms:
+            raise self._error(self.tokens[0][1] if self.tokens else "0")
         return terms
 
-    def _error(self, piece: str) -> SettingError:
+    def _error(self, token: str) -> SettingError:
         return SettingError(
-            f"the formula {self.text!r} has {piece!r} where that makes no sense; write formulas as quantity * price or "
+            f"the formula {self.text!r} has {token!r} in an unexpected position; write formulas as quantity * price or "
             "net * 1.19, with spaces around operators, and names with spaces as `net amount`"
         )
 
     def _accept(self, *signs: str) -> str:
         """Consume and return the next token if it is one of these operators, or else return ""."""
-        if self.pieces and self.pieces[0][0] == "sign" and self.pieces[0][1] in signs:
-            return self.pieces.pop(0)[1]
+        if self.tokens and self.tokens[0][0] == "sign" and self.tokens[0][1] in signs:
+            return self.tokens.pop(0)[1]
         return ""
 
     def _sum(self) -> dict[Powers, float]:
@@ -136,7 +136,7 @@ class _Reader:
             other = self._operand()
             if sign == "/":
                 other = self._inverse(other)
-            if len(terms) * len(other) > MOST_TERMS:
+            if len(terms) * len(other) > MAX_TERMS:
                 raise self._error(sign)
             multiplied: dict[Powers, float] = {}
             for (first, factor), (second, another) in product(terms.items(), other.items()):
@@ -155,14 +155,14 @@ class _Reader:
         if self._accept("("):
             terms = self._sum()
             if not self._accept(")"):
-                raise self._error(self.pieces[0][1] if self.pieces else "its end")
+                raise self._error(self.tokens[0][1] if self.tokens else "its end")
             return terms
-        kind, piece = self.pieces.pop(0) if self.pieces else ("sign", "its end")
+        kind, token = self.tokens.pop(0) if self.tokens else ("sign", "its end")
         if kind == "sign":
-            raise self._error(piece)
+            raise self._error(token)
         if kind == "number":
-            return {(): float(piece)} if float(piece) else {}
-        return {((between_backquotes(piece) if kind == "quoted" else piece, 1),): 1.0}
+            return {(): float(token)} if float(token) else {}
+        return {((between_backquotes(token) if kind == "quoted" else token, 1),): 1.0}
 
 
 def _multiply_powers(first: Powers, second: Powers) -> Powers:

@@ -47,7 +47,7 @@ def features(
     Columns that are constant in the training rows (in all rows, for reading 2) are left out, unless the experiment
     names them or there are no others.
     """
-    rows = missing_policy.training if missing_policy.reader.doubts else np.ones(len(table.places), np.bool_)
+    rows = missing_policy.training if missing_policy.reader.extra_checks else np.ones(len(table.places), np.bool_)
     constant = [name for name in roles.features if name not in roles.named and _is_constant(table.columns[name], rows)]
     if len(constant) == len(roles.features):
         constant = []
@@ -125,7 +125,7 @@ def _infer_column(
     if kind is CATEGORY:
         form = (
             CellForm(tuple(sort_categories(form.categories, missing_policy.empty)))
-            if missing_policy.reader.doubts
+            if missing_policy.reader.extra_checks
             else form
         )
         has_missing_category = missing_policy.missing in OWN_CATEGORY and any(
@@ -162,14 +162,16 @@ def _infer_form(table: Table, name: str, where: str, missing_policy: MissingValu
             return kind, form
     numeric = {cell for cell in distinct if number(cell)}
     with_comma = {cell for cell in distinct if number(cell.replace(",", "."))}
-    if with_comma != distinct:  # only another cell keeps those with a decimal comma from being parsed
+    if with_comma != distinct:  # numbers with a decimal comma stayed unparsed only because of a text cell
         numeric = with_comma
     # A few texts of which a minority are numbers are categories, such as the blood types A, B, AB and 0.
-    are_names = missing_policy.reader.doubts and len(distinct) <= FEW and 2 * len(numeric) < len(distinct)
+    are_names = missing_policy.reader.extra_checks and len(distinct) <= FEW and 2 * len(numeric) < len(distinct)
     if numeric and not are_names:
         other = [cell for cell in distinct if cell not in numeric]
         example = next(cell for cell in distinct if cell in numeric)
-        has_forms = missing_policy.reader.doubts and not reader and all(re.search("[0-9]", cell) for cell in other)
+        has_forms = (
+            missing_policy.reader.extra_checks and not reader and all(re.search("[0-9]", cell) for cell in other)
+        )
         others = reader.plural if reader else f"numbers such as {example!r}" if has_forms else "numbers"
         raise ErrorCollector(
             *(
@@ -180,7 +182,7 @@ def _infer_form(table: Table, name: str, where: str, missing_policy: MissingValu
                 for cell in (other if len(other) < len(numeric) else other[:1])
             )
         ).error
-    if missing_policy.reader.doubts and len(distinct) > FEW and (forms := find_unusable_numbers(distinct)):
+    if missing_policy.reader.extra_checks and len(distinct) > FEW and (forms := find_unusable_numbers(distinct)):
         raise SettingError(
             f"{table.place(cells.index(forms[1]))}: column {name!r} has {forms[1]!r}, {forms[0]}; set "
             f"ignore = [{name!r}], or categorical = [{name!r}] where these are names"

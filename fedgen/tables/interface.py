@@ -14,17 +14,17 @@ from fedgen.contracts.table import Tables
 from fedgen.files.table_file import Cells, TableFile
 from fedgen.parameters import Tensors
 from fedgen.tables.cells import cells_of, conditions_of, file_cells
-from fedgen.tables.columns import WORDED
+from fedgen.tables.columns import NOTATION_PARSERS
 from fedgen.tables.draft import suggested_schema
 from fedgen.tables.schema import Schema
 from fedgen.tables.synthetic.drawn_schema import grids_of
 from fedgen.tables.synthetic.row_sampler import RowGenerator
-from fedgen.tables.synthetic.similarity import judge_tables
+from fedgen.tables.synthetic.similarity import evaluate_tables
 from fedgen.tables.undeclared import check_declared
 
 
 def _write_rows(path: Path, schema: Schema, rows: Mapping[str, Array], format: Format) -> None:
-    time_columns = [column.name for column in schema.columns if column.kind in WORDED]
+    time_columns = [column.name for column in schema.columns if column.kind in NOTATION_PARSERS]
     form = (schema.form if format == "table" else PLAIN).with_days(time_columns)
     as_text = path.suffix.lower() != ".parquet"
     table: Mapping[str, Cells] = {name: file_cells(cells) for name, cells in rows.items()} if as_text else rows
@@ -46,5 +46,5 @@ INTERFACE = Tables(
     conditions_of=conditions_of,
     write_rows=_write_rows,
     load_sampler=_load_sampler,
-    judge=judge_tables,
+    evaluate=evaluate_tables,
 )

@@ -17,9 +17,9 @@ from fedgen.files.numerals import Mark
 from fedgen.files.table import Table, matching_name, plain_cells
 from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.files.values import Frame, as_codes, cell_of, is_many
-from fedgen.tables.column_features import fill_of, meaning_of, undeclared_remark
+from fedgen.tables.column_features import fill_of, parser_of, undeclared_remark
 from fedgen.tables.column_kind import ReadingHints
-from fedgen.tables.columns import no_numbers, plain_numbers
+from fedgen.tables.columns import invalid_numbers, plain_numbers
 from fedgen.tables.no_answers import new_sentinels
 from fedgen.tables.reader import READERS, TableReader
 from fedgen.tables.same import with_same, with_same_numbers
@@ -91,7 +91,7 @@ class TableForm:
         rows = max(map(len, columns.values()), default=0)
         if not rows:
             raise SettingError("the data have no rows; give one per sample")
-        for column in self.columns if READERS[self.reading].doubts else ():
+        for column in self.columns if READERS[self.reading].extra_checks else ():
             if column.kind == "category" and (name := matching_name(column.name, columns)) in columns:
                 columns[name] = as_codes(columns[name], values_by_column[name], column.categories)
         places = [(Path("data"), row) for row in range(1, rows + 1)]
@@ -143,7 +143,7 @@ class TableForm:
         for declared in self.columns:
             with errors.collecting():
                 columns.append(self._encode_column(read, table, declared, skip, instead))
-        if target is not None and reader.doubts:
+        if target is not None and reader.extra_checks:
             with errors.collecting():
                 read = self._with_labels(read, table, target, instead)
         errors.check()
@@ -151,7 +151,7 @@ class TableForm:
 
     @property
     def drops_rows(self) -> bool:
-        """Whether rows with missing values are dropped, which participants agree to only through a feature."""
+        """Whether rows with missing values are dropped, as the setting `missing` of any feature column indicates."""
         return any(column.missing == "drop" for column in self.columns)
 
     def _with_labels(self, table: Table, original: Table, target: DeclaredColumn, instead: str) -> Table:
@@ -161,7 +161,7 @@ class TableForm:
         if target.kind == "number":
             column = self._encode_column(table, original, target, False, instead)
             labels = {cell: "" if value != value else repr(value) for cell, value in column.values.items()}
-            table = replace(table, doubts=(*table.doubts, column.remark)) if column.remark else table
+            table = replace(table, warnings=(*table.warnings, column.remark)) if column.remark else table
         else:
             labels = dict.fromkeys(table.absent(target.name, self.empty) - {*target.categories}, "")
         return replace(table, columns={**table.columns, target.name: [labels.get(cell, cell) for cell in cells]})
@@ -179,7 +179,7 @@ class TableForm:
             more = f", and {len(lacking) - 1} others" if len(lacking) > 1 else ""
             raise SettingError(
                 f"{file} has no column {lacking[0]!r}{more}, from which the model predicts "
-                f"({suggest(lacking[0], cells)}); add it, or name it so"
+                f"({suggest(lacking[0], cells)}); add it, or rename a column"
             )
         units = {name: table.units[file_name] for name, file_name in file_names.items() if file_name in table.units}
         columns = {name: cells[file_name] for name, file_name in file_names.items() if file_name in cells}
@@ -191,8 +191,8 @@ class TableForm:
         """Encode one parsed column. `original` has the file's cells, for messages."""
         cells = table.columns[column.name]
         distinct = dict.fromkeys(cells)
-        parse = meaning_of(column, self.empty)
-        sentinels = new_sentinels(distinct.keys(), column) if READERS[self.reading].doubts else ()
+        parse = parser_of(column, self.empty)
+        sentinels = new_sentinels(distinct.keys(), column) if READERS[self.reading].extra_checks else ()
         values: dict[str, float] = {}
         undeclared = set[str]()
         errors = ErrorCollector()
@@ -243,7 +243,7 @@ def _censoring_remark(table: Table, name: str, reader: TableReader) -> str:
     )
 
 
-MOST = 0.9
+MAX_FAR_FRACTION = 0.9
 """The fraction of values far from the training range above which the unit is probably wrong."""
 
 
@@ -255,7 +255,7 @@ def _unit_remark(column: DeclaredColumn, values: Sequence[float]) -> str:
     known = [value for value in values if abs(value) < inf]
     margin = (high - low) / 2
     far = sum(not low - margin <= value <= high + margin for value in known)
-    if far <= MOST * len(known):
+    if far <= MAX_FAR_FRACTION * len(known):
         return ""
     return (
         f"column {column.name!r}: {far:,} of {len(known):,} numbers are far from those of training, {low:.15g} to "
@@ -268,7 +268,7 @@ def _as_numbers(table: Table, declared: Collection[DeclaredColumn], hints: Readi
     numeric = [column.name for column in declared if column.kind == "number"]
     bare = {name: [*map(hints.reader.bare, table.columns[name])] for name in numeric}
     table = replace(table, columns={**table.columns, **bare})
-    invalid = {name: misread for name in numeric if (misread := no_numbers(table.columns[name], hints))}
+    invalid = {name: misread for name in numeric if (misread := invalid_numbers(table.columns[name], hints))}
     blanked = {name: ["" if cell in invalid[name] else cell for cell in table.columns[name]] for name in invalid}
     valid_table = replace(table, columns={**table.columns, **blanked})
     try:

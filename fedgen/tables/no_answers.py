@@ -15,7 +15,7 @@ from fedgen.tables.dates import SINCE, placeholder_dates
 from fedgen.tables.roles import Roles
 from fedgen.tables.schema_file import Declaration, DeclaredColumn
 
-MARKS: Mapping[str, float] = {
+SENTINELS: Mapping[str, float] = {
     text: float(text)
     for digits in range(1, 10)
     for digit in "987"
@@ -39,8 +39,8 @@ def find_sentinels(
     [{'999': 2}, {'9': 2}, {}]
     """
     distinct = {cell for cell in cells if cell.lower() not in empty} if distinct is None else distinct
-    sentinels = distinct & MARKS.keys()
-    if all(_is_between(MARKS[mark], distinct) for mark in sentinels):
+    sentinels = distinct & SENTINELS.keys()
+    if all(_is_between(SENTINELS[mark], distinct) for mark in sentinels):
         return {}
     others = distinct - sentinels
     if len(others) < 2 or not are_numbers(others):
@@ -48,16 +48,16 @@ def find_sentinels(
     numbers = {*map(float, others)}
     low = min(numbers)
     high = max(numbers)
-    between = {mark for mark in sentinels if low <= MARKS[mark] <= high}
+    between = {mark for mark in sentinels if low <= SENTINELS[mark] <= high}
     if between == sentinels:
         return {}
-    numbers |= {MARKS[mark] for mark in between}
+    numbers |= {SENTINELS[mark] for mark in between}
     sentinels -= between
     counts = cells if isinstance(cells, Mapping) else Counter(cell for cell in cells if cell in sentinels)
-    for mark in sorted(sentinels, key=lambda mark: abs(MARKS[mark])):  # those near the others are ordinary numbers
-        if not _is_far(MARKS[mark], counts[mark], numbers):
-            numbers.add(MARKS[mark])
-    return {mark: counts[mark] for mark in sorted(sentinels) if MARKS[mark] not in numbers}
+    for mark in sorted(sentinels, key=lambda mark: abs(SENTINELS[mark])):  # those near the others are ordinary numbers
+        if not _is_far(SENTINELS[mark], counts[mark], numbers):
+            numbers.add(SENTINELS[mark])
+    return {mark: counts[mark] for mark in sorted(sentinels) if SENTINELS[mark] not in numbers}
 
 
 def _is_between(mark: float, cells: Collection[str]) -> bool:
@@ -94,7 +94,7 @@ def new_sentinels(cells: Set[str], column: DeclaredColumn) -> Collection[str]:
     >>> sorted(new_sentinels({"50", "99", "999", "-9", "120"}, age))
     ['-9', '999']
     """
-    if column.seen is None or (column.kind == "number" and not MARKS.keys() & cells):
+    if column.seen is None or (column.kind == "number" and not SENTINELS.keys() & cells):
         return ()
     low, high = column.seen
     values = {cell: float(cell) for cell in cells if number(cell)}
@@ -110,7 +110,7 @@ def new_sentinels(cells: Set[str], column: DeclaredColumn) -> Collection[str]:
     }
 
 
-MOST_LOOKED_AT = 20_000
+MAX_OUTLIER_SEARCH = 20_000
 """The maximum number of distinct values in which outliers are searched."""
 
 
@@ -120,7 +120,7 @@ def find_outlier(cells: Sequence[str], distinct: Collection[str]) -> tuple[str, 
     >>> find_outlier(["71", "70", "0", "72", "0", "68", "69"], {"71", "70", "0", "72", "68", "69"})
     ('0', 2)
     """
-    if not 5 < len(distinct) <= MOST_LOOKED_AT or not are_numbers(distinct):
+    if not 5 < len(distinct) <= MAX_OUTLIER_SEARCH or not are_numbers(distinct):
         return None
     order = sorted(distinct, key=float)
     for cell, others in ((order[0], order[1:]), (order[-1], order[:-1])):
@@ -148,7 +148,7 @@ def with_sentinels(table: Table, roles: Roles, empty: Collection[str]) -> Table:
             continue
         replaced = {*map(reading, roles.same.get(name, ()))}
         distinct = table.cells_with_value(name, empty)
-        sentinels = find_sentinels(cells, empty, distinct) if distinct & MARKS.keys() else {}
+        sentinels = find_sentinels(cells, empty, distinct) if distinct & SENTINELS.keys() else {}
         if sentinels := {sentinel: rows for sentinel, rows in sentinels.items() if reading(sentinel) not in replaced}:
             sentinels_by_column[name] = {*sentinels}
             rows_by_remark[_remark(name, sentinels, "numbers", "a number")] = sum(sentinels.values())
@@ -159,8 +159,8 @@ def with_sentinels(table: Table, roles: Roles, empty: Collection[str]) -> Table:
                 f'missing-value code, set same = {{ {toml_key(name)} = {{ {toml_key(cell)} = "" }} }}'
             )
             rows_by_remark[remark] = rows
-    doubts = sorted(rows_by_remark, key=lambda remark: -rows_by_remark[remark])
-    return replace(table, no_answers=sentinels_by_column, doubts=(*doubts, *table.doubts)) if doubts else table
+    warnings = sorted(rows_by_remark, key=lambda remark: -rows_by_remark[remark])
+    return replace(table, no_answers=sentinels_by_column, warnings=(*warnings, *table.warnings)) if warnings else table
 
 
 def _remark(name: str, rows_by_mark: Mapping[str, int], others: str, one: str) -> str:

@@ -12,10 +12,10 @@ from fedgen.tables.columns import kind_of
 from fedgen.tables.hours import HOURS
 from fedgen.tables.schema import MISSING, Column, Schema
 
-MOST_FREQUENT = 3
+MAX_CATEGORIES = 3
 """The number of categories that are shown."""
 
-WIDEST = 44
+MAX_WIDTH = 44
 """The maximum length of a shown value."""
 
 
@@ -84,10 +84,10 @@ def most_frequent(rows: Mapping[str, int]) -> str:
     known = {cell: count for cell, count in rows.items() if cell}
     total = max(1, sum(known.values()))
     order = sorted(known, key=lambda cell: (-known[cell], cell))
-    named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in order[:MOST_FREQUENT]]
-    more = f", {len(order) - MOST_FREQUENT:,} more" if len(order) > 1 + MOST_FREQUENT else ""
+    named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in order[:MAX_CATEGORIES]]
+    more = f", {len(order) - MAX_CATEGORIES:,} more" if len(order) > 1 + MAX_CATEGORIES else ""
     return ", ".join(named) + more
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= WIDEST else f"{text[: WIDEST - 3]}..."
+    return text if len(text) <= MAX_WIDTH else f"{text[: MAX_WIDTH - 3]}..."

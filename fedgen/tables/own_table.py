@@ -28,8 +28,8 @@ from fedgen.tables.cleaning import (
     lost_owners,
     note_unparsed,
     unify_categories,
+    unify_yes_no,
     usable_rows,
-    with_one_answer,
     without_blank_columns,
 )
 from fedgen.tables.client_tables import ClientTables
@@ -39,7 +39,7 @@ from fedgen.tables.draft import draft_of
 from fedgen.tables.first_table import first_dataset, first_roles, first_table
 from fedgen.tables.infer_columns import MissingValuePolicy, all_errors, features, note_unseen
 from fedgen.tables.no_answers import with_sentinels, without_sentinels
-from fedgen.tables.reader import TODAY
+from fedgen.tables.reader import CURRENT_READER
 from fedgen.tables.roles import SHARE, Roles, TableSettings, roles_of
 from fedgen.tables.same import Same, note_near_duplicates, with_same, with_same_numbers
 from fedgen.tables.schema import FIRST_MISSING, MISSING, Column, Missing, Schema
@@ -160,7 +160,7 @@ class OwnTable(Source):
 
     def draft(self, path: Path, label: str) -> str:
         """Return the schema that `fedgen describe` drafts for the columns that are not ignored."""
-        raw = samples_of(read_table(path, self.header, version=self.reading), TODAY)
+        raw = samples_of(read_table(path, self.header, version=self.reading), CURRENT_READER)
         ignored = {matching_name(name, raw.columns) for name in self.ignore}
         raw = replace(raw, columns={name: cells for name, cells in raw.columns.items() if name not in ignored})
         return str(draft_of(raw, path, label, self.client, self.decimal))
@@ -217,7 +217,7 @@ class OwnTable(Source):
         roles = first_roles(table, settings) if self.reading == 1 else roles_of(table, settings)
         total = len(table.places)
         table, test = self._with_test_rows(folder, table, roles)
-        if settings.reader.doubts:
+        if settings.reader.extra_checks:
             roles = without_blank_columns(table, roles, ~test, settings.empty)
             table = with_sentinels(table, roles, settings.empty)
         all_rows = table
@@ -231,8 +231,8 @@ class OwnTable(Source):
             return first_dataset(table, roles, test_split, settings)
         table = unify_categories(without_sentinels(table, settings.empty), roles, test, self.missing, settings.empty)
         no_and_yes: tuple[str, ...] = ()
-        if settings.reader.doubts and roles.label not in roles.categorical:
-            table, no_and_yes = with_one_answer(table, roles.label)
+        if settings.reader.extra_checks and roles.label not in roles.categorical:
+            table, no_and_yes = unify_yes_no(table, roles.label)
         labels = self._labels(table, roles.label)
         test = test_rows(test_split, labels == no_and_yes[1] if no_and_yes else labels, table, roles, column, settings)
         missing_policy = MissingValuePolicy(self.missing, settings.empty, ~test, settings.reader)
@@ -250,7 +250,7 @@ class OwnTable(Source):
                 classes = no_and_yes
                 labels = 1 - labels
         inferred = [(name, described.categories) for name, described in used.items() if name not in roles.categorical]
-        remarks += note_unparsed(inferred, settings.reader.doubts)
+        remarks += note_unparsed(inferred, settings.reader.extra_checks)
         categories_by_column = {name: described.categories for name, described in used.items()} | {roles.label: classes}
         if roles.client is not None:
             categories_by_column[roles.client] = tuple(table.distinct(roles.client))

@@ -34,7 +34,7 @@ from fedgen.registry import register
 from fedgen.tables.cells import cells_of, conditions_of
 from fedgen.tables.rules import Condition
 from fedgen.tables.schema import Column, Schema, schema_of
-from fedgen.tables.schema_keys import place_of_table
+from fedgen.tables.schema_keys import table_setting
 from fedgen.tables.undeclared import check_declared
 
 ANSWER = "answer"
@@ -227,7 +227,7 @@ def _four_digits(value: float) -> float:
     return float(f"{value:.4g}")
 
 
-Asked = Literal["count", "mean", "histogram", "correlation"]
+Statistic = Literal["count", "mean", "histogram", "correlation"]
 
 
 @register("method", "question")
@@ -241,7 +241,7 @@ class Question(TableQuery, Method):
     """
 
     run_info: RunInfo
-    ask: Annotated[Asked, Field(description="statistic to compute")] = "count"
+    ask: Annotated[Statistic, Field(description="statistic to compute")] = "count"
     columns: Annotated[tuple[str, ...], Field(strict=False, description="columns of the statistic")] = ()
     where: Annotated[
         tuple[str, ...], Field(strict=False, description='conditions that select the rows, such as "age >= 60"')
@@ -263,8 +263,8 @@ class Question(TableQuery, Method):
     def __post_init__(self) -> None:
         if self.run_info.table is None:
             raise SettingError(
-                f"training.method 'question' is about rows of a table, and the data set is none; set "
-                f"{place_of_table(self.run_info.cross_silo)}"
+                f"training.method 'question' needs a table, and the data set is not one; set "
+                f"{table_setting(self.run_info.cross_silo)}"
             )
         _ = self.summary, self.conditions
 
@@ -290,7 +290,7 @@ class Question(TableQuery, Method):
         needed = {"count": 0, "histogram": 1, "correlation": 2}.get(self.ask, max(1, len(columns)))
         if len(columns) != needed:
             raise SettingError(
-                f"training.method 'question': {self.ask!r} is about {needed} columns, and {len(columns)} are given"
+                f"training.method 'question': {self.ask!r} needs {needed} columns, but {len(columns)} are given"
             )
         if self.ask == "count":
             return Count()

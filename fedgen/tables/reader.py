@@ -9,7 +9,16 @@ from functools import partial
 
 from fedgen.files.numerals import BOUND, UNIT, Numerals, plain_characters, units_behind
 from fedgen.files.table import Table
-from fedgen.tables.dates import MOSTLY, Dates, Shorthand, dates_in, dates_of, days_by, readings_of, speaks_of_dates
+from fedgen.tables.dates import (
+    MIN_DATE_FRACTION,
+    Dates,
+    Shorthand,
+    dates_in,
+    dates_of,
+    days_by,
+    has_date_word,
+    readings_of,
+)
 from fedgen.tables.hours import HOURS, times_of
 from fedgen.tables.tidy import tidy
 
@@ -17,11 +26,11 @@ from fedgen.tables.tidy import tidy
 class TableReader:
     """The current table reader.
 
-    `doubts` enables the detection of totals, numeric codes, missing-value codes, empty columns, lost owners and mixed
-    number formats.
+    `extra_checks` enables the detection of totals, numeric codes, missing-value codes, empty columns, clients
+    that lose all rows, and mixed number formats.
     """
 
-    doubts = True
+    extra_checks = True
 
     def tidy(self, table: Table) -> Table:
         return tidy(table)
@@ -43,7 +52,7 @@ class TableReader:
 class SecondReader(TableReader):
     """The frozen reader of versions 1 and 2."""
 
-    doubts = False
+    extra_checks = False
 
     def tidy(self, table: Table) -> Table:
         """Treat a workbook or Parquet file as if it were comma-separated text."""
@@ -59,12 +68,12 @@ class SecondReader(TableReader):
     def dates(self, cells: Collection[str], name: str) -> Dates | None:
         if times := times_of(cells):
             return Dates(times, HOURS)
-        called = speaks_of_dates(name)
+        named_like_date = has_date_word(name)
         return days_by(
             cells,
             self._shorthand(name),
-            lambda days: bool(readings_of(days, called, 0.5)),
-            partial(readings_of, called=called, least=MOSTLY),
+            lambda days: bool(readings_of(days, named_like_date, 0.5)),
+            partial(readings_of, named_like_date=named_like_date, min_fraction=MIN_DATE_FRACTION),
         )
 
     def dates_in(self, cells: Collection[str], format: str, name: str) -> Dates:
@@ -75,7 +84,7 @@ class SecondReader(TableReader):
         return Shorthand(2029 if re.search("birth|born|dob|geb", name, re.IGNORECASE) else 2039, 2040, False)
 
 
-TODAY = TableReader()
+CURRENT_READER = TableReader()
 
-READERS = {1: SecondReader(), 2: SecondReader(), 3: TODAY, 4: TODAY}
+READERS = {1: SecondReader(), 2: SecondReader(), 3: CURRENT_READER, 4: CURRENT_READER}
 """The reader for each `reading` of the data set "table"."""

@@ -17,18 +17,18 @@ from fedgen.tables.schema import Missing
 
 WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[0-9]+")
 
-MARKS = {"id", "ids", "pid", "fid", "uuid", "guid", "identifier", "mrn", "ssn", "uid", "rowid"}
+ID_WORDS = {"id", "ids", "pid", "fid", "uuid", "guid", "identifier", "mrn", "ssn", "uid", "rowid"}
 """The first or last words of the names of identifier columns."""
 
-HOLDERS = {"patient", "person", "customer", "user", "subject", "participant", "case", "record", "row", "sample"}
-HOLDERS |= {"account", "member", "client", "serial", "employee", "student", "visit", "order"}
+ENTITIES = {"patient", "person", "customer", "user", "subject", "participant", "case", "record", "row", "sample"}
+ENTITIES |= {"account", "member", "client", "serial", "employee", "student", "visit", "order"}
 NUMBERS = {"number", "nr", "no", "num", "key", "index", "code"}
-"""Words that mark an identifier after one of `HOLDERS`: a patient number is one, and an atomic number is not."""
+"""Words that mark an identifier after one of `ENTITIES`: a patient number is one, and an atomic number is not."""
 
-HOLDERS |= {"patienten", "personen", "kunden", "fall"}
+ENTITIES |= {"patienten", "personen", "kunden", "fall"}
 NUMBERS |= {"id", "nummer"}
 
-ALONE = {
+ID_NAMES = {
     *("sample", "case", "index", "row", "record", "key", "patient"),
     *("subject", "participant", "idx", "nr", "unnamed 0", "level 0"),
 }
@@ -37,7 +37,7 @@ ALONE = {
 PERSONAL_DATA = re.compile(
     r"(phone|telephone|telefon|tel|account|konto|iban|(mobile|card|policy|invoice)(?=.))(number|nummer|nr|no)?"
 )
-"""Further identifier names, in lower case without blanks, which readings 1 and 2 lack."""
+"""Further identifier names, in lower case without blanks, which reader versions 1 and 2 lack."""
 
 
 def is_identifier(name: str, cells: Sequence[str], codes: bool = False) -> bool:
@@ -66,16 +66,16 @@ def _has_identifier_name(name: str) -> bool:
     if words[0] == "unnamed":  # pandas' name for a column without one
         return True
     joined = "".join(words)
-    of_holder = any(joined == holder + number for holder in HOLDERS for number in NUMBERS) or (
-        len(words) > 1 and words[-1] in NUMBERS and words[-2] in HOLDERS
+    of_holder = any(joined == holder + number for holder in ENTITIES for number in NUMBERS) or (
+        len(words) > 1 and words[-1] in NUMBERS and words[-2] in ENTITIES
     )
-    return bool({words[0], words[-1]} & MARKS) or of_holder or " ".join(words) in ALONE
+    return bool({words[0], words[-1]} & ID_WORDS) or of_holder or " ".join(words) in ID_NAMES
 
 
-NAMED_BY_NUMBERS = {"id", "code", "zip", "plz", "postcode", "postal", "ward", "station", "department", "abteilung"}
-NAMED_BY_NUMBERS |= {"hospital", "clinic", "klinik", "site", "centre", "center", "district", "bezirk", "region"}
-NAMED_BY_NUMBERS |= {"room", "zimmer", "raum", "kostenstelle", "branch", "filiale", "gemeinde", "municipality"}
-NAMED_BY_NUMBERS |= {"kanton", "canton", "commune", "npa", "postleitzahl", "blz"}
+CODE_WORDS = {"id", "code", "zip", "plz", "postcode", "postal", "ward", "station", "department", "abteilung"}
+CODE_WORDS |= {"hospital", "clinic", "klinik", "site", "centre", "center", "district", "bezirk", "region"}
+CODE_WORDS |= {"room", "zimmer", "raum", "kostenstelle", "branch", "filiale", "gemeinde", "municipality"}
+CODE_WORDS |= {"kanton", "canton", "commune", "npa", "postleitzahl", "blz"}
 """The last words of the names of columns whose integers are codes."""
 
 CATALOGUES = {"icd", "dx", "drg", "cpt", "snomed", "loinc", "ndc", "naics", "nace", "noga", "isco"}
@@ -95,7 +95,7 @@ def is_code_column(name: str, cells: Collection[str]) -> bool:
     last = [word for word in words if not word.isdecimal() and word not in ("code", "cm")][-1:]
     if CATALOGUES.intersection(last):
         return all(map(ENTRY.fullmatch, cells))
-    return bool(words) and words[-1] in NAMED_BY_NUMBERS and all(map(str.isdecimal, cells))
+    return bool(words) and words[-1] in CODE_WORDS and all(map(str.isdecimal, cells))
 
 
 Kind = Literal["classes", "numbers"]
@@ -119,7 +119,7 @@ def default_label(columns: Mapping[str, Sequence[str]], kind: Kind, where: str, 
     named = [name for name in named_like_labels if name in plausible]
     if not objection and not named:
         return last
-    objection = objection or "is not called so"
+    objection = objection or "is not named like a label"
     candidates = named or sorted(plausible, key=lambda name: len({*columns[name]}))
     suggestions = "".join(f"label = {name!r} or " for name in candidates[:4])
     kind_hint = "" if kind == "numbers" else ', with kind = "numbers" to predict numbers'
@@ -187,7 +187,7 @@ class TableSettings:
 class Roles:
     """The roles of a table's columns. The client column may be a feature too.
 
-    `left` has {name: reason} for columns that were dropped automatically, and `named` those that the experiment names.
+    `left` maps automatically dropped columns to the reason. `named` holds the columns that the experiment names.
     """
 
     label: str
@@ -229,7 +229,7 @@ def roles_of(table: Table, settings: TableSettings) -> Roles:
         label = default_label(names, settings.kind, settings.path, _of_kind(table, "date"))
     if label not in others:
         raise SettingError(
-            f"{settings.path}: column {label!r} has the labels, and cannot be ignored, or say who owns or tests a row"
+            f"{settings.path}: column {label!r} has the labels, so it cannot be ignored or be the client or test column"
         )
     kept_client = client if client in keep else None
     used = tuple(name for name in known if name != label and (name in others or name == kept_client))
@@ -238,7 +238,7 @@ def roles_of(table: Table, settings: TableSettings) -> Roles:
             f"{settings.path} has no column beside {label!r} that is a feature; expected columns separated by commas, "
             "semicolons or tabs, the last one with the labels"
         )
-    codes = settings.reader.doubts
+    codes = settings.reader.extra_checks
     identifiers = {
         name: "an identifier" for name in used if name not in named and is_identifier(name, known[name], codes)
     }

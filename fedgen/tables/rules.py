@@ -126,7 +126,7 @@ def _numbers(cells: Array) -> Array:
     return np.array([parse_float(text) for text in distinct.tolist()], np.float64)[places.reshape(cells.shape)]
 
 
-PIECES = re.compile(
+TOKEN = re.compile(
     r"\s*(?:`(?P<quoted>(?:\\.|[^`\\])*)`|(?P<text>\"(?:\\.|[^\"\\])*\")|(?P<sign>[<>!=]=|[<>=]|[\[\],])"
     r"|(?P<number>[-+]?[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)(?![\w.])|(?P<word>[^\W\d][\w.-]*))",
     re.DOTALL,
@@ -139,33 +139,33 @@ def read_rule(text: str) -> Implication:
     >>> str(read_rule('when relationship in ["Husband", "Wife"] and age==16 then start<=`end of stay`'))
     'when relationship in ["Husband", "Wife"] and age = 16 then start <= `end of stay`'
     """
-    pieces = _Pieces(text)
+    tokens = _Tokens(text)
     when: tuple[Condition, ...] = ()
-    if pieces.take("when"):
-        when = _conditions(pieces)
-        pieces.expect("then")
-    then = _conditions(pieces)
-    if pieces.left:
-        pieces.refuse("and, or the end")
+    if tokens.take("when"):
+        when = _conditions(tokens)
+        tokens.expect("then")
+    then = _conditions(tokens)
+    if tokens.left:
+        tokens.refuse("and, or the end")
     return Implication(then, when)
 
 
-class _Pieces:
+class _Tokens:
     """The remaining (type, text) tokens of a rule."""
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.left = [*self._pieces()]
+        self.left = [*self._tokenize()]
 
-    def _pieces(self) -> Iterator[tuple[str, str]]:
+    def _tokenize(self) -> Iterator[tuple[str, str]]:
         position = 0
         while self.text[position:].strip():
-            piece = PIECES.match(self.text, position)
-            if piece is None:
+            token = TOKEN.match(self.text, position)
+            if token is None:
                 self._refuse(self.text[position:].strip(), "a column, a sign, a number or a text in quotation marks")
-            assert piece.lastgroup is not None
-            yield piece.lastgroup, piece[piece.lastgroup]
-            position = piece.end()
+            assert token.lastgroup is not None
+            yield token.lastgroup, token[token.lastgroup]
+            position = token.end()
 
     def take(self, word: str) -> bool:
         """Consume the next token if it is this word or operator, and return whether it was."""
@@ -187,34 +187,34 @@ class _Pieces:
     def refuse(self, expected: str) -> NoReturn:
         self._refuse(self.left[0][1] if self.left else "its end", expected)
 
-    def _refuse(self, piece: str, expected: str) -> NoReturn:
+    def _refuse(self, token: str, expected: str) -> NoReturn:
         raise SettingError(
-            f"the rule {self.text!r} has {piece!r} where {expected} is expected; write rules as start <= end, or when "
+            f"the rule {self.text!r} has {token!r} where {expected} is expected; write rules as start <= end, or when "
             'relationship = "Husband" then sex = "Male", and names with spaces as `end of stay`'
         )
 
 
-def _conditions(pieces: _Pieces) -> tuple[Condition, ...]:
-    conditions = [_condition(pieces)]
-    while pieces.take("and"):
-        conditions.append(_condition(pieces))
+def _conditions(tokens: _Tokens) -> tuple[Condition, ...]:
+    conditions = [_condition(tokens)]
+    while tokens.take("and"):
+        conditions.append(_condition(tokens))
     return tuple(conditions)
 
 
-def _condition(pieces: _Pieces) -> Condition:
-    column = _name(*pieces.value(("word", "quoted"), "a column"))
-    if pieces.take("in"):
-        pieces.expect("[")
-        values = [_value(*pieces.value(("text", "number"), "a value"))]
-        while pieces.take(","):
-            values.append(_value(*pieces.value(("text", "number"), "a value")))
-        pieces.expect("]")
+def _condition(tokens: _Tokens) -> Condition:
+    column = _name(*tokens.value(("word", "quoted"), "a column"))
+    if tokens.take("in"):
+        tokens.expect("[")
+        values = [_value(*tokens.value(("text", "number"), "a value"))]
+        while tokens.take(","):
+            values.append(_value(*tokens.value(("text", "number"), "a value")))
+        tokens.expect("]")
         return Condition(column, "=", values=tuple(values))
-    sign = next((sign for sign in (*SIGNS, "==") if pieces.take(sign)), None)
+    sign = next((sign for sign in (*SIGNS, "==") if tokens.take(sign)), None)
     if sign is None:
-        pieces.refuse("a sign such as = or <=")
+        tokens.refuse("a sign such as = or <=")
     sign = sign.replace("==", "=")
-    kind, text = pieces.value(("word", "quoted", "text", "number"), "a value or a column")
+    kind, text = tokens.value(("word", "quoted", "text", "number"), "a value or a column")
     if kind in ("word", "quoted"):
         return Condition(column, sign, other=_name(kind, text))
     return Condition(column, sign, values=(_value(kind, text),))

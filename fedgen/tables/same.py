@@ -82,14 +82,14 @@ def find_abbreviations(categories: Collection[str]) -> dict[str, str]:
     return equivalents
 
 
-MOST_WORDS = 1_000
+MAX_CATEGORIES = 1_000
 """The maximum number of categories in which abbreviations are searched."""
 
 
 def note_near_duplicates(columns: Iterable[tuple[str, Collection[str]]]) -> Iterator[str]:
     """Yield a remark on each column whose categories differ only in spelling, or may abbreviate each other."""
     for column, categories in columns:
-        if len(categories) <= MOST_WORDS and (equivalents := find_abbreviations(categories)):
+        if len(categories) <= MAX_CATEGORIES and (equivalents := find_abbreviations(categories)):
             shown = " and ".join(f"{category!r} beside {word!r}" for category, word in [*equivalents.items()][:3])
             lines = ", ".join(f"{toml_key(category)} = {toml_value(word)}" for category, word in equivalents.items())
             yield (

@@ -292,7 +292,7 @@ def missing_mask(cells: Sequence[str], empty: Collection[str]) -> NDArray[np.boo
 
 
 def to_fill(missing: str) -> Filling | None:
-    """Return the imputation for a value of `missing`, still without its statistic."""
+    """Return the imputation for a value of `missing`, before its statistic is computed."""
     return Filling("median" if missing == "median" else "mean") if missing in FILLED else None
 
 

@@ -17,7 +17,7 @@ from fedgen.files.table import Table
 from fedgen.files.text import read_text
 from fedgen.files.toml_json import read_toml
 from fedgen.settings.explain import explain
-from fedgen.tables.column_kind import ReadingHints, Worded
+from fedgen.tables.column_kind import NotationKind, ReadingHints
 from fedgen.tables.columns import MINUTES, SPAN_HOURS, kind_of
 from fedgen.tables.computed_columns import KINDS as FORMULA_TYPES
 from fedgen.tables.computed_columns import check_near, formula_columns
@@ -37,9 +37,9 @@ from fedgen.tables.schema_keys import (
     FormulaKeys,
     FractionKeys,
     Keys,
+    NotationKeys,
     NumberKeys,
     SchemaHead,
-    WordedKeys,
     YesNoKeys,
     keys_of,
 )
@@ -56,7 +56,7 @@ LAST_SECOND = (1 - 1 / 86_400) / YEAR
 class DeclaredColumn:
     """A column as a schema file declares it; see `schema_keys.py` for the keys.
 
-    `type` is the file's word, and `kind` that of `Column`, or "" without features. `low` and `high` are `range` as
+    `type` is as in the file, and `kind` as in `Column` ("" if it has no features). `low` and `high` are `range` as
     numbers. `fill` and `seen` are the imputed value and rounded range of the training rows, and `computed` is the
     column that a formula gives.
     """
@@ -169,11 +169,11 @@ def _declare_column(name: str, raw_keys: object, where: str) -> DeclaredColumn:
     )
     column = _column_from_keys(name, type, keys, where)
     if column.low is not None and column.high is not None and not column.low < column.high:
-        raise SettingError(
-            f"{where}: range begins with the smallest, and ends with a larger one; got {raw_keys['range']}"
-        )
+        raise SettingError(f"{where}: range must be [minimum, maximum] with minimum < maximum; got {raw_keys['range']}")
     if column.usual and not (column.low or 0) <= column.usual[0] < column.usual[1] <= (column.high or 0):
-        raise SettingError(f"{where}: usual is a part of the range, such as its lower half; got {raw_keys['usual']}")
+        raise SettingError(
+            f"{where}: usual must be a part of the range, such as its lower half; got {raw_keys['usual']}"
+        )
     if column.outside == "clip" and column.low is None:
         raise SettingError(f'{where}: outside = "clip" needs a range; add range = [..., ...], or leave it out')
     return replace(column, same=keys.same) if isinstance(keys, CellKeys) else column
@@ -182,7 +182,7 @@ def _declare_column(name: str, raw_keys: object, where: str) -> DeclaredColumn:
 def _declare_formula(name: str, type: object, raw_keys: Mapping[str, object], where: str) -> DeclaredColumn:
     """Declare a formula column. Its kind and unit are completed once all columns are read."""
     if type != "derived" and type not in FORMULA_TYPES:
-        raise SettingError(f"{where}: a formula gives no {type!r}; {suggest(str(type), FORMULA_TYPES)}")
+        raise SettingError(f"{where}: a formula cannot have the type {type!r}; {suggest(str(type), FORMULA_TYPES)}")
     keys = _validate_keys(
         FormulaKeys, {key: value for key, value in raw_keys.items() if key != "type"}, where, "formulas"
     )
@@ -225,17 +225,17 @@ def _column_from_keys(name: str, type: str, keys: Keys, where: str) -> DeclaredC
         case YesNoKeys():
             _check_distinct(keys.categories, where)
             return DeclaredColumn(name, type, keys.kind, keys.categories, missing=keys.missing)
-        case WordedKeys():
+        case NotationKeys():
             return _declare_times(name, type, keys, where)
         case DerivedKeys():
             return DeclaredColumn(name, type, derived=CellLookup(keys.source, tuple(keys.cells.items())))
     return DeclaredColumn(name, type)
 
 
-def _declare_times(name: str, type: str, keys: WordedKeys, where: str) -> DeclaredColumn:
+def _declare_times(name: str, type: str, keys: NotationKeys, where: str) -> DeclaredColumn:
     """Declare a column of dates, times or durations, whose range is in the same notation."""
     kind = kind_of(keys.kind or type, name)
-    assert isinstance(kind, Worded)
+    assert isinstance(kind, NotationKind)
     low = high = None
     unit = UNITS.get(type, "")
     if keys.step and (type == "date" or not unit):
@@ -274,7 +274,7 @@ def _check_distinct(categories: tuple[str, ...], where: str) -> None:
     for category in categories:
         other = read.setdefault(reading(category), category)
         if other is not category:
-            raise SettingError(f"{where}: categories {other!r} and {category!r} read alike; leave one out")
+            raise SettingError(f"{where}: categories {other!r} and {category!r} are equivalent; remove one")
 
 
 def _parse_rule(text: str, declared: Mapping[str, DeclaredColumn], path: Path) -> Implication:
@@ -286,7 +286,7 @@ def _parse_rule(text: str, declared: Mapping[str, DeclaredColumn], path: Path) -
     for name in rule.columns:
         if name not in declared:
             raise SettingError(
-                f"{path}: the rule {text!r} refers to a column {name!r}; {suggest(name, declared)} (texts stand in "
+                f"{path}: the rule {text!r} refers to a column {name!r}; {suggest(name, declared)} (put text values in "
                 "quotation marks)"
             )
         if declared[name].type in LEFT_OUT:
@@ -303,7 +303,7 @@ def _check_names(declaration: Declaration) -> None:
     test = declaration.head.test
     if test is not None and test in columns and columns[test].type not in LEFT_OUT:
         raise SettingError(
-            f"{declaration.path}: test = {test!r} says that the column is no feature, and [columns] has it as "
+            f"{declaration.path}: test = {test!r} means that the column is not a feature, but [columns] has it as "
             f"{columns[test].type!r}; leave it out of one of them"
         )
     for name, column in columns.items():

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal, TypeAlias
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
 from fedgen.tables import columns as kinds
-from fedgen.tables.column_kind import Worded
+from fedgen.tables.column_kind import NotationKind
 from fedgen.tables.dates import FORMATS
 
 Bound: TypeAlias = Annotated[float, Field(gt=-3e38, lt=3e38)]
@@ -119,7 +119,7 @@ class YesNoKeys(CellKeys):
     missing: MissingNumbers = "refuse"
 
 
-class WordedKeys(CellKeys):
+class NotationKeys(CellKeys):
     """The keys of columns of dates, times or durations."""
 
     range: Annotated[
@@ -133,12 +133,12 @@ class WordedKeys(CellKeys):
     ] = "refuse"
 
 
-class DateKeys(WordedKeys):
+class DateKeys(NotationKeys):
     kind = "date"
     format: Format | None = None
 
 
-class TimeKeys(WordedKeys):
+class TimeKeys(NotationKeys):
     """The keys of times of day."""
 
     kind = "date"
@@ -172,22 +172,24 @@ TYPES: Mapping[str, type[Keys]] = {
 
 
 def keys_of(type: str) -> type[Keys] | None:
-    """Return the keys of a type, including the `Worded` types that are not in `TYPES`."""
-    further = {kind.name for kind in kinds.KINDS if isinstance(kind, Worded)}
-    return TYPES.get(type) or (WordedKeys if type in further else None)
+    """Return the keys of a type, including the `NotationKind` types that are not in `TYPES`."""
+    further = {kind.name for kind in kinds.KINDS if isinstance(kind, NotationKind)}
+    return TYPES.get(type) or (NotationKeys if type in further else None)
 
 
-def place_of_table(apart: bool) -> str:
-    """Return the setting that names a table, in a cross-silo run if `apart` is set."""
-    return f'{"test" if apart else "data.dataset"} = {{ name = "table", path = "..." }}{_file(apart)}'
+def table_setting(cross_silo: bool) -> str:
+    """Return the setting that names a table, in a cross-silo run if `cross_silo` is set."""
+    return f'{"test" if cross_silo else "data.dataset"} = {{ name = "table", path = "..." }}{_file(cross_silo)}'
 
 
-def place_of_schema(apart: bool) -> str:
-    """Return the setting that names a schema file, in a cross-silo run if `apart` is set."""
+def schema_setting(cross_silo: bool) -> str:
+    """Return the setting that names a schema file, in a cross-silo run if `cross_silo` is set."""
     return (
-        f'test = {{ name = "table", path = "...", schema = "..." }}{_file(apart)}' if apart else "data.dataset.schema"
+        f'test = {{ name = "table", path = "...", schema = "..." }}{_file(cross_silo)}'
+        if cross_silo
+        else "data.dataset.schema"
     )
 
 
-def _file(apart: bool) -> str:
-    return " in the file of --sites" if apart else ""
+def _file(cross_silo: bool) -> str:
+    return " in the file of --sites" if cross_silo else ""

@@ -12,9 +12,9 @@ from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.table import Table, matching_name, number
 from fedgen.files.toml_json import toml_key
 from fedgen.tables.column_features import code_column, with_gap_categories
-from fedgen.tables.column_kind import ReadingHints, Worded
-from fedgen.tables.columns import WORDED, kind_of, plain_numbers
-from fedgen.tables.dates import BIRTHS, SERIALS, serials_of
+from fedgen.tables.column_kind import NotationKind, ReadingHints
+from fedgen.tables.columns import NOTATION_PARSERS, kind_of, plain_numbers
+from fedgen.tables.dates import BIRTH_SERIALS, SERIALS, serials_of
 from fedgen.tables.roles import SHARE, Kind, Roles, TableSettings
 from fedgen.tables.same import Same, with_same, with_same_numbers
 from fedgen.tables.schema import ONE_VALUE
@@ -33,7 +33,7 @@ CELLS_FOR_FORMAT = 1000
 
 @dataclass(frozen=True)
 class AgreedRoles:
-    """The label, the client and the test column, file or fraction. Columns `beside` need not be declared."""
+    """The label, the client and the test column, file or fraction. The columns in `beside` need not be declared."""
 
     label: str
     kind: Kind
@@ -111,8 +111,8 @@ def match_settings(settings: TableSettings, declaration: Declaration, known: Col
     column = declaration.columns.get(test or "")
     if column is not None and column.kind:
         raise SettingError(
-            f"data.dataset.test = {test!r} is no feature, and {declaration.path} declares it as {column.type!r}; take "
-            "it out of its [columns]"
+            f"data.dataset.test = {test!r} cannot be a feature, but {declaration.path} declares it as "
+            f"{column.type!r}; remove it from its [columns]"
         )
     undeclared_roles = {client, test} - {name for name, declared in declaration.columns.items() if declared.kind}
     return AgreedRoles(
@@ -237,7 +237,7 @@ def _with_numbers(table: Table, declaration: Declaration, column: DeclaredColumn
     cells = {cell for cell in {*table.columns[name]} if cell.lower() not in hints.empty}
     numbers = numbers_of(table, declaration.path, column, cells, hints)
     kind = kind_of(column.kind, name)
-    if hints.reader.doubts and column.low is None and isinstance(kind, Worded):
+    if hints.reader.extra_checks and column.low is None and isinstance(kind, NotationKind):
         for mark in sorted(kind.no_answers(cells, numbers, column.unit)):
             raise SettingError(
                 f"{table.place(table.columns[name].index(mark))}: column {name!r} has {mark}, far from all others; in "
@@ -253,7 +253,7 @@ def _with_numbers(table: Table, declaration: Declaration, column: DeclaredColumn
         )
     written = {cell: repr(value) for cell, value in numbers.items()}
     format = column.format or (
-        kind.format(name, [*islice(cells, CELLS_FOR_FORMAT)]) if isinstance(kind, Worded) else ""
+        kind.format(name, [*islice(cells, CELLS_FOR_FORMAT)]) if isinstance(kind, NotationKind) else ""
     )
     return replace(
         table,
@@ -269,19 +269,19 @@ def numbers_of(
     name = column.name
     if not cells:
         return {}
-    days = BIRTHS if hints.reader.doubts else SERIALS
+    days = BIRTH_SERIALS if hints.reader.extra_checks else SERIALS
     if column.kind == "date" and all(map(number, cells)) and (serials := serials_of("date", cells, days)):
         return serials.values
     if column.format:
         return hints.reader.dates_in(cells, column.format, name).values
-    read = WORDED[column.kind]
+    read = NOTATION_PARSERS[column.kind]
     try:
         numbers, unit = read(table, name, cells, hints)
     except SettingError as error:
         if column.kind != "date":
             raise
         problem = str(error).partition("; write dates")[0]
-        raise SettingError(f'{problem}; set format = "DD/MM/YYYY", or as it is, in {schema}') from error
+        raise SettingError(f'{problem}; set format = "DD/MM/YYYY", or whichever format applies, in {schema}') from error
     if not numbers:
         return {cell: value for cell in cells for value in read(table, name, {cell}, hints)[0].values()}
     return numbers if not column.unit or unit == column.unit else {}

@@ -17,9 +17,9 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.files.table import Table
 from fedgen.tables.schema import MISSING
 from fedgen.tables.sums import (
-    LEAST_ABOVE,
-    MOST_SUMMARIES,
-    ROWS_NEAR,
+    MAX_SUMMARIES,
+    MIN_SUMMED_ROWS,
+    PROBE_ROWS,
     Amounts,
     adds_up,
     amounts_of,
@@ -27,16 +27,16 @@ from fedgen.tables.sums import (
     is_absent,
 )
 
-LEAST_SUMS = 3
+MIN_SUMS = 3
 """The minimum evidence, in matching sums and the empty cells of their rows, to rule out a coincidence."""
 
-LEAST_PARTS = 6
+MIN_PARTS = 6
 """The minimum number of summed rows if most groups have no subtotal."""
 
-CERTAIN = 4.5
-"""The value of -log10 p from which a match is not considered a coincidence."""
+MIN_EVIDENCE = 4.5
+"""The value of -log10 p above which a match is not considered a coincidence."""
 
-LIKELY = 0.15
+MAX_PROBABILITY = 0.15
 """A probability that is too large to be evidence."""
 
 
@@ -48,7 +48,7 @@ class NumberColumn:
 
     @lazy_property
     def near(self) -> list[Amounts]:
-        return amounts_of(self.cells[:ROWS_NEAR])
+        return amounts_of(self.cells[:PROBE_ROWS])
 
     @lazy_property
     def by_mark(self) -> list[Amounts]:
@@ -68,7 +68,7 @@ def subtotals(table: Table) -> list[int]:
 
 
 def _distinct_columns(columns: Sequence[NumberColumn]) -> list[NumberColumn]:
-    """Return the numeric columns, keeping one of those that rise together, whose sums are not independent evidence."""
+    """Return the numeric columns. Of columns that sort alike only one is kept, as they are not independent evidence."""
     by_order = {column.near[0].values.argsort(kind="stable").tobytes(): column for column in columns if column.near}
     return [*by_order.values()]
 
@@ -86,7 +86,7 @@ def _sums_of_groups(table: Table) -> list[int]:
         for row in lacking if len(lacking) <= rows / 2 else ():
             sums = adds_up(table, row, range(first, row))
             if sums is None:
-                sums = adds_up(table, row, range(_begin_of_group(table, first, row), row))
+                sums = adds_up(table, row, range(_group_start(table, first, row), row))
             if sums is None:
                 break
             ends.append(row)
@@ -95,14 +95,14 @@ def _sums_of_groups(table: Table) -> list[int]:
         remaining = lacking[len(ends) :]  # such as totals of all groups
         if (
             len(ends) > 1
-            and evidence >= max(LEAST_SUMS, len(ends))
+            and evidence >= max(MIN_SUMS, len(ends))
             and remaining == [*range(rows - len(remaining), rows)]
         ):
             return ends
     return []
 
 
-def _begin_of_group(table: Table, first: int, row: int) -> int:
+def _group_start(table: Table, first: int, row: int) -> int:
     """Return the start, after `first`, of the longest run of equal cells in any column that ends before `row`."""
     begins = []
     for cells in table.columns.values():
@@ -120,14 +120,14 @@ def _sums_of_blocks(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
         if any(_block_ends(table, near) or _may_end_later(near, column) for near in column.near):
             for amounts in column.by_mark:
                 ends = _block_ends(table, amounts)
-                if ends and ends[-1] >= rows - 1 - MOST_SUMMARIES:
+                if ends and ends[-1] >= rows - 1 - MAX_SUMMARIES:
                     return ends
     return []
 
 
 def _may_end_later(near: Amounts, column: NumberColumn) -> bool:
     """Return whether a column has a number as large as the sum of its first rows, `near`."""
-    if len(column.cells) <= ROWS_NEAR or np.nanmin(near.values, initial=0) < 0:
+    if len(column.cells) <= PROBE_ROWS or np.nanmin(near.values, initial=0) < 0:
         return False
     least = 0.99 * np.nansum(near.values)
     return any(np.nanmax(amounts.values, initial=0) >= least for amounts in column.by_mark)
@@ -163,7 +163,7 @@ def _block_ends(table: Table, amounts: Amounts) -> list[int]:
     while start:
         ends.append(start - 1)
         start, _ = blocks[start]
-    return ends[::-1] if len(ends) > 1 and evidence >= max(LEAST_SUMS, len(ends)) else []
+    return ends[::-1] if len(ends) > 1 and evidence >= max(MIN_SUMS, len(ends)) else []
 
 
 def _sums_at_ends_of_groups(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
@@ -172,7 +172,7 @@ def _sums_at_ends_of_groups(table: Table, columns: Sequence[NumberColumn]) -> li
     They are accepted if half of the groups have one, or if most exceed all numbers of the other rows.
     """
     for cells in table.columns.values():
-        if 2 * len(_run_starts(cells[:ROWS_NEAR])) > len(cells[:ROWS_NEAR]):
+        if 2 * len(_run_starts(cells[:PROBE_ROWS])) > len(cells[:PROBE_ROWS]):
             continue
         by_column = [column.by_mark for column in columns if column.by_mark]
         begins = _run_starts(cells)
@@ -214,16 +214,16 @@ def _sums_among(by_column: Sequence[Sequence[Amounts]], rows: Array, starts: Arr
         summed.append((by_mark[0].values, of_several))
     totalling = (sums > 1) | (fits & (sums > 0))
     in_most_groups = totalling.sum() >= max(2, (counts > 1).sum() / 2)
-    required_sums = LEAST_SUMS + (not fits[totalling].all())
+    required_sums = MIN_SUMS + (not fits[totalling].all())
     if in_most_groups and sums[totalling].sum() >= required_sums:
         return [*rows[totalling | (fits & (counts == 1))].tolist()]
     exceeding = np.zeros(len(rows), np.int64)
     for values, of_several in summed if totalling.any() else ():
         others = np.delete(values, [*rows[totalling], -1])  # the last row may have the sums of all
         largest = np.nanmax(np.abs(others), initial=0)
-        exceeding += of_several & (counts >= LEAST_ABOVE) & (np.abs(values[rows]) > largest)
+        exceeding += of_several & (counts >= MIN_SUMMED_ROWS) & (np.abs(values[rows]) > largest)
     is_certain = (
-        exceeding.sum() > 1 and 2 * (exceeding > 0).sum() >= totalling.sum() and counts[totalling].sum() >= LEAST_PARTS
+        exceeding.sum() > 1 and 2 * (exceeding > 0).sum() >= totalling.sum() and counts[totalling].sum() >= MIN_PARTS
     )
     return [*rows[totalling].tolist()] if is_certain else []
 
@@ -248,14 +248,16 @@ def _largest_sums(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
                 start = min(row, int(above.searchsorted(above[row] - values[row] - amounts.step / 2)))
                 parts = range(start, row)
                 is_sum = amounts.are_sums(values[row], above[row] - above[start], len(parts))
-                if len(parts) < LEAST_ABOVE or not is_sum:
+                if len(parts) < MIN_SUMMED_ROWS or not is_sum:
                     break
                 summed = [other.cells for other in columns if evidence_of_sum(other.cells, row, parts)]
                 if len(summed) < 2 and adds_up(table, row, parts) is None:
                     break
                 sums.append(row)
-                evidence += sum(_match_evidence(cells[:ROWS_NEAR]) for cells in summed) if evidence < CERTAIN else 0
-            if evidence >= CERTAIN:
+                evidence += (
+                    sum(_match_evidence(cells[:PROBE_ROWS]) for cells in summed) if evidence < MIN_EVIDENCE else 0
+                )
+            if evidence >= MIN_EVIDENCE:
                 return sums
     return []
 
@@ -263,4 +265,4 @@ def _largest_sums(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
 def _match_evidence(cells: Sequence[str]) -> float:
     """Return -log10 of the probability that two cells are equal, which approximates a false match; 0 if high."""
     probability = sum(count**2 for count in Counter(cells).values()) / len(cells) ** 2
-    return -log10(probability) if probability < LIKELY else 0.0
+    return -log10(probability) if probability < MAX_PROBABILITY else 0.0

@@ -16,33 +16,33 @@ from fedgen.files.table import Table
 from fedgen.tables.columns import are_plain, most_decimals
 from fedgen.tables.schema import MISSING
 
-MOST_SUMMARIES = 4
+MAX_SUMMARIES = 4
 """The maximum number of summary rows below a table, such as sums, means and extremes."""
 
-LEAST_ABOVE = 3
+MIN_SUMMED_ROWS = 3
 """The minimum number of summed rows to rule out a coincidence."""
 
-ROWS_NEAR = 1000
+PROBE_ROWS = 1000
 """The number of rows that suffice to show that most columns have no sums."""
 
 NEAR = 0.1
 """The relative error of a total that is out of date."""
 
-LARGER = 4
+MIN_TOTAL_RATIO = 4
 """The minimum ratio of such a total to its largest part."""
 
 
 def adds_up(table: Table, row: int, above: Sequence[int]) -> int | None:
     """Count a row's cells that are sums of several rows above, or return None if it has data of its own.
 
-    Means and counts may stand beside sums, and so may texts that all rows above share, or none.
+    The row may also hold means, counts, and texts that either all or none of the rows above share.
     """
     filled = [cells for cells in table.columns.values() if not is_absent(cells[row])]
     if not len(above) or not any(NUMERIC.match(cells[row]) for cells in filled):
         return None
-    if len(above) > ROWS_NEAR:  # a quick test on the nearest rows rules out most candidates
+    if len(above) > PROBE_ROWS:  # a quick test on the nearest rows rules out most candidates
         filled.sort(key=lambda cells: bool(NUMERIC.match(cells[row])))  # texts first, as they usually decide
-        near = above[-ROWS_NEAR:]
+        near = above[-PROBE_ROWS:]
         may_be_sums = (_may_be_sum(amounts) for cells in filled for amounts in _amounts_with(cells, row, near))
         if not any(may_be_sums):
             return None
@@ -74,9 +74,9 @@ def evidence_of_sum(cells: Sequence[str], row: int, above: Sequence[int]) -> int
 
 def is_near_sum(cells: Sequence[str], row: int, others: Sequence[int]) -> bool:
     """Whether a cell is about the sum of those in other rows, and far larger than each of them."""
-    for rows in (others[:ROWS_NEAR], others):  # a few rows show quickly that it is not
+    for rows in (others[:PROBE_ROWS], others):  # a few rows show quickly that it is not
         by_mark = [(each.values[0], np.nan_to_num(each.values[1:])) for each in _amounts_with(cells, row, rows)]
-        large = [(total, parts) for total, parts in by_mark if abs(total) > LARGER * np.abs(parts).max()]
+        large = [(total, parts) for total, parts in by_mark if abs(total) > MIN_TOTAL_RATIO * np.abs(parts).max()]
         if not large:
             return False
     return any(np.isclose(total, parts.sum(), rtol=NEAR) for total, parts in large)

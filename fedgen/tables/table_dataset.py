@@ -42,7 +42,7 @@ def dataset_of(
 ) -> Dataset:
     """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
     table = rows.table
-    remarks = [f"{settings.path}: {remark}" for remark in (*lost, *table.doubts, *rows.remarks)]
+    remarks = [f"{settings.path}: {remark}" for remark in (*lost, *table.warnings, *rows.remarks)]
     clients, client = ((), None) if roles.client is None else encode_names(_owners(table, roles.client, settings, test))
     known = partition_columns(table, roles, ~test)  # before x is copied, as it needs memory for a while
     return Dataset(
@@ -86,7 +86,9 @@ def test_rows(
             known, labels if settings.kind == "classes" else np.zeros(len(labels)), settings.path, owners
         )
     if known.all() or not known.any():
-        raise SettingError(f"{settings.path}: all rows are for {'testing' if known.all() else 'training'}; mark others")
+        raise SettingError(
+            f"{settings.path}: all rows are for {'testing' if known.all() else 'training'}; mark rows for both"
+        )
     return known
 
 
@@ -142,7 +144,7 @@ class DeclaredTable:
             lambda path: self._with_numbers(self._read(path), agreement, table),
         )
         total = len(test)
-        if settings.reader.doubts:
+        if settings.reader.extra_checks:
             check_sentinels(table, self.declaration, settings.empty)
             roles = without_constants(roles, self.declaration, settings)
         rows = rows_of(table, self.declaration, roles, frozenset(settings.empty))

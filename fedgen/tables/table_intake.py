@@ -56,7 +56,7 @@ class TableInputReader(TableForm, InputReader):
             yield samples if len(samples.x) == len(rows.places) else _with_blank_rows(samples, rows.places, first)
             first += len(rows.places)
 
-    def lessons(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
         """Yield all rows of a file, with their labels, as one block. An invalid cell raises SettingError."""
         errors = ErrorCollector()
         rows = read_table(self._existing(path), not self.every, errors, every_row=self.every_row, version=self.reading)
@@ -83,7 +83,7 @@ class TableInputReader(TableForm, InputReader):
             for column in new_columns
         ]
         blank = np.zeros(len(table.places), np.bool_)
-        drops_unlabelled = self.drops_rows and READERS[self.reading].doubts  # readings 1 and 2 keep such rows
+        drops_unlabelled = self.drops_rows and READERS[self.reading].extra_checks  # versions 1 and 2 keep such rows
         if labelled and drops_unlabelled and self.label in table.columns:
             blank |= missing_mask(table.columns[self.label], [""])
         x = np.zeros((len(blank), sum(column.width for column in columns)))
@@ -94,7 +94,7 @@ class TableInputReader(TableForm, InputReader):
             without_missing = replace(column, values=np.where(unusable, 0, column.values))
             without_missing.write(x[:, first_feature : first_feature + column.width])
             first_feature += column.width
-        remarks = (*(column.remark for column in new_columns if column.remark), *table.doubts, *table.remarks)
+        remarks = (*(column.remark for column in new_columns if column.remark), *table.warnings, *table.remarks)
         extra_columns: dict[str, Sequence[object]] = {"row": row_numbers(len(blank), first)}
         extra_columns |= {name: table.columns[name] for name in (*self.names, self.label) if name in table.columns}
         mark: Mark | None = "," if table.decimal == "," else "." if table.decimal else decimal
@@ -128,7 +128,7 @@ IDENTIFIER = "an identifier"
 """The reason for leaving out an identifier column."""
 
 
-def of_first(table: Table, roles: Roles, settings: TableSettings) -> TableInputReader:
+def first_release_reader(table: Table, roles: Roles, settings: TableSettings) -> TableInputReader:
     """Return the input reader of a table that was read as in the first release."""
     columns = []
     missing: Literal["refuse", "drop"] = "drop" if settings.missing == "drop" else "refuse"
@@ -155,7 +155,7 @@ def intake_of(rows: FeatureRows, roles: Roles, settings: TableSettings) -> Table
         fill = described.filling.value if described.filling else None
         columns.append(replace(column, fill=fill, seen=_rounded_range(described), near=None))
     answers = replace(rows.answers, near=None)
-    if settings.reader.doubts and answers.kind == "number" and not rows.schema.declared:
+    if settings.reader.extra_checks and answers.kind == "number" and not rows.schema.declared:
         answers = replace(answers, seen=round_bounds(float(rows.labels.min()), float(rows.labels.max())))
     return replace(_input_reader(rows.table, roles, columns, settings), answers=answers)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from unicodedata import is_normalized, normalize
 
 from fedgen.files.table import Table
-from fedgen.tables.dates import full_year, has_years_of_birth
+from fedgen.tables.dates import full_year, is_birth_year_name
 
 
 def tidy(table: Table) -> Table:
@@ -20,7 +20,7 @@ def tidy(table: Table) -> Table:
     columns: dict[str, Sequence[str]] = {}
     for name, cells in table.columns.items():
         distinct = table.distinct(name)
-        if has_years_of_birth(name):
+        if is_birth_year_name(name):
             written = {cell: full_year(cell) for cell in distinct}
         elif not is_normalized("NFC", "".join(distinct)):
             written = {cell: normalize("NFC", cell) for cell in distinct}

@@ -16,9 +16,9 @@ from fedgen.files.table import Table
 from fedgen.tables.reader import TableReader
 from fedgen.tables.subtotals import subtotals
 from fedgen.tables.sums import (
-    LEAST_ABOVE,
-    MOST_SUMMARIES,
-    ROWS_NEAR,
+    MAX_SUMMARIES,
+    MIN_SUMMED_ROWS,
+    PROBE_ROWS,
     adds_up,
     amounts_of,
     evidence_of_sum,
@@ -49,16 +49,16 @@ PARTS_OF_TOTALS = (
 
 GROUP_TOTAL = re.compile(rf"(?:{OF_GROUP})(?: of| von| für| de)?:? +(.+)|(.+?):? +(?:{OF_GROUP}):?", re.IGNORECASE)
 
-MOST_TOTALS = 0.2
+MAX_TOTALS = 0.2
 """The largest fraction of rows that a word alone can mark as totals. Above it, the word is a category."""
 
-LEAST_OTHERS = 20
+MIN_OTHER_ROWS = 20
 """The number of rows above which no sample is about as large as all others together."""
 
 
 def samples_of(table: Table, reader: TableReader, every_row: bool = False) -> Table:
     """Remove summary rows, unless `every_row` is set, and normalise the cells."""
-    return reader.tidy(without_totals(table) if reader.doubts and not every_row else table)
+    return reader.tidy(without_totals(table) if reader.extra_checks and not every_row else table)
 
 
 def without_totals(table: Table) -> Table:
@@ -115,10 +115,10 @@ def _without_named(table: Table, words_by_column: Mapping[str, Collection[str]])
     # the word is a category; only the last row may total all rows
     if len(totals) < len(labelled_rows) - 1 or not any(sums.values()):
         totals = set()
-    if len(labelled_rows) <= MOST_SUMMARIES:
+    if len(labelled_rows) <= MAX_SUMMARIES:
         others = [row for row in range(rows) if row not in words_by_row]
         totals |= {row for row in labelled_rows if adds_up(table, row, others)}
-    for row in reversed(labelled_rows) if len(labelled_rows) <= max(1, MOST_TOTALS * rows) else ():
+    for row in reversed(labelled_rows) if len(labelled_rows) <= max(1, MAX_TOTALS * rows) else ():
         is_last = all(after in totals for after in range(row + 1, rows))
         other_cells = [cells[row] for cells in table.columns.values() if cells[row] != words_by_row[row]]
         if all(not cell or NUMERIC.fullmatch(cell) for cell in other_cells) and (is_last or "" in other_cells):
@@ -144,10 +144,10 @@ def _without_totals_of(table: Table, name: str) -> Table:
 def _without_last(table: Table) -> Table:
     """Drop the last rows if they hold only sums, means or extremes of the rows above."""
     rows = len(table.places)
-    for count in range(1, MOST_SUMMARIES + 1):
+    for count in range(1, MAX_SUMMARIES + 1):
         above = range(rows - count)
         last = range(rows - count, rows)
-        if len(above) < LEAST_ABOVE:
+        if len(above) < MIN_SUMMED_ROWS:
             break
         is_summary = [bool(adds_up(table, row, above)) or _are_means(table, row, above) for row in last]
         if any(is_summary) and all(
@@ -160,7 +160,7 @@ def _without_last(table: Table) -> Table:
 def _without_near_total(table: Table) -> Table:
     """Drop a first or last row that roughly sums all others, as a rounded or outdated total does."""
     rows = len(table.places)
-    for row in (rows - 1, 0) if rows > LEAST_OTHERS else ():
+    for row in (rows - 1, 0) if rows > MIN_OTHER_ROWS else ():
         others = range(row == 0, rows - (row != 0))
         numeric = [cells for cells in table.columns.values() if DIGIT.search(cells[row])]
         near = [is_near_sum(cells, row, others) for cells in numeric]
@@ -175,7 +175,7 @@ def _are_means(table: Table, row: int, above: Sequence[int]) -> bool:
     filled = [cells for cells in table.columns.values() if not is_absent(cells[row])]
     if len(filled) < 2 or not all(NUMERIC.fullmatch(cells[row]) for cells in filled):
         return False
-    near = [amounts_of([cells[place] for place in above[-ROWS_NEAR:]]) for cells in filled]
+    near = [amounts_of([cells[place] for place in above[-PROBE_ROWS:]]) for cells in filled]
     finer = any(
         known.step > own.step
         for cells, known_by_mark in zip(filled, near, strict=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from fedgen.contracts import RunInfo
 from fedgen.errors import SettingError
 from fedgen.tables.schema import Column, schema_of
-from fedgen.tables.schema_keys import place_of_schema
+from fedgen.tables.schema_keys import schema_setting
 
-MOST_NAMED = 5
+MAX_NAMED = 5
 """The maximum number of columns that a message names."""
 
 
@@ -17,7 +17,7 @@ def check_declared(run_info: RunInfo, guarantee: str, without: str) -> None:
     `guarantee` names the setting that gives the target epsilon, and `without` says how to do without it.
     """
     assert run_info.table is not None
-    schema, draft, place = schema_of(run_info.table), run_info.table.draft, place_of_schema(run_info.cross_silo)
+    schema, draft, place = schema_of(run_info.table), run_info.table.draft, schema_setting(run_info.cross_silo)
     if not schema.declared:
         used = [column for column in schema.columns if column.role in ("feature", "target")]
         lines = f":\n\n{draft()}\n`fedgen describe TABLE --out people.schema.toml` writes them" if draft else ""
@@ -34,6 +34,6 @@ def check_declared(run_info: RunInfo, guarantee: str, without: str) -> None:
 
 
 def _list_columns(columns: list[Column]) -> str:
-    names = [repr(column.name) for column in columns[:MOST_NAMED]]
-    more = [f"{len(columns) - MOST_NAMED} others"] if len(columns) > MOST_NAMED else []
+    names = [repr(column.name) for column in columns[:MAX_NAMED]]
+    more = [f"{len(columns) - MAX_NAMED} others"] if len(columns) > MAX_NAMED else []
     return " and ".join([", ".join([*names, *more][:-1]), *[*names, *more][-1:]]) if len(columns) > 1 else names[0]

@@ -146,7 +146,7 @@ TABLES: dict[str, tuple[str | bytes | list[str], dict[str, Any], str]] = {
     ),
     "fractions": (["a,b", *(f"{each},{each / 4}" for each in range(9))], {}, 'got 0.25; .* data.dataset.kind = "'),
     "every label once": (["a,b", *(f"{each},{7 * each}" for each in range(50))], {"label": "b"}, "50 different labels"),
-    "an ignored label": (ROWS, {"label": "sick", "ignore": ["sick"]}, "'sick' has the labels, and cannot be ignored"),
+    "an ignored label": (ROWS, {"label": "sick", "ignore": ["sick"]}, "'sick' has the labels, so it cannot be ignored"),
     "texts as numbers": (ROWS, {"kind": "numbers", "label": "sick"}, r"line 2: .* 'n'; expected a number"),
     "no test file": (ROWS, {"test": "tset.csv"}, r"test = 'tset\.csv' does not exist.* no column of that name"),
     "strange parts": (ROWS, {"test": "city"}, r"line 2: column 'city' says 'A'; expected train or test"),

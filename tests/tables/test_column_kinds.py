@@ -19,7 +19,7 @@ from fedgen.parameters import Array
 from fedgen.server.cli import main
 from fedgen.tables import columns as kinds
 from fedgen.tables.cells import cells_of
-from fedgen.tables.column_kind import ReadingHints, Worded
+from fedgen.tables.column_kind import NotationKind, ReadingHints
 from fedgen.tables.draft import draft_schema
 from fedgen.tables.schema import Column
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("brief_features")
 FORM = re.compile(r"(?:([0-9]+)h)?(?:([0-9]{1,2})(?:min)?)?")
 
 
-class Duration(Worded):
+class Duration(NotationKind):
     """1h30 and 45min, as minutes."""
 
     name = "duration"
@@ -54,7 +54,7 @@ CELLS = [f"{each // 60}h{each % 60:02}" if each >= 60 else f"{each}min" for each
 def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with a table that has durations, which fedgen knows during this test."""
     monkeypatch.setattr(kinds, "KINDS", (Duration(), *kinds.KINDS))
-    monkeypatch.setitem(kinds.WORDED, Duration.name, Duration().numbers)
+    monkeypatch.setitem(kinds.NOTATION_PARSERS, Duration.name, Duration().numbers)
     rows = [f"{cell},{20 + place},{('no', 'yes')[place // 30]}" for place, cell in enumerate(CELLS)]
     write(tmp_path, "table.csv", ["stay,age,sick", *rows])
     return tmp_path

@@ -174,7 +174,7 @@ def test_columns_that_pandas_hides_are_left_out(tmp_path: Path) -> None:
     assert asked.input_shape == (2,)
 
 
-def test_a_unit_makes_no_date_of_the_last_column(tmp_path: Path) -> None:
+def test_a_last_column_with_a_unit_is_not_taken_for_dates(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["age,weight", *(f"{each},{each % 5} kg" for each in range(60))])
     assert [column.name for column in load(tmp_path, "table").schema.columns if column.role == "target"] == ["weight"]
 

@@ -108,7 +108,7 @@ def text_of(columns: Mapping[str, Cell], gaps: bool) -> str:
 @pytest.mark.filterwarnings("ignore:column 'crp' has '<5'")
 @pytest.mark.parametrize("gaps", [False, True])
 @pytest.mark.parametrize("name", COLUMNS)
-def test_a_table_is_read_alike_wherever_it_is_read(
+def test_all_entry_points_parse_a_table_identically(
     name: str, gaps: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "table.csv"

@@ -124,7 +124,7 @@ def test_parquet_keeps_rows_without_cells(filling: Result, tmp_path: Path) -> No
 
 
 @given(st.lists(st.sampled_from(["1;2", "3;", ";", ""]), min_size=3, max_size=60), st.integers(20, 60))
-def test_long_files_keep_them_as_short_ones_do(lines: list[str], size: int) -> None:
+def test_long_files_keep_blank_rows_as_short_ones_do(lines: list[str], size: int) -> None:
     lines = ["5;6", "7;8", *lines, "9;1"]
     with TemporaryDirectory() as folder:
         path = Path(folder) / "table.csv"
@@ -133,7 +133,7 @@ def test_long_files_keep_them_as_short_ones_do(lines: list[str], size: int) -> N
     assert found == [*range(2, len(lines) + 2)]
 
 
-def test_a_file_to_learn_from_has_no_empty_samples(folder: Path, tmp_path: Path) -> None:
+def test_a_training_file_has_no_empty_samples(folder: Path, tmp_path: Path) -> None:
     (tmp_path / "table.csv").write_text("\n".join(["age;weight;sick", *ROWS]))
     preparation = Preparation.of(OwnTable(path="table.csv", missing="mean").load(tmp_path).single())
     (tmp_path / "own.csv").write_text("age;weight;sick\n50;70;y\n;;\n\n44;71;n\n")

@@ -45,7 +45,7 @@ def test_unknown_columns_empty_cells_and_texts_among_numbers(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("given", [{}, {"schema": "it.toml"}])
-def test_lines_of_another_length_hide_no_cell(tmp_path: Path, given: dict[str, str]) -> None:
+def test_ragged_lines_hide_no_cell_errors(tmp_path: Path, given: dict[str, str]) -> None:
     changed = {3: "21,60,A,2024-01-01", 5: "30,heavy,B,2024-01-02,y", 7: "31,60,B,2024-01-02,y,y"}
     rows = [HEAD, *(changed.get(line, row) for line, row in enumerate(ROWS, 2))]
     write(tmp_path, "table.csv", rows)
@@ -58,7 +58,7 @@ def test_lines_of_another_length_hide_no_cell(tmp_path: Path, given: dict[str, s
     ]
 
 
-def test_a_line_of_another_length_beside_numbers_that_mean_two_things(tmp_path: Path) -> None:
+def test_a_ragged_line_and_ambiguous_numbers_are_reported_together(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", ["weight;sick", "1.024;a", "2.048;b", "3.072;a;x", "4.096;b"])
     first, second = lines(tmp_path)
     assert first.startswith("table.csv, line 4, has 3 columns")
@@ -87,7 +87,7 @@ def test_a_text_among_few_numbers_with_decimal_commas(tmp_path: Path) -> None:
         assert told.startswith("table.csv, line 4: column 'weight' has 'x'")
 
 
-def test_all_that_a_schema_does_not_allow(tmp_path: Path) -> None:
+def test_all_schema_violations_are_reported(tmp_path: Path) -> None:
     changed = {3: "old,60,C,soon,n", 5: "300,heavy,B,2024-01-01,y"}
     rows = [HEAD, *(changed.get(line, row) for line, row in enumerate(ROWS, 2))]
     write(tmp_path, "table.csv", [f"{row},{'colour' if row == HEAD else 'red'}" for row in rows])
@@ -100,7 +100,7 @@ def test_all_that_a_schema_does_not_allow(tmp_path: Path) -> None:
     assert len(told.splitlines()) == 7
 
 
-def test_all_that_is_wrong_in_a_schema_and_in_new_rows(tmp_path: Path) -> None:
+def test_all_errors_in_a_schema_and_in_new_rows_are_reported(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", [HEAD, *ROWS])
     write(
         tmp_path,
@@ -125,12 +125,12 @@ def test_a_dozen_of_many_errors_are_reported(tmp_path: Path) -> None:
     assert (len(told), told[-1]) == (13, "and 18 more errors")
 
 
-def test_errors_cross_processes() -> None:
+def test_errors_can_be_passed_between_processes() -> None:
     error = ErrorCollector("a", "b", "a").error
     assert str(pickle.loads(pickle.dumps(error))) == str(error) == "a\nb"
 
 
-def test_a_doubtful_label_column_hides_no_cell_error(tmp_path: Path) -> None:
+def test_an_implausible_label_column_hides_no_cell_error(tmp_path: Path) -> None:
     rows = [f"{20 + row},{'heavy' if row == 3 else 60 + row},y" for row in range(30)]
     write(tmp_path, "table.csv", ["age,weight,sick", *rows])
     label, cell = lines(tmp_path)

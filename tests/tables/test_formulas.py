@@ -79,4 +79,4 @@ def test_division_by_zero_gives_a_missing_value() -> None:
 def test_an_invalid_formula_is_refused(text: str, piece: str) -> None:
     with pytest.raises(SettingError) as error:
         Formula.read(text)
-    assert f"has {piece} where that makes no sense" in str(error.value)
+    assert f"has {piece} in an unexpected position" in str(error.value)

@@ -52,7 +52,7 @@ def test_a_file_without_a_category_or_class_has_the_columns_of_all(server: Datas
     assert found.y.tolist() == [1] * 5
 
 
-def test_columns_may_stand_in_another_order(server: Dataset, tmp_path: Path) -> None:
+def test_columns_may_be_in_another_order(server: Dataset, tmp_path: Path) -> None:
     turned = [",".join(reversed(row.split(","))) for row in [HEAD, *ROWS[:9]]]
     first = read(server, write(tmp_path / "own.csv", [HEAD, *ROWS[:9]]))
     assert torch.equal(read(server, write(tmp_path / "turned.csv", turned)).x, first.x)

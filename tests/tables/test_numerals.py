@@ -44,7 +44,7 @@ def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], mark
 
 
 @given(st.lists(st.text("0123456789.,' e-+%kg", max_size=12), min_size=1, max_size=5))
-def test_whatever_a_column_has_is_read_or_left(cells: list[str]) -> None:
+def test_any_column_is_parsed_or_left_unchanged(cells: list[str]) -> None:
     found = Numerals.of({*cells})
     for readings in {} if found is None else found.readings.values():
         assert len([*map(float, readings.values())]) == len(readings)

@@ -122,7 +122,7 @@ def test_numbers_are_read(case: str, tmp_path: Path) -> None:
         (["01-mrt-99", "01-jan-99", "01-jan-00"], (-365 / 365.2425, 0)),
     ],
 )
-def test_cells_mean_what_people_mean(cells: list[str], ends: tuple[float, float], tmp_path: Path) -> None:
+def test_cells_are_parsed_as_intended(cells: list[str], ends: tuple[float, float], tmp_path: Path) -> None:
     column = first(tmp_path, table("value", cells, ";"))
     assert (column.low, column.high) == pytest.approx(ends)
 

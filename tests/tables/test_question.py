@@ -53,7 +53,7 @@ def rows() -> dict[str, np.ndarray[Any, Any]]:
 
 
 @pytest.mark.extra
-def test_answers_are_those_of_the_table(tmp_path: Path) -> None:
+def test_answers_match_the_pooled_table(tmp_path: Path) -> None:
     table = rows()
     age, pressure = (table[name].astype(float) for name in ("age", "pressure"))
     for place, sums in enumerate((None, "secure")):
@@ -94,7 +94,7 @@ def test_noise_is_in_the_ledger(tmp_path: Path) -> None:
     assert spent["epsilon"]["sample"] == pytest.approx(2.0, rel=0.01)
 
 
-def test_a_participant_says_how_small_a_group_may_be(tmp_path: Path) -> None:
+def test_a_participant_sets_the_minimum_group_size(tmp_path: Path) -> None:
     (tmp_path / "test.csv").write_text(PATIENTS.read_text())
     table = {"name": "table", "path": str(tmp_path / "test.csv")}
 
@@ -113,8 +113,8 @@ def test_a_participant_says_how_small_a_group_may_be(tmp_path: Path) -> None:
     [
         ({"ask": "mean", "columns": ["agee"]}, "no column 'agee'; did you mean 'age'"),
         ({"ask": "mean", "columns": ["ward"]}, "column 'ward' has no numbers"),
-        ({"ask": "correlation", "columns": ["age"]}, "'correlation' is about 2 columns, and 1 are given"),
-        ({"ask": "count", "where": ["age > old"]}, "'age' has numbers, and 'old' is none"),
+        ({"ask": "correlation", "columns": ["age"]}, "'correlation' needs 2 columns, but 1 are given"),
+        ({"ask": "count", "where": ["age > old"]}, "'age' has numbers, and 'old' is not a number"),
     ],
 )
 def test_what_cannot_be_answered_is_refused(question: dict[str, Any], why: str, tmp_path: Path) -> None:

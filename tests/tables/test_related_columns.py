@@ -222,9 +222,9 @@ ROWS = {
     [
         (('"end - begin"', '"end - start"'), "column 'nights': from = 'end - start': 'start' is not a column with"),
         (('"end - begin"', '"end - kind"'), "'kind' is not a column with numbers"),
-        (('"end - begin"', '"total + 1"'), "'total' follows from itself|'nights' follows from itself"),
-        (('"end - begin"', '"end * begin"'), "does more with dates than to subtract them"),
-        (('"end - begin"', '"end -"'), "column 'nights': the formula 'end -' has 'its end' where"),
+        (('"end - begin"', '"total + 1"'), "'total' depends on itself|'nights' depends on itself"),
+        (('"end - begin"', '"end * begin"'), "has invalid date arithmetic"),
+        (('"end - begin"', '"end -"'), "column 'nights': the formula 'end -' has 'its end' in an"),
         (('near = "begin"', 'near = "end"'), "near = 'end' leads back to 'end'"),
         (('near = "begin"', 'near = "kind"'), "'kind' is not a column with numbers of its own"),
         (('"nights * price * 1.19"', '"nights * price"'), "has 37.49, and .* computes 31.5 by .*, as in 10 of 20 rows"),

@@ -44,7 +44,7 @@ READ: dict[str, tuple[str, list[float]]] = {
 
 
 @pytest.mark.parametrize("case", READ)
-def test_numbers_are_those_that_are_meant(case: str, tmp_path: Path) -> None:
+def test_numbers_are_parsed_as_intended(case: str, tmp_path: Path) -> None:
     content, expected = READ[case]
     assert values(tmp_path, content) == pytest.approx(expected)
 
@@ -115,7 +115,7 @@ def test_codes_are_not_dates(tmp_path: Path) -> None:
     assert values(tmp_path, column(["31000", "42000", "33500"], header="income to date")) == [31000, 33500, 42000]
 
 
-def test_samples_at_the_end_stay(tmp_path: Path) -> None:
+def test_ordinary_last_rows_are_kept(tmp_path: Path) -> None:
     rows = [f"{'heat' if each % 2 else 'total'},{each},{each % 2}" for each in range(12)]
     write(tmp_path, "table.csv", ["part,v,label", *rows, "total,3,0"])
     assert load(tmp_path, "table").schema.sentence.startswith("3 features")  # type: ignore[union-attr]
@@ -141,7 +141,7 @@ REFUSED: dict[str, tuple[str, str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_doubtful_cells_are_reported(case: str, tmp_path: Path) -> None:
+def test_suspicious_cells_are_reported(case: str, tmp_path: Path) -> None:
     content, message = REFUSED[case]
     write(tmp_path, "table.csv", content)
     with pytest.raises(SettingError, match=message):

@@ -49,7 +49,7 @@ def test_a_condition_compares_as_the_column_is_written(text: str, value: object)
     ("text", "said"),
     [
         ("land=D", "'land' is never 'D'; did you mean 'DE'"),
-        ("zone=north", "'zone' has numbers, and 'north' is none"),
+        ("zone=north", "'zone' has numbers, and 'north' is not a number"),
         ("seen>=1.6.2024", "'seen' is written like '2020-01-01', and '1.6.2024' is not"),
         ("seen<=2024-06", "'2024-06' is not"),
         ("at<9.30", "'at' is written like '00:00', and '9.30' is not"),
@@ -60,7 +60,7 @@ def test_a_condition_that_would_compare_texts_is_refused(text: str, said: str) -
         conditions_of(text, SCHEMA)
 
 
-def test_the_run_may_stand_behind_the_conditions(
+def test_the_run_argument_may_follow_the_conditions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked: list[tuple[str, list[str]]] = []

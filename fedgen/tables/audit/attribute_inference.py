@@ -93,14 +93,14 @@ def of_column(number: int, grid: ColumnGrid, bins: Bins, rows: Coded) -> Secret 
     return Secret(f"{grid.words} is {grid.cell(first_value[threshold])} or more", number, chosen)
 
 
-def looks_sensitive(names: Sequence[str], most: int) -> list[str]:
-    """Return up to `most` column names, the most sensitive first, or the first ones if none looks sensitive.
+def looks_sensitive(names: Sequence[str], limit: int) -> list[str]:
+    """Return up to `limit` column names, the most sensitive first, or the first ones if none looks sensitive.
 
     >>> looks_sensitive(["age", "sex", "Smoker"], 2)
     ['Smoker', 'sex']
     """
     ranked = [(rank, name) for name in names for rank, part in enumerate(SENSITIVE) if part in name.lower()]
-    return [*dict.fromkeys(name for _, name in sorted(ranked))][:most] or [*names[:most]]
+    return [*dict.fromkeys(name for _, name in sorted(ranked))][:limit] or [*names[:limit]]
 
 
 def _rarest(counts: Whole) -> int | None:

@@ -138,10 +138,10 @@ def _describe_release(run: StoredRun, federation: Federation, generators: RunGen
     )
 
 
-PEOPLE_AT_MOST = 2000
+MAX_PEOPLE = 2000
 """The maximum number of samples per group in the nearest-neighbour attack."""
 
-DRAWN = 20_000
+MAX_DRAWN = 20_000
 """The maximum number of rows that the attacker draws."""
 
 FIT = FitSettings(kinds=128, steps=200)
@@ -161,8 +161,8 @@ def by_samples(run: RunGenerators, groups: Groups, columns: Sequence[str]) -> At
             raise SettingError(f"--column {columns[0]!r}: these samples are not rows of a table with a label")
         return Attacked((near,), remarks=(NOT_TESTED, NO_TABLE))
     classes = run.federation.run_info.targets.classes
-    generator = refit_mixture(run.trained.sample(DRAWN, seed=1), schema_of(run.federation.dataset), classes)
-    release = CountsRelease.of(generator, groups, classes, np.zeros, NoiseLevels(0.0, inf), seen=f"{DRAWN:,} rows")
+    generator = refit_mixture(run.trained.sample(MAX_DRAWN, seed=1), schema_of(run.federation.dataset), classes)
+    release = CountsRelease.of(generator, groups, classes, np.zeros, NoiseLevels(0.0, inf), seen=f"{MAX_DRAWN:,} rows")
     secrets, remarks = secrets_of(run, release, columns)
     findings = (near, release.membership(), *map(release.inference, secrets))
     return Attacked(findings, remarks=(NOT_TESTED, *remarks))
@@ -178,7 +178,7 @@ def _membership_by_distance(run: RunGenerators, groups: Groups) -> AttackFinding
 
 def _subsample(people: People) -> People:
     order = torch.randperm(len(people), generator=torch.Generator().manual_seed(0))
-    return people.at(order[:PEOPLE_AT_MOST])
+    return people.at(order[:MAX_PEOPLE])
 
 
 def refit_mixture(drawn: Samples, schema: Schema, classes: int) -> RowGenerator:
@@ -214,7 +214,7 @@ def membership_by_loss(federation: Federation, run_state: RunState, groups: Grou
 
 def copies_among(generator: TrainedGenerator, groups: Groups) -> Copies:
     """Count copies of real records among as many generated samples as there are training samples."""
-    drawn = generator.sample(min(DRAWN, len(groups.members)), seed=2)
+    drawn = generator.sample(min(MAX_DRAWN, len(groups.members)), seed=2)
 
     def rows(x: Array, y: Array) -> list[Hashable]:
         if generator.schema is None:  # without a schema, samples are compared to three decimals

@@ -26,7 +26,7 @@ from fedgen.tables.audit.findings import (
     Planted,
     epsilon_shown,
     estimate_multiplier,
-    most_shown,
+    max_epsilon_shown,
     of_membership,
     of_secret,
 )
@@ -50,10 +50,10 @@ from fedgen.tables.synthetic.row_sampler import RowGenerator
 
 Noisy = Callable[[int], NDArray[np.float64]]
 
-ROWS_PER_KIND, MOST_KINDS, STEPS = 20, 64, 200
+ROWS_PER_COMPONENT, MAX_COMPONENTS, STEPS = 20, 64, 200
 """The size and the fitting steps of the reference generator, which is fitted to non-members."""
 
-BESIDE = 0.05
+PREVALENCE_OFFSET = 0.05
 """The difference in prevalence between the data and each of two candidate populations."""
 
 
@@ -108,7 +108,7 @@ class CountsRelease:
     def reference(self) -> Density:
         """The attacker's prior without the release: a generator that is fitted to non-members."""
         task = MixtureTask.of(counts_of(self.pairs, self.known, 0.0), 0.0, self.pairs)
-        kinds = min(MOST_KINDS, max(1, len(self.known) // ROWS_PER_KIND))
+        kinds = min(MAX_COMPONENTS, max(1, len(self.known) // ROWS_PER_COMPONENT))
         with one_thread():
             return Density(fit_mixture(task, FitSettings(kinds, STEPS), seed=0), self.pairs)
 
@@ -174,7 +174,7 @@ class CountsRelease:
             noise = noise_of_column(self.pairs, secret.column, int(secret.chosen.sum()), self.noise_levels.pairs)
             weights = self._bin_weights(secret.column)
         generated_prevalence = float(weights[secret.chosen].sum() / weights.sum())
-        candidates = max(0.0, prevalence - BESIDE), min(1.0, prevalence + BESIDE)
+        candidates = max(0.0, prevalence - PREVALENCE_OFFSET), min(1.0, prevalence + PREVALENCE_OFFSET)
         return infer_property(secret.words, candidates, generated_prevalence, len(self.members), noise, seed=0)
 
     def _bin_weights(self, column: int) -> NDArray[np.float64]:
@@ -266,7 +266,7 @@ class NoiseSampler:
         return tuple(kinds_of_noise)
 
     def _simulate_releases(self, phase: str, sums: SumRelease, max_clients: int, round: int) -> Scores:
-        """Return the total noise [RELEASES] in the sums that a record changes, from up to `most` clients."""
+        """Return the total noise [RELEASES] in the sums that a record changes, from up to `max_clients` clients."""
         noise_sources = 1 if self.method.noise == "each" else self.method.run_info.clients
         simulated = max(1, min(noise_sources, max_clients))
         releases = max(1, AT_ONCE // (sums.changed * simulated))
@@ -317,10 +317,10 @@ def secrets_of(run: RunGenerators, release: CountsRelease, columns: Sequence[str
     return [secret for secret in secrets.values() if secret], without_secret
 
 
-MOST_SOLVED = 200_000
+MAX_RECONSTRUCTED = 200_000
 """The maximum number of people for reconstruction, which needs memory per person and pair of columns."""
 
-FEWEST = 20
+MIN_CLIENT_ROWS = 20
 """The minimum number of rows of a client whose counts are attacked."""
 
 
@@ -339,12 +339,12 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
     findings = [drawn.membership(), release.membership_in(SUMS, release.members, release.counts, noise_levels.pairs)]
     findings += _attack_one_client(run, release, noise)
     findings += [release.inference(secret) for secret in secrets]
-    if len(release.members) <= MOST_SOLVED:
+    if len(release.members) <= MAX_RECONSTRUCTED:
         findings += [finding for secret in secrets for finding in release.reconstruction(secret)]
     else:
         remarks.append(
-            f"Whether the sums give away a column of everybody was not tried, as there are more than {MOST_SOLVED:,} "
-            "people; the more there are, the less each of them shows."
+            f"Reconstruction of a column from the sums was not tried, as there are more than {MAX_RECONSTRUCTED:,} "
+            "people; the more there are, the less the sums reveal about each."
         )
     planted = None
     measured = noise.measured() if method.private else ()
@@ -364,7 +364,7 @@ def attack_counts(run: RunGenerators, generator: RowGenerator, groups: Groups, c
 
 def _attack_one_client(run: RunGenerators, release: CountsRelease, noise: NoiseSampler) -> Iterator[AttackFinding]:
     """Run membership inference on the counts that the client of median size sends."""
-    shards = sorted((shard for shard in run.federation.shards if len(shard) >= FEWEST), key=len)
+    shards = sorted((shard for shard in run.federation.shards if len(shard) >= MIN_CLIENT_ROWS), key=len)
     if len(run.federation.shards) < 2 or not shards:
         return
     dataset = run.federation.dataset
@@ -381,4 +381,4 @@ def planted_record(noise: NoiseSampler, claimed: float) -> Planted:
     delta = noise.method.delta
     lacking = any(each.lacking for each in noise.measured())
     shown = epsilon_shown(*noise.scores(), delta)
-    return Planted(shown, claimed, delta, RELEASES, most_shown(RELEASES, delta), lacking)
+    return Planted(shown, claimed, delta, RELEASES, max_epsilon_shown(RELEASES, delta), lacking)

@@ -119,7 +119,8 @@ CUTS = (0.9, 0.98, 0.99, 0.995, 0.999)
 class Planted:
     """The result of a canary test: the lower bound on epsilon `shown` at 95 % confidence, and the `claimed` one.
 
-    `visible` is the most that so many releases can show. `lacking` is set if the measured noise is less than charged.
+    `visible` is the largest epsilon that this number of releases can show. `lacking` is set if the measured noise is
+    less than the ledger records.
     """
 
     shown: float
@@ -135,7 +136,7 @@ class Planted:
         return self.lacking or self.shown > self.claimed
 
 
-def most_shown(releases: int, delta: float) -> float:
+def max_epsilon_shown(releases: int, delta: float) -> float:
     """Return the largest possible result of `epsilon_shown`, which is that of releases without noise."""
     return epsilon_shown(np.zeros(releases), np.ones(releases), delta)
 

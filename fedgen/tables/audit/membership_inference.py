@@ -44,7 +44,7 @@ class Coded:
         return Coded(self.bins[rows], self.intervals[rows], self.groups[rows])
 
 
-LEAST = 1e-9
+MIN_PROBABILITY = 1e-9
 """The floor on the probability of a bin."""
 
 ROWS = 1 << 14
@@ -63,7 +63,7 @@ class Density:
         """The log weights [groups, K] and the log probabilities [groups, D, K]."""
         weights = self.mixture.weights.clamp_min(0) + 1e-12
         distributions = self.mixture.distributions[..., : int(self.pairs.offsets[-1])]
-        return (weights / weights.sum()).log(), (distributions + LEAST).log().mT.contiguous()
+        return (weights / weights.sum()).log(), (distributions + MIN_PROBABILITY).log().mT.contiguous()
 
     def _component_log_probs(self, bins: Tensor, group: int) -> Tensor:
         """Return the joint log probability [n, K] of a group's rows and each component; `bins` index all D."""

@@ -42,7 +42,7 @@ class ScaleLine:
     least: float = 0.0
 
     @property
-    def said(self) -> str:
+    def label(self) -> str:
         return f"{100 * self.value:.1f} ± {100 * self.margin:.1f}" if self.margin else f"{100 * self.value:.1f}"
 
     def _place(self, value: float) -> float:
@@ -165,15 +165,15 @@ def _risks(audit: Audit) -> Iterator[Risk]:
     )
 
 
-BEHIND: dict[Attack, str] = {
+HEADINGS: dict[Attack, str] = {
     "membership": "Knows {seen}",
-    "inference": "Knows {seen}, and all else of the person: {secret}?",
-    "reconstruction": "Knows {seen}, and all else of everybody: {secret}?",
+    "inference": "Knows {seen}, and all other values of the person: {secret}?",
+    "reconstruction": "Knows {seen}, and all other values of everybody: {secret}?",
 }
 
 
 def _figure(finding: AttackFinding, verdict: Verdict) -> Figure:
-    heading = BEHIND[finding.attack].format(seen=finding.seen, secret=finding.secret)
+    heading = HEADINGS[finding.attack].format(seen=finding.seen, secret=finding.secret)
     lines = [ScaleLine("people in the data", finding.members, finding.margin, 0.5)]
     if finding.others is not None:
         lines.append(ScaleLine("people not in the data", finding.others, finding.others_margin, 0.5))
@@ -181,8 +181,8 @@ def _figure(finding: AttackFinding, verdict: Verdict) -> Figure:
     remark = ""
     if finding.caught is not None:
         remark = (
-            f"Of 100 people in the data {100 * finding.caught:.1f} are found by an attacker who also takes 1 in 100 "
-            "others for one of them. By guessing it is 1."
+            f"The attacker finds {100 * finding.caught:.1f} % of the people in the data at a false positive rate of "
+            "1 %. Random guessing finds 1 %."
         )
     return Figure(heading, verdict, tuple(lines), remark)
 
@@ -191,7 +191,7 @@ def _copies_figure(copies: Copies, audit: Audit) -> Figure:
     released = audit.released
     same = "equals them in every column" if released.what == "rows" else "equals them"
     return Figure(
-        f"Of 100 people, so many have one among {copies.drawn:,} drawn {released.what} that {same}",
+        f"Percentage of people with one among {copies.drawn:,} drawn {released.what} that {same}",
         audit.verdict_of(copies),
         (
             ScaleLine("people in the data", copies.members, copies.margin),
@@ -215,10 +215,10 @@ def _describe_canary(planted: Planted) -> Iterator[str]:
     if planted.broken:
         yield "The guarantee does not hold: there is less noise than it requires."
     elif planted.claimed >= planted.visible:
-        yield "The guarantee could not be tested so, as its epsilon is too large; only the table above checks it."
+        yield "The guarantee could not be tested this way, as its epsilon is too large; only the table above checks it."
     else:
         yield "This agrees with the guarantee, but cannot prove it: an attack never shows the whole epsilon."
-    yield f"So many releases can show an epsilon of up to {planted.visible:.1f}, and no larger one."
+    yield f"This number of releases can show an epsilon of up to {planted.visible:.1f}, and no larger one."
 
 
 def _population_row(populations: NeighbouringDatasets) -> tuple[str, str, str, str, str]:

@@ -40,13 +40,13 @@ def _combine_verdicts(about: str, tests: Sequence[Verdict], remedy: str) -> Audi
     worst = worst_of(tests)
     reasons = dict.fromkeys(test.reason for test in tests if test.outcome == worst.outcome)
     if worst.fails:
-        return AuditVerdict(about, False, f"It reveals about individuals: {join_words(reasons)}.", remedy)
+        return AuditVerdict(about, False, f"It reveals information about individuals: {join_words(reasons)}.", remedy)
     if worst.untested:
         sentence = f"{upper_first(_describe_untested(tests))}."
         advice = "No leak was found, but one could have gone unseen. Hold out more people, or rely on a small epsilon."
         return AuditVerdict(about, None, sentence, advice)
     sentence = f"{format_count(len(tests), 'attack')} learned nothing about individuals."
-    advice = "Nothing that was tried speaks against it; what that does not prove is below."
+    advice = "No attack found a reason not to share; the limits of this result are listed below."
     return AuditVerdict(about, True, sentence, advice)
 
 
@@ -128,7 +128,7 @@ class Audit:
         Returns:
             A verdict whose `outcome` is "holds", "fails" or "untested", with the `reason`.
         """
-        if finding.leak or self.duplicates <= MOST_DUPLICATES:
+        if finding.leak or self.duplicates <= MAX_DUPLICATES:
             return finding.verdict
         return Verdict("untested", f"{100 * self.duplicates:.0f} % of the held-out people equal someone in the data")
 
@@ -225,10 +225,10 @@ class Audit:
         }
 
 
-FEWEST = 40
+MIN_NON_MEMBERS = 40
 """The minimum number of non-members for an audit."""
 
-MOST_DUPLICATES = 0.25
+MAX_DUPLICATES = 0.25
 """The largest fraction of non-members that may equal a member for the two groups to be comparable."""
 
 FEW = 1000
@@ -270,10 +270,10 @@ class Groups:
         trained_on[torch.cat([*federation.shards]).unique()] = True
         x = torch.cat([dataset.test_x, dataset.x[~trained_on]])
         y = torch.cat([dataset.test_y, dataset.y[~trained_on]])
-        if len(y) < FEWEST:
+        if len(y) < MIN_NON_MEMBERS:
             raise SettingError(
-                f"an audit needs at least {FEWEST} samples that were not trained on, and this run held out only "
-                f"{len(y)}; set data.validation = 0.2, or run with a larger test set"
+                f"an audit needs at least {MIN_NON_MEMBERS} samples that were not trained on, and this run held out "
+                f"only {len(y)}; set data.validation = 0.2, or run with a larger test set"
             )
         order = torch.randperm(len(y), generator=torch.Generator().manual_seed(seed))
         restored = dataset.scaling.restored if dataset.scaling else torch.clone

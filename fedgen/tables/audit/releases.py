@@ -28,10 +28,10 @@ from fedgen.training.schedules import Constant
 NUMBERS = 100_000
 """The minimum number of noise values whose standard deviation is compared with the ledger."""
 
-LATER = 1_000_000
+ROUND_OFFSET = 1_000_000
 """The round offset of an audit's releases, so that repeatable noise differs from that of the run."""
 
-LONG = 1e6
+LARGE_NORM = 1e6
 """A norm that is certain to be clipped."""
 
 CLIENTS = 4
@@ -67,10 +67,10 @@ def _measure_mechanism(federation: Federation, release: Any, kind: PrivacyCost) 
     size = federation.method.layout.size
     updates = torch.zeros(CLIENTS, size)
     with_canary = updates.clone()
-    with_canary[0, 0] = LONG
+    with_canary[0, 0] = LARGE_NORM
 
     def observe_release(mechanism: PrivacyMechanism, rows: Tensor, number: int = 0) -> Tensor:
-        context = _mechanism_context(federation, len(rows), LATER + number)
+        context = _mechanism_context(federation, len(rows), ROUND_OFFSET + number)
         sent = mechanism.sent(rows, context)
         return mechanism.combined(sent.mean(0), context) if release.linear else sent[0]
 
@@ -100,9 +100,9 @@ def _measure_dp_sgd(federation: Federation, noisy: PrivateSteps, kind: PrivacyCo
         rows = trainer.train(replace(block, counts=torch.tensor([samples]))).rows[0]
         return (rows.double() - start.double())[federation.learner.model.layout.parameters]
 
-    sensitivity = float((take_step(0.0, 1, LATER) - take_step(0.0, 0, LATER)).norm())
+    sensitivity = float((take_step(0.0, 1, ROUND_OFFSET) - take_step(0.0, 0, ROUND_OFFSET)).norm())
     steps = ceil(NUMBERS / len(start))
-    noise = torch.cat([take_step(noisy.multiplier, 0, LATER + number) for number in range(steps)])
+    noise = torch.cat([take_step(noisy.multiplier, 0, ROUND_OFFSET + number) for number in range(steps)])
     return estimate_multiplier(kind.what, noise.numpy(), sensitivity, kind.multiplier)
 
 
@@ -115,15 +115,16 @@ def _measure_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost
     assert exchange.noise is not None
     no_sample = torch.zeros(0, method.features), torch.zeros(0, dtype=torch.int64)
     one_sample = (
-        torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LONG),
+        torch.zeros(1, method.features).index_fill(1, torch.tensor([0]), LARGE_NORM),
         torch.zeros(1, dtype=torch.int64),
     )
     noise_sources = 1 if exchange.noise.full_noise_each else federation.run_info.clients
     simulated = min(CLIENTS, noise_sources)
-    block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, LATER)
+    block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, ROUND_OFFSET)
     releases = ceil(NUMBERS / exchange.encoding.layout.size)
     rows = [
-        exchange.rows(lambda places: no_sample, replace(block, round=LATER + each)).sum(0) for each in range(releases)
+        exchange.rows(lambda places: no_sample, replace(block, round=ROUND_OFFSET + each)).sum(0)
+        for each in range(releases)
     ]
     noise = torch.stack(rows) * sqrt(noise_sources / simulated)
     with_sample, without_sample = (

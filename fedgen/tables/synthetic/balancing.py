@@ -10,7 +10,7 @@ import numpy as np
 
 from fedgen.tables.synthetic.grid import Numbers, Whole
 
-MARKS, ALL_MARKS = 12, 200
+MAX_MARKS, MAX_TOTAL_MARKS = 12, 200
 """The maximum number of features (marks) per column, and in total if possible; the time is quadratic in it."""
 
 REACH = 0.25
@@ -26,7 +26,7 @@ PAIRED, SWAPPED = 24, 2
 """The maximum numbers of pairs per sweep and of swaps per column, in units of sqrt(rows)."""
 
 
-def marks_of(shares: Numbers, named: bool, most: int = MARKS) -> Numbers:
+def marks_of(shares: Numbers, named: bool, limit: int = MAX_MARKS) -> Numbers:
     """Return centred kernel features [bins, marks] of a column whose bins have these fractions of the rows.
 
     They are cosines of the rank for numbers, and indicators of the most frequent categories otherwise.
@@ -35,9 +35,9 @@ def marks_of(shares: Numbers, named: bool, most: int = MARKS) -> Numbers:
     [[-24.0, 24.0], [8.0, -8.0]]
     """
     if named:
-        marks = np.eye(len(shares))[:, np.argsort(-shares, kind="stable")[:most]]
+        marks = np.eye(len(shares))[:, np.argsort(-shares, kind="stable")[:limit]]
     else:
-        waves = np.pi * np.arange(1, 1 + most)
+        waves = np.pi * np.arange(1, 1 + limit)
         marks = np.cos(np.outer(np.cumsum(shares) - shares / 2, waves)) / np.hypot(1, REACH * waves)
     return np.asarray(np.rint(UNIT * (marks - shares @ marks)))
 
@@ -58,9 +58,9 @@ def balance_bins(
     Source: the aim is that of Y. Chen, M. Welling, A. Smola, Super-samples from kernel herding, UAI 2010.
     """
     shares = weights / weights.sum()
-    most = min(max(ALL_MARKS // len(distributions), 1), MARKS)
+    limit = min(max(MAX_TOTAL_MARKS // len(distributions), 1), MAX_MARKS)
     marks = [
-        marks_of(shares @ distribution, is_named, most)
+        marks_of(shares @ distribution, is_named, limit)
         for distribution, is_named in zip(distributions, named, strict=True)
     ]
     blocks = [slice(*ends) for ends in pairwise(np.cumsum([0, *(of_bins.shape[1] for of_bins in marks)]))]
@@ -95,7 +95,7 @@ def _pairs(kinds: Whole, random: np.random.Generator) -> Whole:
 
 
 def _swaps(
-    differences: Numbers, squared_norms: Numbers, errors: Numbers, block: slice, most: int
+    differences: Numbers, squared_norms: Numbers, errors: Numbers, block: slice, limit: int
 ) -> tuple[Whole, Numbers]:
     """Return the pairs whose swap of a column jointly lowers errors[its marks, marks], and the change of these.
 
@@ -104,7 +104,7 @@ def _swaps(
     """
     in_column = np.square(differences[:, block]).sum(1)
     gains = 2 * (differences @ errors.T * differences[:, block]).sum(1) - in_column * (squared_norms - in_column)
-    best = np.argsort(-gains, kind="stable")[: min(most, int((gains > 0).sum()))]
+    best = np.argsort(-gains, kind="stable")[: min(limit, int((gains > 0).sum()))]
     while True:
         change = -differences[best, block].T @ differences[best]
         change[:, block] = 0

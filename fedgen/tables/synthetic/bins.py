@@ -25,18 +25,20 @@ class Bins:
     share: Numbers
 
     @classmethod
-    def of(cls, intervals: Intervals, rows: Numbers, named: bool, most: int, floor: float, unseen: float = 0.0) -> Bins:
-        """Merge intervals with `rows` each into bins of at least `floor` rows, about `most` of them for numbers.
+    def of(
+        cls, intervals: Intervals, rows: Numbers, named: bool, max_bins: int, floor: float, unseen: float = 0.0
+    ) -> Bins:
+        """Merge intervals with `rows` each into bins of at least `floor` rows, about `max_bins` of them for numbers.
 
         Frequent values have their own bins. Rare categories (`named`) share one, each with `unseen` further rows that
         noise may have hidden, and rare numbers share one with their neighbours.
         """
-        alone = rows >= (floor if named else max(floor, rows.sum() / most))
+        alone = rows >= (floor if named else max(floor, rows.sum() / max_bins))
         if named:
             number = np.where(alone, np.cumsum(alone) - 1, alone.sum())
             rows = np.where(alone, rows, rows + unseen)
         else:
-            number = np.array(_neighbours(rows, alone, max(floor, rows[~alone].sum() / most)))
+            number = np.array(_neighbours(rows, alone, max(floor, rows[~alone].sum() / max_bins)))
         return cls(intervals.start, intervals.width, number, rows).shared()
 
     @property
@@ -49,11 +51,11 @@ class Bins:
         count = np.bincount(self.number)[self.number]
         return replace(self, share=np.where(total > 0, self.share / np.where(total > 0, total, 1), 1 / count))
 
-    def subdivide(self, most: int) -> Bins:
-        """Split each bin of a numeric column into up to `most` bins with about equal numbers of rows."""
+    def subdivide(self, max_bins: int) -> Bins:
+        """Split each bin of a numeric column into up to `max_bins` bins with about equal numbers of rows."""
         before = np.cumsum(self.share) - self.share / 2  # those of a bin add up to 1
-        parts = (most * (before - self.number)).astype(np.int64).clip(0, most - 1)
-        _, number = np.unique(self.number * most + parts, return_inverse=True)
+        parts = (max_bins * (before - self.number)).astype(np.int64).clip(0, max_bins - 1)
+        _, number = np.unique(self.number * max_bins + parts, return_inverse=True)
         return replace(self, number=number).shared()
 
     def within(self, wider: Bins) -> Whole:
@@ -83,7 +85,7 @@ class Bins:
 
 
 def _neighbours(rows: Numbers, alone: NDArray[np.bool_], min_rows: float) -> list[int]:
-    """Assign each interval a bin: its own if `alone`, else merged up to `least` rows. Empty ones begin no bin."""
+    """Assign each interval a bin: its own if `alone`, else merged up to `min_rows` rows. Empty ones begin no bin."""
     numbers = []
     number, rows_of_bin = 0, 0.0
     for count, is_alone in zip(rows.tolist(), alone.tolist(), strict=True):

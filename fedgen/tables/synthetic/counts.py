@@ -14,7 +14,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.parameters import Array
 from fedgen.tables.schema import Column
 from fedgen.tables.synthetic.bins import Bins, Pairs
-from fedgen.tables.synthetic.digits import count_digits, digits_of_most, size_of_digits
+from fedgen.tables.synthetic.digits import count_digits, estimate_digits, size_of_digits
 from fedgen.tables.synthetic.fit import FitSettings, Mixture, MixtureTask, fit_mixture
 from fedgen.tables.synthetic.grid import PARTS, SCALE, ColumnGrid, Numbers, Whole
 from fedgen.tables.synthetic.parts import Parts, refine_parts
@@ -25,13 +25,16 @@ from fedgen.tables.synthetic.sketch import ColumnSketch, Intervals
 ROWS_SHARE, COLUMNS_SHARE, PAIRS_SHARE = 0.01, 0.3, 0.69
 """The fractions of the privacy budget for the number of rows, for single columns, and for pairs."""
 
-RANKS_SHARE, LEAST_FOR_RANKS, MOST_FOR_RANKS = 0.4, 0.105, 0.25
-"""The budget that pairs cede to rank products: a factor on the fraction of ordered pairs, and its bounds."""
+RANKS_SHARE, MIN_RANKS_SHARE, MAX_RANKS_SHARE = 0.4, 0.105, 0.25
+"""The budget moved from pairs to rank products: `RANKS_SHARE` times the fraction of ordered pairs, within bounds."""
 
 
 @dataclass(frozen=True)
 class SumRelease:
-    """Noisy sums, of which one row changes `changed` by at most `most` each. `deviation` is the total noise's."""
+    """Noisy sums. One row changes `changed` of them, each by at most `most`.
+
+    `deviation` is the standard deviation of the total noise.
+    """
 
     what: str
     changed: int
@@ -67,20 +70,20 @@ SKETCHES = 3
 ROWS, SKETCH, PAIRS = "marginals.rows", "marginals.sketch", "marginals.pairs"
 """The phases: the number of rows and the columns without a range, then single columns, and last pairs."""
 
-FEWEST = 20.0
+MIN_BIN_ROWS = 20.0
 """The minimum number of rows per bin, whatever the noise."""
 
 OVER_NOISE = 4.0
 """The minimum size of a bin, and the mean size of a first interval, in standard deviations of the noise."""
 
-FEWEST_BINS, MOST_BINS = 3, 32
+MIN_BINS, MAX_BINS = 3, 32
 """The limits on the number of bins of a numeric column."""
 
-MOST_PARTS = 12
+MAX_PARTS = 12
 """The number of parts of a numeric column for sampling, unless it has more bins."""
 
-OF_RANKS, OF_COUNTS = 5, 18
-"""The noise deviations that a relation needs to show in samples; measured on tables of 200 to 3,000 rows."""
+RANK_DEVIATIONS, COUNT_DEVIATIONS = 5, 18
+"""The size, in noise deviations, at which a relation shows in samples; measured on tables of 200 to 3,000 rows."""
 
 PART = 1 / 500
 """The minimum fraction of all rows for an interval to be split."""
@@ -132,7 +135,7 @@ class Counting:
     @property
     def ranks_share(self) -> float:
         ranked = comb(len(self.ranked_columns), 2) / max(comb(len(self.grids), 2), 1)
-        return min(max(RANKS_SHARE * ranked, LEAST_FOR_RANKS), MOST_FOR_RANKS)
+        return min(max(RANKS_SHARE * ranked, MIN_RANKS_SHARE), MAX_RANKS_SHARE)
 
     @lazy_property
     def ranked_columns(self) -> list[int]:
@@ -207,7 +210,7 @@ class Counting:
         noise = self.sketch_noise
         digits = sketch.digits
         if isnan(sketch.total):
-            digits = digits_of_most(self.undeclared, counts[sketch.size :], noise)
+            digits = estimate_digits(self.undeclared, counts[sketch.size :], noise)
         total, of_columns = sketch.subdivide(counts[: sketch.size])
         parts = int(np.clip(sqrt(2) * total / max(OVER_NOISE * noise, 1e-9), 8, PARTS))
         least = max(PART * total, 3 * noise)
@@ -236,14 +239,14 @@ class Counting:
         noise = self.pair_noise
         # With more bins, pair counts would not stand out from the noise: they average 4 standard deviations.
         stand_out = sqrt(max(1.0, sketch.total) / (self.sharing * 4 * max(noise, 1.0)))
-        max_bins = int(np.clip(stand_out, FEWEST_BINS, MOST_BINS))
+        max_bins = int(np.clip(stand_out, MIN_BINS, MAX_BINS))
         unseen = self.sketch_noise / 2
         return [
             Bins.of(
                 intervals,
                 intervals.likely(sketch.total),
                 grid.named,
-                MOST_BINS if grid.size <= SCALE else max_bins,
+                MAX_BINS if grid.size <= SCALE else max_bins,
                 self.fewest(sketch.total, grid, max_bins),
                 unseen,
             )
@@ -252,29 +255,29 @@ class Counting:
 
     @property
     def sharing(self) -> float:
-        """The effective number of groups. Of many, most are small or narrow, and coarse bins would blur them."""
+        """The effective number of groups. With many groups, most are small or narrow, and coarse bins blur them."""
         return min(self.groups, sqrt(2 * self.groups))
 
     def fewest(self, total: float, grid: ColumnGrid, bins: int) -> float:
         """Return the minimum rows per bin, which falls with the number of columns, as more counts inform a bin."""
-        noise = self.pair_noise * sqrt(FEWEST_BINS / max(len(self.grids) - 1, FEWEST_BINS))
-        fewest = max(min(FEWEST, total / 100), OVER_NOISE * noise)
+        noise = self.pair_noise * sqrt(MIN_BINS / max(len(self.grids) - 1, MIN_BINS))
+        fewest = max(min(MIN_BIN_ROWS, total / 100), OVER_NOISE * noise)
         return fewest if grid.named else min(fewest, max(total / bins, 1.0))
 
     def parts(self, sketch: ColumnSketch) -> list[Bins]:
         """Return the finer bins for sampling, as ranks say more about numbers than pairwise counts do."""
         bins = self.bins(sketch)
         return [
-            own if grid.named else own.subdivide(max(MOST_PARTS // own.size, 1))
+            own if grid.named else own.subdivide(max(MAX_PARTS // own.size, 1))
             for grid, own in zip(self.grids, bins, strict=True)
         ]
 
     def hidden(self, rows: float) -> float:
         """Return the strength (at most 1) up to which noise removes a third or more of a relation of two features."""
         spread = LARGEST * (LARGEST + 1) / 3  # the variance of equally frequent ranks
-        errors = [OF_RANKS * self.of_ranks.deviation / spread if self.ranked_columns else 0.0]
+        errors = [RANK_DEVIATIONS * self.of_ranks.deviation / spread if self.ranked_columns else 0.0]
         if len(self.ranked_columns) < len(self.grids):
-            errors.append(OF_COUNTS * self.pair_noise)
+            errors.append(COUNT_DEVIATIONS * self.pair_noise)
         return sqrt(self.groups) * max(errors) / max(rows, 1.0)
 
     def pairs(self, sketch: ColumnSketch) -> Pairs:

@@ -13,8 +13,8 @@ from fedgen.tables.hours import HOURS
 from fedgen.tables.schema import Column, Schema
 from fedgen.tables.synthetic.grid import Numbers, Whole
 
-MOST = 6
-"""The most decimal places of numbers that are not results of computations."""
+MAX_DECIMALS = 6
+"""The maximum number of decimal places of numbers that are not results of computations."""
 
 SECONDS = 2
 """The precision code of times with seconds; 1 means minutes."""
@@ -22,7 +22,7 @@ SECONDS = 2
 FEW = 0.02
 """The fraction of rows that may have more digits than the others."""
 
-SINGLE = 2.0**-23
+FLOAT32_EPSILON = 2.0**-23
 """The relative error of float32."""
 
 
@@ -40,7 +40,7 @@ def _max_precision(column: Column) -> int:
     """Return the highest precision code that is distinguished for a column."""
     if kind_of(column.kind, column.name).step(column) is None:
         return 0
-    return MOST + 1 if column.kind == "number" else SECONDS if column.unit in (HOURS, SPAN_HOURS) else 0
+    return MAX_DECIMALS + 1 if column.kind == "number" else SECONDS if column.unit in (HOURS, SPAN_HOURS) else 0
 
 
 def count_digits(columns: Sequence[Column], x: Array) -> Numbers:
@@ -53,9 +53,9 @@ def count_digits(columns: Sequence[Column], x: Array) -> Numbers:
 def _digits(column: Column, x: Array) -> Whole:
     """Return the number of digits [n] that each value needs."""
     numbers = x[:, column.first].astype(np.float64)
-    units = [60, 3600] if column.kind != "number" else [10**digits for digits in range(MOST + 1)]
+    units = [60, 3600] if column.kind != "number" else [10**digits for digits in range(MAX_DECIMALS + 1)]
     scaled = np.abs(numbers)[:, None] * units
-    exact = np.abs(scaled - scaled.round()) <= np.maximum(0.02, scaled * SINGLE)
+    exact = np.abs(scaled - scaled.round()) <= np.maximum(0.02, scaled * FLOAT32_EPSILON)
     digits = np.where(exact.any(1), exact.argmax(1), len(units)) + (column.kind != "number")
     if column.gaps:
         digits = np.where(x[:, column.first + 1] > 0.5, 0, digits)
@@ -66,7 +66,7 @@ def size_of_digits(columns: Sequence[Column]) -> int:
     return sum(_max_precision(column) + 1 for column in columns)
 
 
-def digits_of_most(columns: Sequence[Column], counts: Numbers, noise: float) -> tuple[int, ...]:
+def estimate_digits(columns: Sequence[Column], counts: Numbers, noise: float) -> tuple[int, ...]:
     """Return the digits that suffice for nearly all rows of each column, given the noise in each count."""
     digits = []
     for of_column in (
@@ -82,7 +82,7 @@ def with_digits(schema: Schema, digits: Mapping[str, int]) -> Schema:
     """Set the estimated decimal places of the undeclared columns."""
     columns = [
         replace(column, decimals=digits[column.name])
-        if digits.get(column.name, MOST + 1) <= (MOST if column.kind == "number" else SECONDS)
+        if digits.get(column.name, MAX_DECIMALS + 1) <= (MAX_DECIMALS if column.kind == "number" else SECONDS)
         else column
         for column in schema.columns
     ]

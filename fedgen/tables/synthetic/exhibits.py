@@ -17,20 +17,20 @@ from fedgen.tables.cells import cells_of
 from fedgen.tables.synthetic.lost_relations import WEAKEST, lost_relations, weakest_tested
 from fedgen.tables.synthetic.row_sampler import RowGenerator
 from fedgen.tables.synthetic.similarity import (
-    MOST_EVALUATED,
-    MOST_TAUGHT,
+    MAX_EVALUATED,
+    MAX_TRAINING_ROWS,
     TableEvaluator,
     are_days,
     in_numbers,
     is_numeric,
     likeness,
-    some_of,
+    subsample,
 )
 
 SECTION = "Synthetic rows"
-MOST_COLUMNS, MOST_PAIRS, MOST_CATEGORIES = 6, 8, 8
-"""The limits of the plots, of the table, and of a single plot."""
-MOST_NAMED = 20
+MAX_COLUMNS, MAX_PAIRS, MAX_CATEGORIES = 6, 8, 8
+"""The maximum numbers of plotted columns, of pairs in the table, and of categories in a plot."""
+MAX_NAMED = 20
 """The maximum number of lost relations that are described."""
 
 
@@ -42,25 +42,25 @@ class RowEvaluator:
     seed: int
 
     def metrics(self, learned: RowGenerator, eval_data: EvalData) -> dict[str, float]:
-        drawn = self._sample_table(learned, min(len(eval_data.real_y), MOST_EVALUATED))
-        alike = self.table.judge(self._real(eval_data.real_x, eval_data.real_y), drawn) if eval_data.first else {}
-        return {**alike, **self.table.taught(drawn, self._real(eval_data.x, eval_data.y))}
+        drawn = self._sample_table(learned, min(len(eval_data.real_y), MAX_EVALUATED))
+        alike = self.table.similarity(self._real(eval_data.real_x, eval_data.real_y), drawn) if eval_data.first else {}
+        return {**alike, **self.table.tstr(drawn, self._real(eval_data.x, eval_data.y))}
 
     def notes(self, learned: RowGenerator, x: Tensor, y: Tensor) -> list[str]:
         """Describe each relation of two columns of x[s, ...], y[s] that the generator has lost."""
         if not len(y):
             return []
         # Draw many rows, so that none seems lost through sampling noise.
-        lost = [*map(str, lost_relations(self._real(x, y), self._sample_table(learned, MOST_TAUGHT)))]
-        more = len(lost) - MOST_NAMED
-        return [*lost[:MOST_NAMED], *([f"{more:,} further relations of columns were lost"] if more > 0 else [])]
+        lost = [*map(str, lost_relations(self._real(x, y), self._sample_table(learned, MAX_TRAINING_ROWS)))]
+        more = len(lost) - MAX_NAMED
+        return [*lost[:MAX_NAMED], *([f"{more:,} further relations of columns were lost"] if more > 0 else [])]
 
     def exhibits(self, learned: RowGenerator, x: Tensor, y: Tensor, words: str) -> Sequence[ReportItem]:
-        drawn = self._sample_table(learned, min(len(y), MOST_EVALUATED))
+        drawn = self._sample_table(learned, min(len(y), MAX_EVALUATED))
         return [*exhibits_of(self._real(x, y), drawn, self.table.label, words, self.notes(learned, x, y))]
 
     def _real(self, x: Tensor, y: Tensor) -> dict[str, Array]:
-        return self.table.table(*some_of(x, y))
+        return self.table.table(*subsample(x, y))
 
     def _sample_table(self, learned: RowGenerator, count: int) -> dict[str, Array]:
         labels = drawn_labels(learned.label_distribution, count, self.seed, learned.even)
@@ -85,10 +85,10 @@ def exhibits_of(
     if lost:
         first = "These relations of columns are weaker in the synthetic rows by a third or more; 1 is the strongest."
         yield Text("rows-lost", "Relations that were lost", "\n\n".join([first, *lost]), section=SECTION)
-    for index, name in enumerate(sorted(similarity.columns, key=similarity.columns.__getitem__)[:MOST_COLUMNS]):
+    for index, name in enumerate(sorted(similarity.columns, key=similarity.columns.__getitem__)[:MAX_COLUMNS]):
         plot = _plot_days if are_days(real[name]) else _plot_numbers if is_numeric(numbers[name]) else _plot_categories
         yield plot(f"rows-column-{index}", name, numbers[name], others[name], similarity.columns[name])
-    pairs = similarity.worst_pairs[:MOST_PAIRS]
+    pairs = similarity.worst_pairs[:MAX_PAIRS]
     yield Table(
         "rows-pairs",
         "Pairs of columns that differ most",
@@ -155,7 +155,7 @@ def _plot_categories(figure: str, name: str, real: Array, drawn: Array, score: f
     """Plot the frequencies of the most common categories."""
     cells = [np.asarray(each).astype(np.str_) for each in (real, drawn)]
     names, counts = np.unique(cells[0], return_counts=True)
-    shown = names[np.argsort(-counts, kind="stable")][:MOST_CATEGORIES]
+    shown = names[np.argsort(-counts, kind="stable")][:MAX_CATEGORIES]
     shares = np.array([[100 * (each == category).mean() for each in cells] for category in shown])
     return Heatmap(
         figure,

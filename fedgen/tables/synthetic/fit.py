@@ -16,19 +16,19 @@ from fedgen.tables.synthetic.parts import Parts
 from fedgen.tables.synthetic.ranks import Products
 from fedgen.tables.synthetic.sketch import project_counts
 
-ALIKE = 5.0
+SIMILARITY_WEIGHT = 5.0
 """The weight per column pair of the penalty that keeps components alike, so that noise is not taken for relations."""
 
-ALONE = 10.0
+MARGINAL_WEIGHT = 10.0
 """The weight of single-column marginals. With less, rows drift to the ends, which gives larger rank products."""
 
-APART = 1.5
+INITIAL_SPREAD = 1.5
 """The standard deviation of the components' initial logits."""
 
-FADING = 0.6
+WEIGHT_DECAY = 0.6
 """The weight decay, relative to the learning rate, of a component's group-specific logits."""
 
-FIRST, SECOND, TINY = 0.9, 0.9, 1e-8
+BETA1, BETA2, TINY = 0.9, 0.9, 1e-8
 """Adam's betas and epsilon. With a larger beta2, the large early gradients would keep later steps too short."""
 
 
@@ -101,7 +101,7 @@ class MixtureTask:
     def start(self, kinds: int, seed: int) -> tuple[Tensor, Tensor]:
         """Return the initial (logits, shares): random components that are the same in all groups."""
         random = torch.Generator().manual_seed(seed)
-        spread = APART * torch.randn(kinds, len(self.between), generator=random)
+        spread = INITIAL_SPREAD * torch.randn(kinds, len(self.between), generator=random)
         if self.cut is not None:
             spread = spread @ self.cut.T
         return (self.of_parts + 1).log()[:, None] + spread, torch.zeros(len(self.rows), kinds)
@@ -117,8 +117,8 @@ class MixtureTask:
         """Return the gradients of the loss with respect to logits and shares.
 
         loss = sum (counts - expected)^2 / (expected + deviation^2 + 1) over pairs of bins, the denominator held fixed,
-        + the same for products of ranks + ALONE sum (expected - of_parts)^2 / (of_parts + 1)
-        + ALIKE (c - 1) sum_k share_k sum p_k log(p_k / mean_k p_k) for c columns and distributions p_k
+        + the same for products of ranks + MARGINAL_WEIGHT sum (expected - of_parts)^2 / (of_parts + 1)
+        + SIMILARITY_WEIGHT (c - 1) sum_k share_k sum p_k log(p_k / mean_k p_k) for c columns and distributions p_k
         """
         distributions, weights = mixture.distributions, mixture.weights
         scale = 4 / self.between.sum()
@@ -133,8 +133,8 @@ class MixtureTask:
         by_weight = (pair_gradient * distributions).sum(2) / 2
         marginals = (weights[..., None] * distributions).sum(1)
         penalty_gradient = (distributions / (marginals / self.rows[:, None])[:, None]).log_()
-        penalty_gradient *= ALIKE * (self.columns.shape[1] - 1) * scale / 2 / self.rows[:, None, None]
-        penalty_gradient += (ALONE * scale * (marginals - self.of_parts) / (self.of_parts + 1))[:, None]
+        penalty_gradient *= SIMILARITY_WEIGHT * (self.columns.shape[1] - 1) * scale / 2 / self.rows[:, None, None]
+        penalty_gradient += (MARGINAL_WEIGHT * scale * (marginals - self.of_parts) / (self.of_parts + 1))[:, None]
         by_weight += (penalty_gradient * distributions).sum(2)
         by_distribution = pair_gradient.add_(penalty_gradient).mul_(weights[..., None])
         weighted = by_distribution.mul_(distributions)
@@ -161,9 +161,9 @@ def fit_mixture(task: MixtureTask, fit: FitSettings, seed: int) -> Mixture:
         by_logit, by_share = task.gradients(task.mixture(start + common + tilts + per_group, shares))
         gradients = (by_logit.sum(0, keepdim=True), by_logit.sum(1, keepdim=True), by_logit, by_share)
         for parameter, gradient, (mean, square) in zip(parameters, gradients, moments, strict=True):
-            mean.lerp_(gradient, 1 - FIRST)
-            square.mul_(SECOND).addcmul_(gradient, gradient, value=1 - SECOND)
-            root = (square / (1 - SECOND ** (step + 1))).sqrt_().add_(TINY)
-            parameter.addcdiv_(mean, root, value=-lr / (1 - FIRST ** (step + 1)))
-        per_group.mul_(1 - FADING * lr)
+            mean.lerp_(gradient, 1 - BETA1)
+            square.mul_(BETA2).addcmul_(gradient, gradient, value=1 - BETA2)
+            root = (square / (1 - BETA2 ** (step + 1))).sqrt_().add_(TINY)
+            parameter.addcdiv_(mean, root, value=-lr / (1 - BETA1 ** (step + 1)))
+        per_group.mul_(1 - WEIGHT_DECAY * lr)
     return task.mixture(start + common + tilts + per_group, shares)

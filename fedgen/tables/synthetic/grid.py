@@ -91,7 +91,7 @@ class ColumnGrid:
         if place >= self.size:
             return "missing"
         if self.near is not None and self.step is not None:
-            return f"{(place - self.origin) * self.step * self.near.in_words:.6g}"
+            return f"{(place - self.origin) * self.step * self.near.display_factor:.6g}"
         x = np.zeros((1, self.column.first + self.column.width))
         self.put(np.array([place]), x)
         features = x[:, self.column.first :][:, : self.column.width - self.column.gaps]
@@ -169,20 +169,20 @@ def growing(start: int, stop: int, width: int) -> Whole:
     return np.array(edges)
 
 
-def split(start: int, stop: int, most: int = PARTS) -> Whole:
-    """Return the edges of up to `most` intervals of about equal width.
+def split(start: int, stop: int, max_parts: int = PARTS) -> Whole:
+    """Return the edges of up to `max_parts` intervals of about equal width.
 
     >>> split(0, 3).tolist(), len(split(0, 1000))
     ([0, 1, 2, 3], 65)
     """
-    parts = min(most, stop - start)
+    parts = min(max_parts, stop - start)
     return start + np.arange(parts + 1, dtype=np.int64) * (stop - start) // parts
 
 
 PART = 1e-3
 """The resolution of relative residuals."""
 
-MOST = 9.0
+MAX_RESIDUAL = 9.0
 """The largest relative residual."""
 
 ROUNDED = 1e-4
@@ -222,7 +222,7 @@ class Near:
         return PART if self.relative else kind_of(self.column.kind, self.column.name).step(self.column) or 1.0
 
     @property
-    def in_words(self) -> float:
+    def display_factor(self) -> float:
         """The factor that converts a residual to display units: numbers, days or fractions."""
         return 1.0 if self.relative else _unit(self.column)
 
@@ -230,7 +230,7 @@ class Near:
     def ends(self) -> tuple[float, float] | None:
         """The range of the residuals, or None if a column's range is unknown."""
         if self.relative:
-            return -1.0, MOST
+            return -1.0, MAX_RESIDUAL
         column = self.column
         ranges = {
             name: (other.low * _unit(other), other.high * _unit(other))
@@ -280,4 +280,4 @@ class Near:
 
 
 def _unit(column: Column) -> float:
-    return kind_of(column.kind, column.name).in_formulas(column)
+    return kind_of(column.kind, column.name).formula_scale(column)

@@ -27,7 +27,7 @@ from fedgen.privacy.accountant import multiplier_for
 from fedgen.privacy.noise import words_of
 from fedgen.registry import register
 from fedgen.tables.schema import Schema, schema_of
-from fedgen.tables.schema_keys import place_of_table
+from fedgen.tables.schema_keys import table_setting
 from fedgen.tables.synthetic.counts import PAIRS as PAIRS
 from fedgen.tables.synthetic.counts import ROWS, SKETCHES, Budget, Counting, Deviations, SumRelease
 from fedgen.tables.synthetic.counts import SKETCH as SKETCH
@@ -40,7 +40,7 @@ from fedgen.tables.synthetic.old_counts import EARLIER, FirstCounting, first_ske
 from fedgen.tables.synthetic.pooling import Pooling, pool_counts
 from fedgen.tables.synthetic.row_sampler import RowGenerator
 from fedgen.tables.synthetic.similarity import LOWER_IS_BETTER, TableEvaluator
-from fedgen.tables.synthetic.sketch import DIGITS, MOST_ROWS, NAMES, TOTAL, ColumnSketch
+from fedgen.tables.synthetic.sketch import DIGITS, MAX_ROWS, NAMES, TOTAL, ColumnSketch
 from fedgen.tables.undeclared import check_declared
 
 PREFIX = "marginals."
@@ -51,9 +51,9 @@ MIXTURE = ("weights", "laws")
 SCHEMA, EDITION = "schema", "edition"
 """Further state tensors besides the sketch. The edition decides how the budget is divided and bins are made."""
 
-FEWEST_KINDS, ROWS_PER_KIND = 16, 50
+MIN_COMPONENTS, ROWS_PER_COMPONENT = 16, 50
 
-QUIET = 2.0
+LOW_NOISE = 2.0
 """The noise multiplier up to which many bins and mixture components can be resolved."""
 
 
@@ -92,8 +92,8 @@ class Marginals(Method):
     def __post_init__(self) -> None:
         if self.run_info.table is None:
             raise SettingError(
-                "training.method 'marginals' makes rows of a table, and the data set is none; set "
-                f'{place_of_table(self.run_info.cross_silo)}, or training.method = "fedsyn" for images'
+                "training.method 'marginals' makes rows of a table, and the data set is not one; set "
+                f'{table_setting(self.run_info.cross_silo)}, or training.method = "fedsyn" for images'
             )
         columns = [column.name for column in self.schema.columns if column.role == "feature"]
         if len(columns) < 2:
@@ -219,7 +219,7 @@ class Marginals(Method):
     def _phase(self, round: int) -> str:
         return PAIRS if round == -1 else SKETCH if round > -self.setup_rounds else ROWS
 
-    # The participant's half.
+    # The client side.
 
     def problem_with(self, state: Tensors, round: int) -> str:
         """Return why a site must refuse to count for a state from its server, or ""."""
@@ -227,8 +227,8 @@ class Marginals(Method):
             return "the request has other columns than the experiment"
         counting, sketch = self.unpack_state(state)
         if len(sketch.columns) != len(counting.grids) or not all(column.valid for column in sketch.columns):
-            return "the intervals of every column must begin at its first value and rise"
-        if not (isnan(sketch.total) if self._phase(round) == ROWS else abs(sketch.total) <= MOST_ROWS):
+            return "the intervals of every column must begin at its first value and increase"
+        if not (isnan(sketch.total) if self._phase(round) == ROWS else abs(sketch.total) <= MAX_ROWS):
             return "the number of all rows is counted in the first exchange, and finite afterwards"
         return ""
 
@@ -272,7 +272,7 @@ class Marginals(Method):
         noise_fraction = sqrt(1 / self.run_info.clients if self.noise == "each" else participation)
         return tuple(PrivacyCost(each.what, each.multiplier * noise_fraction) for each in sums if each.changed)
 
-    # The server's half.
+    # The server side.
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         counting, sketch = self.unpack_state(state)
@@ -284,7 +284,9 @@ class Marginals(Method):
         if round < -1:
             after = _with_prefix(counting.after(sketch, counts[: counting.asked(sketch)], left=-2 - round).tensors())
             return {**state, **{name: value for name, value in after.items() if name in state}}
-        kinds = int(np.clip(sketch.total / ROWS_PER_KIND, FEWEST_KINDS, 256 if self.multiplier <= QUIET else 64))
+        kinds = int(
+            np.clip(sketch.total / ROWS_PER_COMPONENT, MIN_COMPONENTS, 256 if self.multiplier <= LOW_NOISE else 64)
+        )
         seed = self.run_info.streams.seed_for("marginals")
         with one_thread():
             mixture = counting.mixture(sketch, counts, FitSettings(kinds), seed)

@@ -12,7 +12,15 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.parameters import Array, Tensors
 from fedgen.tables.schema import Schema
 from fedgen.tables.synthetic.bins import Bins
-from fedgen.tables.synthetic.counts import FEWEST, LEAST_FOR_RANKS, OVER_NOISE, PART, SKETCHES, Counting, SumRelease
+from fedgen.tables.synthetic.counts import (
+    MIN_BIN_ROWS,
+    MIN_RANKS_SHARE,
+    OVER_NOISE,
+    PART,
+    SKETCHES,
+    Counting,
+    SumRelease,
+)
 from fedgen.tables.synthetic.fit import Mixture
 from fedgen.tables.synthetic.grid import PARTS, ColumnGrid
 from fedgen.tables.synthetic.parts import Parts
@@ -21,7 +29,7 @@ from fedgen.tables.synthetic.sketch import TOTAL, ColumnSketch
 OF_COLUMNS, OF_PAIRS = 0.15, 0.85
 """The fractions of the privacy budget."""
 
-QUIET = 2.0
+LOW_NOISE = 2.0
 """The noise multiplier up to which numeric columns had 32 bins instead of 16."""
 
 
@@ -40,10 +48,10 @@ class SecondCounting(ThirdCounting):
 
     @property
     def ranks_share(self) -> float:
-        return LEAST_FOR_RANKS
+        return MIN_RANKS_SHARE
 
     def fewest(self, total: float, grid: ColumnGrid, bins: int) -> float:
-        return max(min(FEWEST, total / 100), OVER_NOISE * self.pair_noise)
+        return max(min(MIN_BIN_ROWS, total / 100), OVER_NOISE * self.pair_noise)
 
 
 @dataclass(frozen=True)
@@ -79,10 +87,10 @@ class FirstCounting(Counting):
         return ColumnSketch(tuple(own.refine(least / 2, again=False) if left else own for own in columns), total)
 
     def bins(self, sketch: ColumnSketch) -> list[Bins]:
-        floor = max(FEWEST, LEAST_FOR_RANKS, OVER_NOISE * self.pair_noise)
+        floor = max(MIN_BIN_ROWS, MIN_RANKS_SHARE, OVER_NOISE * self.pair_noise)
         unseen = self.sketch_noise / 2
         return [
-            Bins.of(intervals, np.maximum(intervals.rows, 0), grid.named, self._most, floor, unseen)
+            Bins.of(intervals, np.maximum(intervals.rows, 0), grid.named, self._max_bins, floor, unseen)
             for grid, intervals in zip(self.grids, sketch.columns, strict=True)
         ]
 
@@ -93,13 +101,13 @@ class FirstCounting(Counting):
         return []
 
     @property
-    def _most(self) -> int:
+    def _max_bins(self) -> int:
         """The number of bins of a numeric column."""
-        return 32 if self.budget.multiplier <= QUIET else 16
+        return 32 if self.budget.multiplier <= LOW_NOISE else 16
 
     def stored(self, model: torch.Tensor) -> Mixture:
         """Unpack the mixture from model[d], which had the weights and the distributions, padded for further bins."""
-        most = sum(grid.end if grid.named else min(grid.end, 3 * self._most + 2) for grid in self.grids)
+        most = sum(grid.end if grid.named else min(grid.end, 3 * self._max_bins + 2) for grid in self.grids)
         kinds = len(model) // (self.groups * (1 + most))
         weights, distributions = model.split([self.groups * kinds, self.groups * kinds * most])
         return Mixture(weights.view(self.groups, kinds), distributions.view(self.groups, kinds, most))

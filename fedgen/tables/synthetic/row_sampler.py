@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fedgen.models.model import Model
 
 
-OF_BINS = ("start", "width", "number", "share")
+BIN_FIELDS = ("start", "width", "number", "share")
 
 
 @dataclass(frozen=True, eq=False)
@@ -65,7 +65,7 @@ class RowGenerator(GeneratorState):
     def tensors(self) -> Tensors:
         """Return the mixture, and the concatenated intervals of all columns with their column indices."""
         column = np.repeat(np.arange(len(self.bins)), [len(own.start) for own in self.bins])
-        parts = {name: np.concatenate([vars(own)[name] for own in self.bins]) for name in OF_BINS}
+        parts = {name: np.concatenate([vars(own)[name] for own in self.bins]) for name in BIN_FIELDS}
         intervals = {name: torch.from_numpy(value) for name, value in {"column": column, **parts}.items()}
         return {"weights": self.mixture.weights, "laws": torch.cat(self._distributions, 2), **intervals}
 
@@ -76,7 +76,7 @@ class RowGenerator(GeneratorState):
     def of(cls, schema: Schema, grids: Sequence[ColumnGrid], tensors: Tensors, features: int, even: bool) -> Self:
         """Rebuild the generator from the result of `tensors`."""
         column = tensors["column"].numpy()
-        parts = {name: tensors[name].numpy() for name in OF_BINS}
+        parts = {name: tensors[name].numpy() for name in BIN_FIELDS}
         each = [{name: value[column == place] for name, value in parts.items()} for place in range(len(grids))]
         mixture = Mixture(tensors["weights"], tensors["laws"])
         return cls(schema, grids, [Bins(**own) for own in each], mixture, features, even)
@@ -94,7 +94,7 @@ class RowGenerator(GeneratorState):
     def ready(self) -> RowSampler:
         weights = self.mixture.weights.double().numpy()
         distributions = [each.double().numpy() for each in self._distributions]
-        drawer = Drawer(self.grids, self.bins, weights, distributions, self.features, self.even)
+        drawer = MixtureSampler(self.grids, self.bins, weights, distributions, self.features, self.even)
         return RowSampler(drawer, self.schema)
 
 
@@ -102,7 +102,7 @@ class RowGenerator(GeneratorState):
 class RowSampler(StandaloneGenerator):
     """Draws rows of any label."""
 
-    drawer: Drawer
+    drawer: MixtureSampler
     schema: Schema
 
     @property
@@ -123,15 +123,15 @@ class RowSampler(StandaloneGenerator):
         return torch.from_numpy(x)
 
     def condition_on(self, conditions: Sequence[Condition]) -> RowSampler:
-        return RowSampler(condition_drawer(self.drawer, conditions), self.schema)
+        return RowSampler(condition_sampler(self.drawer, conditions), self.schema)
 
 
 CHUNK = 1 << 15
-"""The number of rows drawn at once. Among more, sampling noise is small beside the relations of columns."""
+"""The number of rows drawn at once. With more rows, sampling noise is small compared with the relations."""
 
 
 @dataclass(frozen=True, eq=False)
-class Drawer:
+class MixtureSampler:
     """Samples from component weights[groups, K], in rows, and each column's distributions[i][groups, K, bins].
 
     With `even`, sampling is stratified, so that even few rows match the expected one-way and two-way marginals.
@@ -149,7 +149,7 @@ class Drawer:
         """The expected number of rows [groups] of each group."""
         return np.asarray(self.weights.sum(1))
 
-    def condition_on(self, column: int, bins: Bins) -> Drawer:
+    def condition_on(self, column: int, bins: Bins) -> MixtureSampler:
         """Condition on a column's value lying in these bins, which are restrictions of its own."""
         remaining = np.bincount(bins.number, bins.share, self.bins[column].size)
         distributions = self.distributions[column] * remaining
@@ -241,7 +241,7 @@ def spread(cells: Whole, random: np.random.Generator, order: Numbers | None = No
     return aims.clip(0, BELOW_ONE)
 
 
-def condition_drawer(drawer: Drawer, conditions: Iterable[Condition]) -> Drawer:
+def condition_sampler(drawer: MixtureSampler, conditions: Iterable[Condition]) -> MixtureSampler:
     """Condition a sampler on those conditions that restrict one column to a range of values."""
     indices = {grid.column.name: index for index, grid in enumerate(drawer.grids)}
     for condition in conditions:

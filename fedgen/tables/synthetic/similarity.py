@@ -28,7 +28,7 @@ BINS = 10
 STRONG_CORRELATION, STRONG_ASSOCIATION = 0.5, 0.3
 """The thresholds for a dependent pair: Pearson's r for numbers, and Cramer's V for others."""
 
-FEW, FEWEST = 0.05, 0.005
+MAX_GROUP_FRACTION, MIN_GROUP_FRACTION = 0.05, 0.005
 """The largest and the smallest fraction of the rows in a small group."""
 
 Pair = tuple[str, str]
@@ -257,7 +257,9 @@ def _groups(
     for name in real.keys() - numeric - {label}:
         cells = [np.asarray(table[name]).astype(np.str_) for table in (real, synthetic)]
         names, counts = np.unique(cells[0], return_counts=True)
-        for category in names[(counts <= FEW * len(cells[0])) & (counts >= FEWEST * len(cells[0]))]:
+        for category in names[
+            (counts <= MAX_GROUP_FRACTION * len(cells[0])) & (counts >= MIN_GROUP_FRACTION * len(cells[0]))
+        ]:
             own, other = (each[among == category] for each, among in zip(labels, cells, strict=True))
             score = 1 - _total_variation(*_counts(_encode_both(own, other, False, True))) if len(other) else 0.0
             yield (name, str(category)), score
@@ -268,8 +270,8 @@ def _mean(scores: Iterable[float]) -> float:
     return float(np.mean(values)) if values else nan
 
 
-MOST_CATEGORIES = 255
-"""The most categories that the classifier treats as unordered. More are ordered alphabetically."""
+MAX_CATEGORIES = 255
+"""The maximum number of categories that the classifier treats as unordered. More are ordered alphabetically."""
 
 
 def transfer_score(train: Mapping[str, Array], test: Mapping[str, Array], label: str) -> float:
@@ -292,7 +294,7 @@ def _fit_and_score(train: Mapping[str, Array], test: Mapping[str, Array], label:
         return 0.0 if numbers else 0.5
     columns = [name for name in test if name != label]
     coded = [_category_codes(train[name], test[name]) for name in columns]
-    categorical = [0 < size <= MOST_CATEGORIES for _, _, size in coded]
+    categorical = [0 < size <= MAX_CATEGORIES for _, _, size in coded]
     x, test_x = (np.stack([codes[part] for codes in coded], 1).astype(np.float64) for part in (0, 1))
     if numbers:
         regressor = HistGradientBoostingRegressor(random_state=0, categorical_features=categorical)
@@ -321,7 +323,7 @@ LOWER_IS_BETTER = {
     **dict.fromkeys(("least_alike_column", "least_alike_pair", "small_groups", "tstr_auc"), False),
 }
 
-MOST_EVALUATED, MOST_TAUGHT = 250_000, 50_000
+MAX_EVALUATED, MAX_TRAINING_ROWS = 250_000, 50_000
 """The maximum numbers of rows that are compared, and that a classifier is trained on."""
 
 
@@ -341,24 +343,24 @@ class TableEvaluator:
         x = x.cpu() if self.scaling is None else self.scaling.restored(x.cpu())
         return cells_of(self.schema, x.numpy(), y.cpu().numpy())
 
-    def judge(self, real: Mapping[str, Array], drawn: Mapping[str, Array]) -> dict[str, float]:
+    def similarity(self, real: Mapping[str, Array], drawn: Mapping[str, Array]) -> dict[str, float]:
         """Return the finite similarity metrics of two tables."""
         metrics = likeness(real, drawn, self.label).metrics
         return {name: value for name, value in metrics.items() if np.isfinite(value)}
 
-    def taught(self, drawn: Mapping[str, Array], test: Mapping[str, Array]) -> dict[str, float]:
+    def tstr(self, drawn: Mapping[str, Array], test: Mapping[str, Array]) -> dict[str, float]:
         """Return the score of a classifier that is trained on synthetic rows and tested on real ones (TSTR)."""
-        some = {name: cells[:MOST_TAUGHT] for name, cells in drawn.items()}
+        some = {name: cells[:MAX_TRAINING_ROWS] for name, cells in drawn.items()}
         return {"tstr_auc": transfer_score(some, test, self.label)}
 
 
-def some_of(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Return at most `MOST_EVALUATED` evenly spaced samples."""
-    step = -(-len(y) // MOST_EVALUATED)
+def subsample(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Return at most `MAX_EVALUATED` evenly spaced samples."""
+    step = -(-len(y) // MAX_EVALUATED)
     return x[::step], y[::step]
 
 
-def judge_tables(synthetic: object, real: object, test: object, label: str | None) -> dict[str, float]:
+def evaluate_tables(synthetic: object, real: object, test: object, label: str | None) -> dict[str, float]:
     """Compute the metrics of `fedgen.evaluate_samples` for tables."""
     known, drawn = table_of("real", real), table_of("synthetic", synthetic)
     metrics = likeness(known, drawn, label).metrics

@@ -17,7 +17,7 @@ NAMES = ("column", "start", "width", "rows", "whole")
 TOTAL, DIGITS = "total", "digits"
 """The names of a sketch's further tensors."""
 
-MOST_ROWS = 1e15
+MAX_ROWS = 1e15
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Intervals:
         if not len(self.start) or {part.shape for part in vars(self).values()} != {(len(self.start),)}:
             return False
         rising = self.start[0] == 0 and bool((self.start[1:] > self.start[:-1]).all())
-        return bool(rising and not (np.abs(self.rows[self.rows > -inf]) > MOST_ROWS).any())
+        return bool(rising and not (np.abs(self.rows[self.rows > -inf]) > MAX_ROWS).any())
 
     def counts(self, places: Whole) -> Numbers:
         """Count the rows with places[n] in each `wanted` interval."""
@@ -197,7 +197,7 @@ class ColumnSketch:
 
 
 WIDE, PEAK = 8, 2.0
-"""A single value between intervals of width `WIDE` counts only from `PEAK` standard deviations of the noise."""
+"""A single value between intervals of width `WIDE` is kept only if its count reaches `PEAK` noise deviations."""
 
 EVEN = 0.5
 """The smoothed count, in standard deviations of the noise, at which an interval's own count gets half the weight."""

@@ -217,7 +217,7 @@ def test_intervals_cover_every_value(edges: list[int], rows: list[float], tmp_pa
     ages = replace(Intervals.begin(np.array(edges)), rows=np.array(rows))
     sketch = ColumnSketch((ages, *run.method.counting.begin().columns[1:]), 40.0)  # type: ignore[attr-defined]
     request = run.request(-3, **{PREFIX + name: value for name, value in sketch.tensors().items()})
-    assert "first value and rise" in refusal(run.ask(request))
+    assert "first value and increase" in refusal(run.ask(request))
 
 
 @pytest.mark.parametrize(("column", "missing"), [*product(["age", "ward"], get_args(Missing))])

@@ -581,7 +581,7 @@ def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: 
         ),
         (
             sites.sites_file(tmp_path),
-            r'the data set is none; set test = \{ name = "table", path = "\.\.\." \} in the file of',
+            r'the data set is not one; set test = \{ name = "table", path = "\.\.\." \} in the file of',
         ),
     ):
         with pytest.raises(SettingError, match=said) as caught:

@@ -72,7 +72,7 @@ def test_an_export_draws_the_same_rows(finished: Result, tmp_path: Path) -> None
         (["age!=50", "pressure<120"], lambda rows: (rows["age"] != 50) & (rows["pressure"] < 120)),
     ],
 )
-def test_rows_are_as_asked(finished: Result, where: Any, holds: Callable[..., Any]) -> None:
+def test_sampled_rows_satisfy_the_conditions(finished: Result, where: Any, holds: Callable[..., Any]) -> None:
     generator = generators_of_run(finished.folder).trained
     samples = generator.sample(100, where=where)
     assert len(samples.y) == 100
@@ -84,7 +84,7 @@ def test_rows_are_as_asked(finished: Result, where: Any, holds: Callable[..., An
     [
         ("wart=heart", "no column 'wart'; did you mean 'ward'"),
         ("ward=hart", "never 'hart'; did you mean 'heart'"),
-        ("age=old", "has numbers, and 'old' is none"),
+        ("age=old", "has numbers, and 'old' is not a number"),
         ("heart", "expected COLUMN=VALUE"),
         ("age>1000", "no row"),
     ],
@@ -139,7 +139,7 @@ def test_one_byzantine_client_is_outweighed(run_in: Callable[..., Result]) -> No
 @pytest.mark.parametrize(
     ("method", "tables", "said"),
     [
-        ({}, {"data": {"dataset": "digits"}}, "makes rows of a table, and the data set is none"),
+        ({}, {"data": {"dataset": "digits"}}, "makes rows of a table, and the data set is not one"),
         (
             {"epsilon": 1.0},
             {},
@@ -159,7 +159,7 @@ def test_impossible_settings_are_refused(
         run_in(experiment(method, **tables))
 
 
-def test_a_refusal_has_the_lines_that_describe_drafts(run_in: Callable[..., Result], tmp_path: Path) -> None:
+def test_the_error_for_an_inferred_schema_includes_a_draft(run_in: Callable[..., Result], tmp_path: Path) -> None:
     """With rules, formulas and steps; columns that the experiment ignores need none."""
     random = np.random.default_rng(0)
     low, more, price, count = random.integers(1, 40, (4, 300))
@@ -254,7 +254,7 @@ def test_rows_come_straight_from_a_result(finished: Result) -> None:
 
 
 @pytest.mark.extra
-def test_a_budget_is_about_rows_where_noise_protects_them(run_in: Callable[..., Result]) -> None:
+def test_a_privacy_budget_applies_per_row_if_noise_protects_rows(run_in: Callable[..., Result]) -> None:
     enough = run_in(experiment({"epsilon": 5.0}, privacy={"epsilon_budget": 5.1}, data=DECLARED), "enough")
     assert enough.metrics["quality"] > 0
     short = run_in(experiment({"epsilon": 5.0}, privacy={"epsilon_budget": 3.0}, data=DECLARED), "short")
@@ -264,7 +264,7 @@ def test_a_budget_is_about_rows_where_noise_protects_them(run_in: Callable[..., 
 
 
 @pytest.mark.parametrize("name", ["exact", "undeclared"])
-def test_stored_runs_and_exports_give_the_rows_that_they_gave(name: str, tmp_path: Path) -> None:
+def test_stored_runs_and_exports_still_generate_the_same_rows(name: str, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(STORED, tmp_path / "tables"))
     for path in folder.rglob("resolved.toml"):
         path.write_text(path.read_text().replace("/stored", str(folder / "data")))

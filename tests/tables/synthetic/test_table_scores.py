@@ -82,7 +82,7 @@ def test_missing_objects_are_missing_cells(missing: object) -> None:
     assert fedgen.evaluate_samples(objects[1], objects[0]) == fedgen.evaluate_samples(synthetic, real)
 
 
-def test_a_table_is_like_itself() -> None:
+def test_a_table_has_perfect_similarity_to_itself() -> None:
     real, _ = tables(0, 0)
     found = fedgen.evaluate_samples(real, real, label="size")
     assert all(value == 1 for value in found.values() if not np.isnan(value))

@@ -18,12 +18,12 @@ from fedgen.tables.synthetic.bins import Bins, Pairs
 from fedgen.tables.synthetic.counts import PAIRS, ROWS, SKETCH, Budget, Counting
 from fedgen.tables.synthetic.digits import undeclared_columns, with_digits
 from fedgen.tables.synthetic.drawn_schema import drawn_schema, grids_of
-from fedgen.tables.synthetic.fit import ALIKE, ALONE, FitSettings, MixtureTask
+from fedgen.tables.synthetic.fit import MARGINAL_WEIGHT, SIMILARITY_WEIGHT, FitSettings, MixtureTask
 from fedgen.tables.synthetic.grid import ColumnGrid
 from fedgen.tables.synthetic.parts import Parts
 from fedgen.tables.synthetic.pooling import pool_counts
 from fedgen.tables.synthetic.ranks import WEIGHT, Products
-from fedgen.tables.synthetic.row_sampler import Drawer, condition_drawer, spread
+from fedgen.tables.synthetic.row_sampler import MixtureSampler, condition_sampler, spread
 from fedgen.tables.synthetic.sketch import ColumnSketch, Intervals, project_counts
 
 COLOURS = ("blue", "green", "red")
@@ -109,7 +109,7 @@ def test_each_of_a_few_values_has_a_bin_of_its_own() -> None:
     assert age_bins.size < 6
 
 
-def test_few_rows_all_over_a_range_keep_it() -> None:
+def test_a_range_is_kept_if_few_rows_are_spread_over_it() -> None:
     """No interval has more rows than there is noise, and together they have many."""
     random = np.random.default_rng(0)
     grid = ColumnGrid.of(number())
@@ -209,7 +209,7 @@ def test_a_tail_that_noise_hides_is_restored() -> None:
     assert end == still == 89
 
 
-def test_a_long_tail_stays() -> None:
+def test_a_long_tail_is_preserved() -> None:
     """Prices of which one in a hundred is above 200."""
     last, _ = ends(lambda random: np.exp(random.normal(3.2, 0.9, 6_000)).clip(1, 2_000), 2_000.0, 5.0).T
     assert np.median(last) > 250
@@ -285,7 +285,7 @@ def test_a_row_changes_the_sums_by_what_the_budget_says() -> None:
     assert [part for part, _ in counting.deviations(PAIRS, len(changes))] == [slice(0, size), slice(size, len(changes))]
 
 
-def drawer() -> Drawer:
+def drawer() -> MixtureSampler:
     """Of rows whose number is above 500 where they are red, and below where they are not."""
     random = np.random.default_rng(2)
     colour = random.integers(0, 3, 4_000)
@@ -300,7 +300,7 @@ def drawer() -> Drawer:
         label_distribution.double().numpy()
         for label_distribution in mixture.distributions.split([own.size for own in bins], 2)
     ]
-    return Drawer(counting.grids, bins, mixture.weights.double().numpy(), distributions, 4)
+    return MixtureSampler(counting.grids, bins, mixture.weights.double().numpy(), distributions, 4)
 
 
 def test_rows_have_the_relations_that_were_counted() -> None:
@@ -331,11 +331,13 @@ def test_labels_are_interleaved_within_a_bin() -> None:
     """Else a classifier finds stretches of numbers in which one label prevails."""
     wide = Bins(np.array([0]), np.array([1_000]), np.array([0]), np.array([1.0]))
     labels = np.arange(400) % 2
-    numbers = Drawer([ColumnGrid.of(number())], [wide], np.ones((2, 1)), [np.ones((2, 1, 1))], 1).draw(labels, 0)[:, 0]
+    numbers = MixtureSampler([ColumnGrid.of(number())], [wide], np.ones((2, 1)), [np.ones((2, 1, 1))], 1).draw(
+        labels, 0
+    )[:, 0]
     assert np.abs(np.cumsum(labels[numbers.argsort()] - 0.5)).max() <= 1
 
 
-def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> Drawer:
+def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> MixtureSampler:
     """Of integers from 0 on, without noise."""
     grids = tuple(ColumnGrid.of(number(f"n{first}", first, high=high)) for first in range(x.shape[1]))
     counting = Counting(grids, labels.max() + 1, Budget(0.0))
@@ -346,7 +348,7 @@ def mixture_of(x: np.ndarray, labels: np.ndarray, high: float = 9.0) -> Drawer:
         label_distribution.double().numpy()
         for label_distribution in mixture.distributions.split([own.size for own in bins], 2)
     ]
-    return Drawer(grids, bins, mixture.weights.double().numpy(), distributions, x.shape[1])
+    return MixtureSampler(grids, bins, mixture.weights.double().numpy(), distributions, x.shape[1])
 
 
 def test_few_drawn_rows_match_the_real_correlations_better_than_random_ones() -> None:
@@ -425,7 +427,7 @@ def test_numbers_are_spread_over_the_rows_of_each_cell(cells: list[int], percent
 )
 def test_conditioned_rows_match_those_of_a_large_filtered_sample(condition: Condition, holds: object) -> None:
     whole = drawer()
-    x = condition_drawer(whole, [condition]).draw(np.zeros(2_000, np.int64), 0)
+    x = condition_sampler(whole, [condition]).draw(np.zeros(2_000, np.int64), 0)
     assert holds(x).all()
     many = whole.draw(np.zeros(200_000, np.int64), 1)
     others = many[holds(many)]
@@ -468,8 +470,10 @@ def test_gradients_match_autograd(cut: list[list[int]]) -> None:
     loss += WEIGHT * (rank_errors.square() / (4 + 1 + task.rows**2 / 2000)).sum()
     rows = (distributions * weights[..., None]).sum(1, keepdim=True)
     shares = weights[..., None] / task.rows[:, None, None]
-    loss += ALIKE * 2 * (shares * distributions * (distributions * task.rows[:, None, None] / rows).log()).sum()
-    loss += ALONE * ((rows[:, 0] - task.of_parts).square() / (task.of_parts + 1)).sum()
+    loss += (
+        SIMILARITY_WEIGHT * 2 * (shares * distributions * (distributions * task.rows[:, None, None] / rows).log()).sum()
+    )
+    loss += MARGINAL_WEIGHT * ((rows[:, 0] - task.of_parts).square() / (task.of_parts + 1)).sum()
     assert float(task.of_parts.sum()) == pytest.approx(3 * float(task.rows.sum()))
     (loss / upper.sum()).backward()
     mixture = task.mixture(*(unknown.detach() for unknown in unknowns))
