@@ -184,16 +184,16 @@ def _explain(site: Site, trial: Trial) -> None:
     """Print and log the dry run and the consent text, and write them as a page beside the offer."""
     from fedgen.server.drawing.page import page
     from fedgen.sites.client.consent import describe_offer
-    from fedgen.sites.client.offer import SHOWN
+    from fedgen.sites.client.offer import SHOWN_DIGITS
 
     sections = describe_offer(site, trial)
     sentences = [*trial.sentences]
     path = site.states.store_offer(trial.offer).with_suffix(".html")
-    title = f"Experiment {trial.offer.digest[:SHOWN]}"
+    title = f"Experiment {trial.offer.digest[:SHOWN_DIGITS]}"
     path.write_text(page("offer.html.jinja", (), title=title, words=sections, sentences=sentences), "utf-8")
     lines = (f"{question}: {answer}" for question, answer in sections.items())
     site.log.note("explained", "\n".join([*sentences, *lines]), experiment=trial.offer.digest, words=sections)
-    print(f"The same as a page: {path}")
+    print(f"The same text as a web page: {path}")
 
 
 def _site_join(parsed: argparse.Namespace) -> int:
@@ -208,12 +208,12 @@ def _site_join(parsed: argparse.Namespace) -> int:
 
 def _site_accept(parsed: argparse.Namespace) -> int:
     from fedgen.sites.client.check import try_offer
-    from fedgen.sites.client.offer import SHOWN
+    from fedgen.sites.client.offer import SHOWN_DIGITS
 
     site = _site(parsed)
     _explain(site, try_offer(site, site.states.known_offer(parsed.digest)))
     accepted = site.states.accept(parsed.digest)
-    print(f"Accepted {accepted[:SHOWN]}; it continues when the server asks again.")
+    print(f"Accepted {accepted[:SHOWN_DIGITS]}; it continues when the server asks again.")
     return 0
 
 
@@ -224,12 +224,12 @@ def _site_model(parsed: argparse.Namespace) -> int:
 
     site = _site(parsed)
     folder = export_own_model(site, Path(parsed.out))
-    common = site.states.common()
+    common = site.states.common_model()
     training = read_json(folder / CARD)["training"]
     print(
         f"Wrote {folder}: the newest model here, of {training['method']} after "
         f"{format_count(training['rounds'], 'round')} "
-        f"of the experiment {training['name']!r}{common.judged if common else ''}."
+        f"of the experiment {training['name']!r}{common.metrics_text if common else ''}."
     )
     return 0
 

@@ -36,16 +36,18 @@ from fedgen.sites.client.peer import PeerState
 from fedgen.sites.client.site import Site
 from fedgen.sites.client.states import round_of
 
-OWN = "gossip peers have one, as do clients of personalised methods, and all sites once a server has distributed one"
+WHO_HAS_A_MODEL = (
+    "gossip peers have one, as do clients of personalised methods, and all sites once a server has distributed one"
+)
 
 
 def export_own_model(site: Site, folder: Path) -> Path:
     """Export a site's newest model: the global one that the server has distributed, or its own peer or personal one."""
     check_new_folder(folder)
-    common = site.states.common()
+    common = site.states.common_model()
     newest = None if common else site.states.newest_run()
     if common is None and newest is None:
-        raise SettingError(f"{site.file.path} has no model of its own yet; {OWN}")
+        raise SettingError(f"{site.file.path} has no model of its own yet; {WHO_HAS_A_MODEL}")
     if common:
         manifest = common.manifest
     else:
@@ -62,9 +64,11 @@ def export_own_model(site: Site, folder: Path) -> Path:
         metrics |= {f"own_{name}": value for name, value in (common.facts.get("here") or {}).items()}
         privacy = _guarantee(site, components, COMMON)
     else:
-        stored = site.states.take(manifest.run, token)
+        stored = site.states.load_state(manifest.run, token)
         if START not in stored and "state/model" not in stored:
-            raise SettingError(f"{site.file.path}: the global model is the server's, which can send it; {OWN}")
+            raise SettingError(
+                f"{site.file.path}: the global model is the server's, which can send it; {WHO_HAS_A_MODEL}"
+            )
         row = _own_row(components, stored, manifest.offer.names.index(site.file.name), preparation)
         metrics = {}
         training = training_of(experiment, round_of(token) + 1, state="as the peer has it")
@@ -103,7 +107,7 @@ def _guarantee(site: Site, components: Components, covers: str) -> dict[str, Jso
     are public, as the consent page says.
     """
     spent = [kind for answer in site.states.ledger.answers() if answer.kind != "offer" for kind in answer.spent]
-    if not spent or not all(kind.multiplier for kind in spent) or site.states.earlier():
+    if not spent or not all(kind.multiplier for kind in spent) or site.states.legacy_epsilon():
         return {}
     section = components.experiment.privacy
     releases: list[Json] = [asdict(kind) for kind in spent_in({"releases": [asdict(kind) for kind in spent]})]

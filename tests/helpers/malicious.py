@@ -18,7 +18,7 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.contracts import Broadcast
 from fedgen.sites.client.check import try_offer
 from fedgen.sites.client.consent import describe_offer
-from fedgen.sites.client.ledger import costs_after, epsilon_by
+from fedgen.sites.client.ledger import composed_epsilon, total_costs
 from fedgen.sites.client.masks import unmask_sum
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.sites.client.request import (
@@ -112,7 +112,7 @@ def page(site: Site, offer: Offer) -> dict[str, str]:
 
 
 def charged(site: Site) -> float:
-    return epsilon_by(costs_after(site.states.ledger.answers()), 1e-5)
+    return composed_epsilon(total_costs(site.states.ledger.answers()), 1e-5)
 
 
 class Run:

@@ -62,7 +62,7 @@ class MemoryTransport:
 
 def common_of(transport: MemoryTransport, name: str) -> CommonModel:
     """The model that a participant was given."""
-    common = transport.sites[name].states.common()
+    common = transport.sites[name].states.common_model()
     assert common is not None
     return common
 

@@ -20,13 +20,13 @@ from fedgen.federation import Federation
 from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.sites.client.gate import Gate
-from fedgen.sites.client.offer import SHOWN, Offer, Refused, parse_offer, pretrained_in, validate_offer
+from fedgen.sites.client.offer import SHOWN_DIGITS, Offer, Refused, parse_offer, pretrained_in, validate_offer
 from fedgen.sites.client.samples import on_site_device
 from fedgen.sites.client.site import Site
 from fedgen.tables.overview import summaries
 from fedgen.tables.schema import Schema, schema_of
 
-NEAR_THE_END = 0.02
+LOW_END_FRACTION = 0.02
 """If all values lie within this fraction of the declared range from its lower end, the unit may be wrong."""
 
 
@@ -44,14 +44,14 @@ class Trial:
 
     @property
     def sentences(self) -> Iterator[str]:
-        yield f"Experiment {self.offer.digest[:SHOWN]}: {self.samples}."
+        yield f"Experiment {self.offer.digest[:SHOWN_DIGITS]}: {self.samples}."
         yield from self.remarks
-        done = "Tried an answer" if self.gate.counts else "Trained a round from random weights"
+        done = "Computed a trial answer" if self.gate.collects_statistics else "Trained a round from random weights"
         yield f"{done}: it would send {self.sent_bytes:,} bytes."
 
     @property
     def samples(self) -> str:
-        if self.gate.counts:
+        if self.gate.collects_statistics:
             return f"{self.training:,} rows"
         return f"{self.training:,} training samples, {self.tested:,} held out for evaluation"
 
@@ -82,7 +82,7 @@ def check_models_are_here(site: Site, offer: Offer) -> None:
         if not isinstance(cached, str):
             download = shlex.join(["hf", "download", name, "--revision", revision or "main"])
             raise SettingError(
-                f"experiment {offer.digest[:SHOWN]} names the model {name!r}, which is not on this machine; "
+                f"experiment {offer.digest[:SHOWN_DIGITS]} names the model {name!r}, which is not on this machine; "
                 f"`{download}` fetches it, and so does `fedgen site accept`"
             )
 
@@ -93,14 +93,16 @@ def try_offer(site: Site, offer: Offer) -> Trial:
     try:
         experiment = on_site_device(validate_offer(offer, site.file), site.file.keys)
     except Refused as refusal:
-        raise SettingError(f"{site.file.path} does not allow experiment {offer.digest[:SHOWN]}: {refusal}") from refusal
+        raise SettingError(
+            f"{site.file.path} does not allow experiment {offer.digest[:SHOWN_DIGITS]}: {refusal}"
+        ) from refusal
     samples = site.samples_for(offer, experiment)
     dataset = samples.dataset
     remarks = [*dataset.remarks]
     if dataset.schema is not None:
         x = (dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)).numpy()
         schema = schema_of(dataset)
-        # the ranges are the server's
+        # the declared ranges come from the server, so summarise the values without them
         unbounded = tuple(replace(column, low=None, high=None) for column in schema.columns)
         remarks += lines(summaries(replace(schema, columns=unbounded), x, dataset.y.numpy()))
         remarks += unit_warnings(schema, x)
@@ -130,7 +132,7 @@ def unit_warnings(schema: Schema, x: Array) -> Iterator[str]:
         low, high = column.usual or (column.low, column.high)
         values = x[:, column.first]
         outside = int(((values < low) | (values > high)).sum())
-        end = low + NEAR_THE_END * (high - low)
+        end = low + LOW_END_FRACTION * (high - low)
         if outside > 0.9 * len(values):
             yield (
                 f"Column {column.name!r}: {outside:,} of {len(values):,} numbers are not between {low:g} and {high:g}, "

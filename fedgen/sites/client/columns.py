@@ -17,7 +17,7 @@ from fedgen.tables.schema import FILLED, Column, Schema
 from fedgen.tables.schema_file import DeclaredColumn
 from fedgen.tables.table_intake import TableInputReader
 
-LARGEST_SCALE = 1e15
+MAX_SCALE = 1e15
 """Bound on a mean and on 1 / standard deviation, so that scaling a value below 1e23 cannot overflow float32."""
 
 
@@ -29,8 +29,8 @@ def problems_of(preparation: Preparation, columns: Mapping[str, Any], every_row:
     scaling = preparation.scaling
     if scaling is not None:
         sizes = scaling.mean.abs(), scaling.deviation, 1 / scaling.deviation.abs()
-        if not all(bool(((size >= 0) & (size <= LARGEST_SCALE)).all()) for size in sizes):
-            yield f"the scaling has a mean or a standard deviation outside {1 / LARGEST_SCALE:g} to {LARGEST_SCALE:g}"
+        if not all(bool(((size >= 0) & (size <= MAX_SCALE)).all()) for size in sizes):
+            yield f"the scaling has a mean or a standard deviation outside {1 / MAX_SCALE:g} to {MAX_SCALE:g}"
     if _has_duplicates(preparation.targets.names):
         yield "the classes have a name twice"
     table = _table_in(preparation.intake)

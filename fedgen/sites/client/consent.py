@@ -13,16 +13,16 @@ from fedgen.files.keys import paths
 from fedgen.settings.experiment import tables_of
 from fedgen.sites.client.check import Trial
 from fedgen.sites.client.gate import Gate
-from fedgen.sites.client.ledger import STOPPED, costs_after, epsilon_by
-from fedgen.sites.client.offer import SHOWN, SOURCE, Offer, pretrained_in, shares_noise, smallest_cohort
+from fedgen.sites.client.ledger import STOPPED, composed_epsilon, total_costs
+from fedgen.sites.client.offer import SHOWN_DIGITS, SOURCE, Offer, pretrained_in, shares_noise, smallest_cohort
 from fedgen.sites.client.site import Site
 from fedgen.tables.schema import Schema
 
-MOST_NAMED = 12
+MAX_LISTED = 12
 """The maximum number of columns, classes or changes in a list."""
 
-WEAKEST = 20.0
-"""The largest epsilon that the page calls a protection, at a delta no larger than the site's own."""
+MAX_PROTECTIVE_EPSILON = 20.0
+"""The largest epsilon that the page still describes as protection, at a delta no larger than the site's own."""
 
 
 def describe_offer(site: Site, trial: Trial) -> dict[str, str]:
@@ -81,10 +81,10 @@ def _describe_outputs(trial: Trial, traits: Traits) -> Iterator[str]:
         yield "Directional derivatives of the loss on them, as a few bytes."
     else:
         yield "Model updates from training on them."
-    if not gate.keeps_metrics and not traits.one_shot:
+    if not gate.withholds_metrics and not traits.one_shot:
         yield "The training loss."
-    if gate.judged:
-        yield f"Metrics on the held-out samples, {format_count(len(gate.judged), 'time')}."
+    if gate.evaluation_rounds:
+        yield f"Metrics on the held-out samples, {format_count(len(gate.evaluation_rounds), 'time')}."
     yield "Never a sample itself."
 
 
@@ -122,9 +122,8 @@ def _describe_protection(trial: Trial) -> str:
         experiment = gate.federation.experiment
         members = smallest_cohort(experiment)
         min_clients = experiment.min_clients_of(members)
-        colluders = min(
-            2 * min_clients - members, min_clients - 1
-        )  # all others in a sum can subtract their own answers
+        # If all other sites in a sum collude, they can subtract their own answers from it.
+        colluders = min(2 * min_clients - members, min_clients - 1)
         sums = (
             f"Secure aggregation: the server sees only the sum of {min_clients} or more of the {members} sites of a "
             f"round, unless {colluders} or more of them collude with it."
@@ -144,17 +143,20 @@ def _describe_noise(gate: Gate) -> str:
             f"The server claims to add noise to the aggregate (client-level epsilon {section.epsilon:g}), which this "
             "site cannot check. That protects against those who see the model, not against the server."
         )
-    epsilon = gate.of_run.epsilon  # a server can repeat rounds up to this limit
+    epsilon = gate.run_budget.epsilon  # a server can repeat rounds up to this limit
     guarantee = f"epsilon {epsilon:.3g}, delta {section.delta:g}"
-    if exact := sum(not costs for costs in gate.plan.values()) + len(gate.judged):
-        answers = len(gate.plan) + len(gate.judged)
+    if exact := sum(not costs for costs in gate.plan.values()) + len(gate.evaluation_rounds):
+        answers = len(gate.plan) + len(gate.evaluation_rounds)
         return (
             f"Noise covers only {answers - exact} of the {answers} answers ({guarantee}). The other "
             f"{exact} have none, and can reveal much about the samples."
         )
-    if max(epsilon, epsilon_by(gate.planned_costs, min(section.delta, gate.allow.delta))) > WEAKEST:
+    if (
+        max(epsilon, composed_epsilon(gate.planned_costs, min(section.delta, gate.allow.delta)))
+        > MAX_PROTECTIVE_EPSILON
+    ):
         return f"Almost nothing: the noise is too weak to hide a sample ({guarantee})."
-    shared = gate.noise_of > 1 and shares_noise(experiment)
+    shared = gate.noise_contributors > 1 and shares_noise(experiment)
     return (
         f"Differential privacy, by noise that {'all sites add' if shared else 'this machine adds'}: with or without "
         f"any one sample, everything that {'the server sees' if shared else 'leaves'} in the rounds is about as likely "
@@ -192,13 +194,15 @@ def _describe_costs(site: Site, trial: Trial) -> str:
         return ""
     if allowed is None:
         return "Every run of this experiment spends its epsilon again; allow.epsilon would limit all runs together."
-    before = costs_after(site.states.ledger.answers())
-    earlier = gate.earlier()
-    spent, after = (earlier + epsilon_by(costs, gate.allow.delta) for costs in (before, before + gate.planned_costs))
+    before = total_costs(site.states.ledger.answers())
+    earlier = gate.legacy_epsilon()
+    spent, after = (
+        earlier + composed_epsilon(costs, gate.allow.delta) for costs in (before, before + gate.planned_costs)
+    )
     failures = sum(entry.kind == STOPPED for entry in site.states.ledger.answers())
     caveats = f" In addition, the server has learned of {format_count(failures, 'failure')}." if failures else ""
-    if gate.of_run.epsilon > 1.01 * epsilon_by(gate.planned_costs, gate.of_run.delta):
-        caveats += f" If the server repeats rounds, this run alone can spend up to {gate.of_run.epsilon:.3g}."
+    if gate.run_budget.epsilon > 1.01 * composed_epsilon(gate.planned_costs, gate.run_budget.delta):
+        caveats += f" If the server repeats rounds, this run alone can spend up to {gate.run_budget.epsilon:.3g}."
     budget = (
         f"This site's privacy budget is epsilon {allowed:g}: {spent:.3g} is spent now, and {after:.3g} after this run."
     )
@@ -218,18 +222,18 @@ def _describe_changes(site: Site, offer: Offer) -> str:
     ]
     method = "training.method.name"
     if before.get(method) != now.get(method) and "question" in (before.get(method), now.get(method)):
-        changes = [f"all of it, as that one had the method {before.get(method)!r}"]
+        changes = [f"everything, as that experiment had the method {before.get(method)!r}"]
     if last.names != offer.names:
         changes.insert(0, f"the participants were {_join_items(last.names)}")
     if last.columns != offer.columns or last.preparation != offer.preparation:
         changes.append("columns, categories or their ranges")
-    return f"Since {last.digest[:SHOWN]}, which was accepted last: {_join_items(changes) or 'nothing'}."
+    return f"Since {last.digest[:SHOWN_DIGITS]}, which was accepted last: {_join_items(changes) or 'nothing'}."
 
 
 def _join_items(parts: Any, last: str = "and") -> str:
     shown = [*map(str, parts)]
-    if len(shown) > MOST_NAMED:
-        shown = [*shown[:MOST_NAMED], f"{len(shown) - MOST_NAMED:,} more"]
+    if len(shown) > MAX_LISTED:
+        shown = [*shown[:MAX_LISTED], f"{len(shown) - MAX_LISTED:,} more"]
     return f" {last} ".join(filter(None, [", ".join(shown[:-1]), *shown[-1:]]))
 
 

@@ -33,13 +33,16 @@ class EncryptedMessage:
 
 
 def encrypt_and_sign(
-    message: bytes, private: ec.EllipticCurvePrivateKey, receivers: Mapping[int, ec.EllipticCurvePublicKey], about: str
+    message: bytes,
+    private: ec.EllipticCurvePrivateKey,
+    receivers: Mapping[int, ec.EllipticCurvePublicKey],
+    context: str,
 ) -> EncryptedMessage:
-    """Encrypt and sign a message. The context `about` is authenticated, which prevents replay elsewhere."""
+    """Encrypt and sign a message. The `context` is authenticated, which prevents replay elsewhere."""
     key = secrets.token_bytes(KEY_BYTES)
-    body = ChaCha20Poly1305(key).encrypt(ZERO_NONCE, message, about.encode())
-    keys = {number: wrap_key(key, private, public, f"{about} to {number}") for number, public in receivers.items()}
-    return EncryptedMessage(body, keys, sign_message(body, private, about))
+    body = ChaCha20Poly1305(key).encrypt(ZERO_NONCE, message, context.encode())
+    keys = {number: wrap_key(key, private, public, f"{context} to {number}") for number, public in receivers.items()}
+    return EncryptedMessage(body, keys, sign_message(body, private, context))
 
 
 def verify_and_decrypt(
@@ -49,59 +52,59 @@ def verify_and_decrypt(
     private: ec.EllipticCurvePrivateKey,
     sender: ec.EllipticCurvePublicKey,
     receiver: int,
-    about: str,
+    context: str,
 ) -> bytes:
     """Return the plaintext. Raises Malformed if the sender, the receiver or the context is wrong."""
-    verify_signature(body, signature, sender, about)
-    message_key = unwrap_key(key, private, sender, f"{about} to {receiver}")
+    verify_signature(body, signature, sender, context)
+    message_key = unwrap_key(key, private, sender, f"{context} to {receiver}")
     try:
-        return ChaCha20Poly1305(message_key).decrypt(ZERO_NONCE, body, about.encode())
+        return ChaCha20Poly1305(message_key).decrypt(ZERO_NONCE, body, context.encode())
     except (InvalidTag, ValueError) as error:
-        raise Malformed(BROKEN) from error
+        raise Malformed(AUTHENTICATION_FAILED) from error
 
 
-BROKEN = "authentication failed: the message is not from its sender, or not for this peer"
+AUTHENTICATION_FAILED = "authentication failed: the message is not from its sender, or not for this peer"
 
 
 def wrap_key(
-    secret: bytes, private: ec.EllipticCurvePrivateKey, receiver: ec.EllipticCurvePublicKey, about: str
+    secret: bytes, private: ec.EllipticCurvePrivateKey, receiver: ec.EllipticCurvePublicKey, context: str
 ) -> bytes:
-    """Encrypt a short secret with the ECDH key of sender and receiver in the context `about`."""
+    """Encrypt a short secret with the ECDH key of sender and receiver in the given `context`."""
     nonce = secrets.token_bytes(NONCE_BYTES)  # a repeated round has the same shared key
-    return nonce + ChaCha20Poly1305(_shared_key(private, receiver, about)).encrypt(nonce, secret, None)
+    return nonce + ChaCha20Poly1305(_shared_key(private, receiver, context)).encrypt(nonce, secret, None)
 
 
 def unwrap_key(
-    wrapped: bytes, private: ec.EllipticCurvePrivateKey, sender: ec.EllipticCurvePublicKey, about: str
+    wrapped: bytes, private: ec.EllipticCurvePrivateKey, sender: ec.EllipticCurvePublicKey, context: str
 ) -> bytes:
     """Decrypt the result of `wrap_key`. Raises Malformed."""
-    shared = ChaCha20Poly1305(_shared_key(private, sender, about))
+    shared = ChaCha20Poly1305(_shared_key(private, sender, context))
     try:
         return shared.decrypt(wrapped[:NONCE_BYTES], wrapped[NONCE_BYTES:], None)
     except (InvalidTag, ValueError) as error:
-        raise Malformed(BROKEN) from error
+        raise Malformed(AUTHENTICATION_FAILED) from error
 
 
-def sign_message(body: bytes, private: ec.EllipticCurvePrivateKey, about: str) -> bytes:
-    """Return the ECDSA signature of a message in the context `about`."""
-    return private.sign(_digest(body, about), ec.ECDSA(hashes.SHA384()))
+def sign_message(body: bytes, private: ec.EllipticCurvePrivateKey, context: str) -> bytes:
+    """Return the ECDSA signature of a message in the given `context`."""
+    return private.sign(_digest(body, context), ec.ECDSA(hashes.SHA384()))
 
 
-def verify_signature(body: bytes, signature: bytes, sender: ec.EllipticCurvePublicKey, about: str) -> None:
+def verify_signature(body: bytes, signature: bytes, sender: ec.EllipticCurvePublicKey, context: str) -> None:
     """Raise Malformed unless the sender has signed this message in this context."""
     try:
-        sender.verify(signature, _digest(body, about), ec.ECDSA(hashes.SHA384()))
+        sender.verify(signature, _digest(body, context), ec.ECDSA(hashes.SHA384()))
     except InvalidSignature as error:
-        raise Malformed(BROKEN) from error
+        raise Malformed(AUTHENTICATION_FAILED) from error
 
 
-def derive_key(secret: bytes, about: str) -> bytes:
+def derive_key(secret: bytes, context: str) -> bytes:
     """Derive a key of `KEY_BYTES` for one purpose with HKDF."""
-    return HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=about.encode()).derive(secret)
+    return HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=context.encode()).derive(secret)
 
 
-def _shared_key(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePublicKey, about: str) -> bytes:
-    return derive_key(_ecdh_secret(private, public.public_numbers()), about)
+def _shared_key(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePublicKey, context: str) -> bytes:
+    return derive_key(_ecdh_secret(private, public.public_numbers()), context)
 
 
 @lru_cache(maxsize=4096)  # every gossip round repeats the exchange with each neighbour
@@ -109,5 +112,5 @@ def _ecdh_secret(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePu
     return private.exchange(ec.ECDH(), public.public_key())
 
 
-def _digest(body: bytes, about: str) -> bytes:
-    return hashlib.sha256(about.encode() + b"\0" + hashlib.sha256(body).digest()).digest()
+def _digest(body: bytes, context: str) -> bytes:
+    return hashlib.sha256(context.encode() + b"\0" + hashlib.sha256(body).digest()).digest()

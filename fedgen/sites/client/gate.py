@@ -1,4 +1,4 @@
-"""Validation of a run's requests and of the cost of their answers, by the accepted experiment and the ledger."""
+"""Checks a run's requests against the accepted experiment, and the cost of their answers against the ledger."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from fedgen.sites.client.ledger import (
     Costs,
     SentAnswer,
     SiteLedger,
-    costs_after,
+    composed_epsilon,
     costs_of,
-    epsilon_by,
+    total_costs,
 )
 from fedgen.sites.client.offer import AnsweredBefore, Refused, RunManifest, check_budget, digest_of, require_int
 from fedgen.sites.client.policy import Policy
@@ -37,13 +37,13 @@ from fedgen.sites.client.request import SUM_STEPS, TENSORS, heading
 from fedgen.sites.client.site_file import AllowSection
 from fedgen.tables.synthetic.method import Marginals
 
-AGAIN = 10
+EXTRA_ANSWERS = 10
 """The number of distinct answers allowed beyond twice the planned number, as a resumed server repeats some rounds."""
 
-RUNS = 5
-"""All runs of an accepted experiment together may get this many times as many answers without noise as one run."""
+MAX_EXACT_RUNS = 5
+"""The limit on answers without noise over all runs of an accepted experiment, as a multiple of one run's limit."""
 
-LARGEST = 1e30
+MAX_MAGNITUDE = 1e30
 """Bound on the values that a server may send when the site adds noise. Sums of larger ones could overflow."""
 
 
@@ -51,15 +51,15 @@ LARGEST = 1e30
 class Gate:
     """Checks the requests that site number `client` receives in one run, and what their answers cost.
 
-    `earlier` returns the epsilon of runs from before the ledger existed, for which only that total was stored.
-    `knows_peers` is set if operators have exchanged the keys of the other sites, which proves that these exist.
+    `legacy_epsilon` returns the epsilon of runs from before the ledger existed, for which only the total was stored.
+    `knows_peers` is set if operators have exchanged the keys of the other sites, which proves that they exist.
     """
 
     federation: Federation
     client: int
     allow: AllowSection
     ledger: SiteLedger
-    earlier: Callable[[], float]
+    legacy_epsilon: Callable[[], float]
     knows_peers: bool
 
     @lazy_property
@@ -67,8 +67,8 @@ class Gate:
         return Policy.of(self.federation.experiment, self.allow)
 
     @property
-    def guarded(self) -> bool:
-        return self.policy.guarded
+    def requires_noise(self) -> bool:
+        return self.policy.requires_noise
 
     # Requests.
 
@@ -83,7 +83,7 @@ class Gate:
     def members(self, round: int) -> tuple[int, ...]:
         """Return the cohort of a round. The evaluation after the last round has all sites."""
         planned = 0 <= round < self.federation.experiment.federation.rounds
-        everyone = not planned or self.federation.method.broadcast(self.first, round).everyone
+        everyone = not planned or self.federation.method.broadcast(self.initial_state, round).everyone
         return tuple(sorted(torch.cat(self.federation.cohort(round, everyone)).tolist()))
 
     def check_kind(self, kind: str) -> None:
@@ -115,7 +115,7 @@ class Gate:
     def sum_round(self, head: Mapping[str, Any]) -> int:
         """Return the round of a step of secure aggregation, which may also be the final evaluation."""
         round = require_int(head["round"], "round")
-        return round if round in self.judged else self.round(head)
+        return round if round in self.evaluation_rounds else self.round(head)
 
     def training(self, head: Mapping[str, Any], tensors: Tensors) -> ExchangeInputs:
         """Rebuild a training request from the experiment, taking only tensors from the server. Raises Refused."""
@@ -124,12 +124,16 @@ class Gate:
         start = tensors["start"]
         model = {"model": start} if start.numel() else {}  # some exchanges send no model
         self.check_state({**sent, **model})
-        if self.counts and round > self.rounds[0] and all(_identical(self.first[name], sent[name]) for name in sent):
+        if (
+            self.collects_statistics
+            and round > self.rounds[0]
+            and all(_identical(self.initial_state[name], sent[name]) for name in sent)
+        ):
             raise Refused(f"round {round} needs the counts of earlier rounds, and the server sent none")
         method = self.federation.method
-        if isinstance(method, Marginals) and (problem := method.problem_with({**self.first, **sent}, round)):
+        if isinstance(method, Marginals) and (problem := method.problem_with({**self.initial_state, **sent}, round)):
             raise Refused(f"round {round}: {problem}")
-        broadcast = method.broadcast({**self.first, **sent, **model}, round)
+        broadcast = method.broadcast({**self.initial_state, **sent, **model}, round)
         expected = heading(ExchangeInputs(round, broadcast))
         if wrong := sorted(key for key in expected.keys() | head.keys() if expected.get(key) != head.get(key)):
             raise Refused(f"round {round}: the server sent a {wrong[0]!r} that does not match the accepted experiment")
@@ -140,9 +144,9 @@ class Gate:
     def measuring(self, head: Mapping[str, Any], tensors: Tensors) -> Measuring:
         """Validate an evaluation request. In gossip it has no tensors, because each peer evaluates its own model."""
         round = require_int(head["round"], "round")
-        if self.guarded:
+        if self.requires_noise:
             raise Refused("exact metrics would break the privacy guarantee")
-        if round not in self.judged:
+        if round not in self.evaluation_rounds:
             raise Refused(f"the experiment has no evaluation at the sites before round {round}")
         if not self.gossips:
             self.check_state(tensors)
@@ -151,19 +155,23 @@ class Gate:
     def check_state(self, tensors: Tensors) -> None:
         """Raise Refused for tensors whose names, types, shapes or values do not fit the state of the method."""
         for name, value in tensors.items():
-            initial = self.first.get(name)
-            if initial is None or initial.dtype != value.dtype or (initial.shape != value.shape and not self.counts):
+            initial = self.initial_state.get(name)
+            if (
+                initial is None
+                or initial.dtype != value.dtype
+                or (initial.shape != value.shape and not self.collects_statistics)
+            ):
                 raise Refused(f"the method has no state {name[:40]!r} of this shape and type")
-            if self.noisy and not self.counts and not bool((value.abs().double() <= LARGEST).all()):
-                raise Refused(f"the state {name!r} has numbers that are not finite, or beyond {LARGEST:g}")
+            if self.noisy and not self.collects_statistics and not bool((value.abs().double() <= MAX_MAGNITUDE).all()):
+                raise Refused(f"the state {name!r} has numbers that are not finite, or beyond {MAX_MAGNITUDE:g}")
 
     @property
-    def counts(self) -> bool:
+    def collects_statistics(self) -> bool:
         """Whether the method only collects statistics, so that the shapes of its state change between rounds."""
         return bool(self.federation.declared.traits.one_shot)
 
     @lazy_property
-    def first(self) -> Tensors:
+    def initial_state(self) -> Tensors:
         """The initial state of the method."""
         return self.federation.method.initial_state(0)
 
@@ -180,13 +188,17 @@ class Gate:
         return [round for round in every if self.client in self.members(round)]
 
     @lazy_property
-    def judged(self) -> list[int]:
+    def evaluation_rounds(self) -> list[int]:
         """The rounds before which sites evaluate the model and report their metrics.
 
         With secure aggregation there is a single evaluation, because two sums could differ by one site.
         """
         rounds = self.federation.experiment.federation.rounds
-        if self.guarded or self.federation.run_info.private or not len(self.federation.client_tests[self.client]):
+        if (
+            self.requires_noise
+            or self.federation.run_info.private
+            or not len(self.federation.client_tests[self.client])
+        ):
             return []
         if self.secure:
             return [rounds]
@@ -220,10 +232,10 @@ class Gate:
         return (*by_method, *added) if added else EXACT
 
     def spent_on(self, inputs: ExchangeInputs, steps: int | None = None) -> tuple[PrivacyCost, ...]:
-        return self.spent(inputs.round, self._method_cost(inputs.broadcast, self.noise_of), steps)
+        return self.spent(inputs.round, self._method_cost(inputs.broadcast, self.noise_contributors), steps)
 
     @property
-    def noise_of(self) -> int:
+    def noise_contributors(self) -> int:
         """The number of sites whose noise is certain to be in what the server sees."""
         return (self.knows_peers and self.federation.run_info.min_clients_per_sum) or 1
 
@@ -239,15 +251,15 @@ class Gate:
         method = self.federation.method
         planned = method.planned(round)
         min_clients = self.federation.run_info.min_clients_per_sum
-        if planned and self.noise_of < min_clients:
-            broadcast = method.broadcast(self.first, -method.setup_rounds)
+        if planned and self.noise_contributors < min_clients:
+            broadcast = method.broadcast(self.initial_state, -method.setup_rounds)
             alone, together = (self._method_cost(broadcast, count)[0].multiplier for count in (1, min_clients))
             planned = tuple(replace(each, multiplier=each.multiplier * alone / together) for each in planned)
         return self.spent(round, planned)
 
     def check_row(self, row: Tensor, weight: float, round: int) -> None:
         """Raise FedgenError if a noisy update would leak through a non-finite value or through its weight."""
-        if not (self.guarded or self.plan[round]):
+        if not (self.requires_noise or self.plan[round]):
             return
         if not bool(row.isfinite().all()):
             raise FedgenError("the update has numbers that are not finite; lower training.optimizer.lr")
@@ -255,13 +267,13 @@ class Gate:
             raise FedgenError("the weight of the update is neither 1 nor the number of samples, and has no noise")
 
     @property
-    def keeps_metrics(self) -> bool:
+    def withholds_metrics(self) -> bool:
         """Whether exact losses stay at the site, as they must under a privacy guarantee."""
-        return self.guarded or self.federation.run_info.private
+        return self.requires_noise or self.federation.run_info.private
 
-    def beside(self, update: SentUpdates | BlockReport) -> dict[str, Any]:
+    def update_metadata(self, update: SentUpdates | BlockReport) -> dict[str, Any]:
         """Return the metadata that is sent with an update."""
-        metrics = {} if self.keeps_metrics else update.metrics
+        metrics = {} if self.withholds_metrics else update.metrics
         numbers = {name: [DTYPES[value.dtype], float(value[0])] for name, value in metrics.items()}
         return {"metrics": numbers, "noisy_steps": update.noisy_steps}
 
@@ -293,24 +305,24 @@ class Gate:
         before = self.ledger.answers()
         answered = {answer.round for answer in before if answer.run == run and answer.noisy}
         remaining_costs = sum((costs for round, costs in self.plan.items() if round not in answered), Costs())
-        check_budget(costs_after(before), remaining_costs, self.earlier(), self.allow)
-        self._site_budget.fits(costs_after(before) + remaining_costs)
+        check_budget(total_costs(before), remaining_costs, self.legacy_epsilon(), self.allow)
+        self._site_budget.fits(total_costs(before) + remaining_costs)
 
     def admit(self, answer: SentAnswer) -> None:
         """Raise Refused if the answer would exceed the privacy budget or the limit on the number of answers."""
         before = self.ledger.answers()
         allowed = self.allow.epsilon
         if answer.exact and allowed is not None:
-            raise Refused(f"allow.epsilon = {allowed:g} lets nothing leave without noise, and {answer.kind!r} has none")
+            raise Refused(f"allow.epsilon = {allowed:g} forbids answers without noise, such as {answer.kind!r}")
         if answer.spent:
             self._check_count(answer)
         if self.secure:
             self._check_one_input(answer)
         if not answer.noisy:
             return
-        if not self.of_run.fits(costs_after([each for each in before if each.run == answer.run] + [answer])):
+        if not self.run_budget.fits(total_costs([each for each in before if each.run == answer.run] + [answer])):
             raise Refused("this run has spent the privacy budget of its experiment; start a new one")
-        if allowed is not None and not self._site_budget.fits(costs_after([*before, answer])):
+        if allowed is not None and not self._site_budget.fits(total_costs([*before, answer])):
             raise Refused(f"this answer would bring all runs together above allow.epsilon = {allowed:g}")
 
     def _check_one_input(self, answer: SentAnswer) -> None:
@@ -326,13 +338,13 @@ class Gate:
                 "operator accept it again, or change experiment.name"
             )
 
-    def open(self, manifest: RunManifest, round: int, left: Sequence[str]) -> None:
-        """Record the sites in a sum, `left`, in the ledger before the list is signed.
+    def record_survivors(self, manifest: RunManifest, round: int, survivors: Sequence[str]) -> None:
+        """Record the sites in a sum, `survivors`, in the ledger before the list is signed.
 
         Raises Refused if the round was aggregated over other sites before, possibly in another run, because the
         difference of the two sums could be the input of one site.
         """
-        opened = SentAnswer(OPENED, manifest.offer.digest, manifest.run, digest_of({"left": [*left]}), round)
+        opened = SentAnswer(OPENED, manifest.offer.digest, manifest.run, digest_of({"left": [*survivors]}), round)
         before = [
             sent for sent in self._since_accepted(manifest.offer.digest) if (sent.kind, sent.round) == (OPENED, round)
         ]
@@ -352,8 +364,10 @@ class Gate:
     def _check_count(self, answer: SentAnswer) -> None:
         """Limit the number of distinct requests. A repeated request reveals nothing new and does not count."""
         same_kind = [sent for sent in self._since_accepted(answer.offer) if sent.kind in (answer.kind, EARLIER)]
-        planned = len(self.judged if answer.kind == "measure" else self.rounds)
-        max_per_run, max_runs = (1, 1) if self.secure and answer.kind == "measure" else (2 * planned + AGAIN, RUNS)
+        planned = len(self.evaluation_rounds if answer.kind == "measure" else self.rounds)
+        max_per_run, max_runs = (
+            (1, 1) if self.secure and answer.kind == "measure" else (2 * planned + EXTRA_ANSWERS, MAX_EXACT_RUNS)
+        )
         requests_of_run = {sent.request for sent in same_kind if sent.run == answer.run} | {answer.request}
         exact_requests = {sent.request for sent in same_kind if sent.exact} | {answer.request}
         if len(requests_of_run) > max_per_run or (answer.exact and len(exact_requests) > max_runs * max_per_run):
@@ -363,17 +377,17 @@ class Gate:
             )
 
     @lazy_property
-    def of_run(self) -> Allowance:
+    def run_budget(self) -> Allowance:
         """The privacy budget that the experiment sets for one run."""
         section = self.federation.experiment.privacy
         costs = self.planned_costs
-        target = max(epsilon_by(costs, section.delta), section.budget if isfinite(section.budget) else 0.0)
+        target = max(composed_epsilon(costs, section.delta), section.budget if isfinite(section.budget) else 0.0)
         return Allowance(target, section.delta, costs)
 
     @lazy_property
     def _site_budget(self) -> Allowance:
         """The privacy budget of all runs together, less what was spent before the ledger existed."""
-        return Allowance((self.allow.epsilon or 0.0) - self.earlier(), self.allow.delta, Costs())
+        return Allowance((self.allow.epsilon or 0.0) - self.legacy_epsilon(), self.allow.delta, Costs())
 
 
 def _identical(first: Tensor, second: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""A run that a site has joined. Every answer to its requests passes through the outlet."""
+"""A run that a site has joined. Every answer passes through `Outlet`, which charges it to the ledger."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from fedgen.sites.client.peer import Mailbox, Peer, PeerState
 from fedgen.sites.client.request import SUM_STEPS, Answer
 from fedgen.sites.client.secure_aggregation import COMMON, NUMBERS, SiteAggregation, metrics_input, update_input
 from fedgen.sites.client.site_file import SiteFile
-from fedgen.sites.client.states import SHIFT, CommonModel, SiteLog, SiteReplica, States
+from fedgen.sites.client.states import SHIFT, CommonModel, SiteLog, SiteReplica, StateFolder
 
 START = "common model"
 """The key of the global model, which is stored with a personalised model that may need it."""
 
 BEFORE = "before"
-"""The key of the token of the state with which a peer began a round."""
+"""The key under which a peer stores the token that identifies its state at the start of a round."""
 
 Details = Mapping[str, Any]
 """The fields of a request that are specific to this site."""
@@ -41,14 +41,14 @@ Compute = Callable[[], SiteOutput]
 
 
 @dataclass(frozen=True)
-class Joined:
+class JoinedRun:
     """One site in one run. `digest` caches the digest of the run manifest."""
 
     manifest: RunManifest
     digest: str
     gate: Gate
     file: SiteFile
-    states: States
+    states: StateFolder
     log: SiteLog
 
     @property
@@ -87,8 +87,8 @@ class Joined:
         }
         data_digest = ""
         if gate.secure:
-            self._sums.part(round, details.get("sum"))
-            data_digest = self.federation.dataset.sha256  # appended, as a token reveals the first digits of the digest
+            self._sums.participant(round, details.get("sum"))
+            data_digest = self.federation.dataset.sha256  # appended, as tokens reveal a digest's first digits
         training = None
         if kind == "step":
             training = self._replica.step(gate.round(head), require_int(details["heard"], "heard"), str(details["log"]))
@@ -134,7 +134,9 @@ class Joined:
 
     def _state(self, token: int | None) -> Tensors:
         """Load the client state that was stored under a token."""
-        return {name: value for name, value in self.states.take(self.manifest.run, token).items() if name != START}
+        return {
+            name: value for name, value in self.states.load_state(self.manifest.run, token).items() if name != START
+        }
 
     def _members(self, state: Tensors) -> BlockClients:
         return BlockClients(torch.tensor([self.gate.client]), state)
@@ -153,21 +155,21 @@ class Joined:
         row, weight = update.rows[0], update.weights[0]
         gate.check_row(row, float(weight), round)
         personal = {START: broadcast.start[None]} if federation.method.personal else {}
-        token = self.states.keep(entry, {**update.client_state, **personal}, oldest)
+        token = self.states.store_state(entry, {**update.client_state, **personal}, oldest)
         spent = gate.spent_on(inputs, update.noisy_steps)
         if gate.secure:
             sum_input, metadata = update_input(gate, inputs, update)
             return SiteOutput(Answer({"token": token, **metadata}), spent, {NUMBERS: sum_input})
         message = encode(row, float(weight), broadcast.reply_layout, round, gate.client)
-        return SiteOutput(Answer({"token": token, **gate.beside(update)}, message), spent)
+        return SiteOutput(Answer({"token": token, **gate.update_metadata(update)}, message), spent)
 
     def _evaluate_model(self, measuring: Measuring, state: Tensors) -> SiteOutput:
         round = measuring.round
         if self.gate.gossips:
             peer = self._mailbox.peer
-            peer_state = PeerState.of(state) if state else peer.first()
+            peer_state = PeerState.of(state) if state else peer.initial_state()
             state = peer_state.client_state
-            measuring = Measuring(round, peer.together(peer_state.state))
+            measuring = Measuring(round, peer.expand_to_all_peers(peer_state.state))
         metrics = measure_clients(self.federation, measuring, self._members(state))
         summary = ", ".join(f"{name} {value[0]:.4g}" for name, value in metrics.items())
         self.log.note("judged", f"Evaluated before round {round}: {summary}.", round=round, told=[*metrics])
@@ -193,11 +195,11 @@ class Joined:
                 measured = measure_clients(federation, Measuring(round, {"model": row}), self._members({}))
                 local_metrics = {name: float(value[0]) for name, value in measured.items()}
             common = CommonModel(self.manifest, row, round, {**facts, "here": local_metrics})
-            self.states.keep_common(common)
+            self.states.store_common_model(common)
             self.log.note(
                 "model",
-                f"The model of {common.rounds:,} rounds is here{common.judged}. `fedgen site model {self.file.path} "
-                "--out FOLDER` writes it.",
+                f"The model of {common.rounds:,} rounds is here{common.metrics_text}. "
+                f"`fedgen site model {self.file.path} --out FOLDER` writes it.",
                 run=self.manifest.run,
             )
             return SiteOutput(Answer({}))
@@ -221,7 +223,9 @@ class Joined:
         gate.check_row(trained.row, trained.weight, round)
         before = {} if token is None else {BEFORE: torch.tensor(token)}
         spent = gate.spent(round, (), trained.report.noisy_steps)
-        return SiteOutput(Answer({**keys, **gate.beside(trained.report)}, message), spent, {**trained.kept, **before})
+        return SiteOutput(
+            Answer({**keys, **gate.update_metadata(trained.report)}, message), spent, {**trained.kept, **before}
+        )
 
     def _prepare_merge(self, entry: SentAnswer, bodies: Tensors, details: Details, oldest: int) -> Compute:
         """Prepare the second half of a gossip round: decrypt the neighbours' models and merge them."""
@@ -235,7 +239,7 @@ class Joined:
 
         def compute() -> SiteOutput:
             after, reply = self._mailbox.merge(before, trained, round, envelopes, bodies, mixing)
-            reply["token"] = self.states.keep(entry, after.tensors(), oldest)
+            reply["token"] = self.states.store_state(entry, after.tensors(), oldest)
             self.log.note("merged", f"Round {round}: {reply['merged']} models merged.", round=round, **reply)
             return SiteOutput(Answer(reply))
 
@@ -244,4 +248,4 @@ class Joined:
     def _peer_state(self, token: int | None) -> PeerState:
         """Load the peer's state that was stored under a token, or its initial state."""
         tensors = self._state(token)
-        return PeerState.of(tensors) if tensors else self._mailbox.peer.first()
+        return PeerState.of(tensors) if tensors else self._mailbox.peer.initial_state()

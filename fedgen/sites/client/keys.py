@@ -102,7 +102,7 @@ def _normalise_name(name: str) -> str:
     return unicodedata.normalize("NFKC", name).casefold().strip()
 
 
-def wrong_keys(named: Mapping[str, ec.EllipticCurvePublicKey], known: Mapping[str, ec.EllipticCurvePublicKey]) -> str:
+def key_mismatch(named: Mapping[str, ec.EllipticCurvePublicKey], known: Mapping[str, ec.EllipticCurvePublicKey]) -> str:
     """Compare the keys that the server names with the known ones, and return the first problem or ""."""
     for name, key in named.items():
         matches = (

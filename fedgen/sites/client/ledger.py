@@ -34,7 +34,7 @@ FAILED, STOPPED = "failed", "stopped"
 
 EXACT = (PrivacyCost("an answer without noise", 0.0),)
 
-ROUNDED = 1e-6
+EPSILON_TOLERANCE = 1e-6
 """Relative tolerance for an epsilon that is composed in another order than planned."""
 
 Costs = Counter[PrivacyCost]
@@ -45,7 +45,7 @@ Costs = Counter[PrivacyCost]
 class SentAnswer:
     """One entry of the ledger. `kind` is that of the request (see `request.py`), or one of the kinds above.
 
-    `offer` and `request` are SHA-256 digests; for an input to secure aggregation, that of the samples is appended.
+    `offer` and `request` are SHA-256 digests; for an input to secure aggregation, the samples' digest is appended.
     `spent` is the privacy cost per sample, and is empty if the answer does not depend on the samples.
     """
 
@@ -101,7 +101,7 @@ class SiteLedger:
         now = datetime.now(UTC).isoformat(timespec="seconds")
         text = "".join(json.dumps({"time": now, **asdict(answer)}) + "\n" for answer in answers)
         with self.path.open("ab") as file:
-            file.truncate(self._read_bytes)  # a process may have died in a line
+            file.truncate(self._read_bytes)  # drop a partial line left by a process that died
             file.write(text.encode())
             file.flush()
             os.fsync(file.fileno())
@@ -146,7 +146,7 @@ def costs_of(spent: Iterable[PrivacyCost]) -> Costs:
     return costs
 
 
-def costs_after(answers: Iterable[SentAnswer]) -> Costs:
+def total_costs(answers: Iterable[SentAnswer]) -> Costs:
     """Count the noisy releases of each kind in these answers."""
     return costs_of(spent for answer in answers for spent in answer.spent)
 
@@ -163,12 +163,12 @@ class Allowance:
         """Return whether the costs are within the budget."""
         if costs <= self.fitting:
             return True
-        if epsilon_by(costs, self.delta) > self.epsilon * (1 + ROUNDED):
+        if composed_epsilon(costs, self.delta) > self.epsilon * (1 + EPSILON_TOLERANCE):
             return False
         self.fitting = costs
         return True
 
 
-def epsilon_by(costs: Costs, delta: float) -> float:
+def composed_epsilon(costs: Costs, delta: float) -> float:
     """Return the sample-level epsilon of these costs under composition."""
     return epsilon_of([replace(kind, times=times) for kind, times in costs.items()], delta) if costs else 0.0

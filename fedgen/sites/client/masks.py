@@ -7,8 +7,8 @@ fewer than 2t - n of the n participants.
 
 It differs from the figure in four points:
 - Signatures, channel keys and pairwise masks are bound to the name of the sum, and masks and the signed list also to
-  the request, against D. Pasquini et al., Eluding secure aggregation in federated learning via model inconsistency,
-  CCS 2022.  The signed list also has the mask keys of its members.
+  the request. This prevents the attack of D. Pasquini et al., Eluding secure aggregation in federated learning via
+  model inconsistency, CCS 2022. The signed list also has the mask keys of its members.
 - A participant shares the seed of its mask key, and not the key itself.
 - It decrypts its shares in round 2, not in round 4, and so refuses a forged one before it sends its input.
 - It publishes a hash of its self-mask seed, by which the server detects wrong shares.
@@ -43,20 +43,20 @@ from fedgen.sites.client.offer import Refused
 SEED_BYTES = 16
 """The size of a shared secret, and of each of its shares."""
 
-AT_ONCE = 1 << 14
+MASK_CHUNK_SIZE = 1 << 14
 """The number of mask elements that are generated at a time, so that they stay in the cache."""
 
 
 @dataclass(frozen=True)
 class SumParameters:
-    """The public parameters of one sum (the paper's Setup), with the n `members` and the threshold t, `fewest`.
+    """The public parameters of one sum (the paper's Setup), with the n `members` and the `threshold` t.
 
     `name` identifies the experiment, the run, the round and the attempt.
     """
 
     name: str
     members: tuple[int, ...]
-    fewest: int
+    threshold: int
 
 
 @dataclass(frozen=True)
@@ -98,13 +98,13 @@ class PublicKeys:
 def add_mask(numbers: Tensor, seed: bytes, sign: int = 1) -> Tensor:
     """numbers int64[d] += sign * PRG(seed) modulo 2^64, in place; the generator is AES in counter mode."""
     stream = Cipher(AES(derive_key(seed, "mask")), CTR(bytes(16))).encryptor()
-    zeros = bytes(8 * AT_ONCE)
+    zeros = bytes(8 * MASK_CHUNK_SIZE)
     buffer = bytearray(zeros)
     mask = np.frombuffer(buffer, dtype=np.int64)
     values = numbers.numpy()
-    for first in range(0, len(values), AT_ONCE):
+    for first in range(0, len(values), MASK_CHUNK_SIZE):
         stream.update_into(zeros, buffer)
-        chunk = values[first : first + AT_ONCE]
+        chunk = values[first : first + MASK_CHUNK_SIZE]
         (np.add if sign > 0 else np.subtract)(chunk, mask[: len(chunk)], out=chunk)
     return numbers
 
@@ -148,10 +148,10 @@ class Participant:
         """Round 1, ShareKeys: verify the keys of U1, and encrypt shares of both seeds for each other participant."""
         if self._keys not in (None, keys):
             raise Refused("this site has already shared its secrets for this sum with other participants")
-        if not {*keys} <= {*self.parameters.members} or len(keys) < self.parameters.fewest:
+        if not {*keys} <= {*self.parameters.members} or len(keys) < self.parameters.threshold:
             raise Refused(
-                f"{len(keys)} participants are too few or outside the cohort; a sum needs {self.parameters.fewest} or "
-                "more of its members"
+                f"{len(keys)} participants are too few or outside the cohort; a sum needs "
+                f"{self.parameters.threshold} or more of its members"
             )
         if keys.get(self.number) != self.advertised:
             raise Refused("the list of keys lacks those of this site")
@@ -180,11 +180,11 @@ class Participant:
         if (
             self.number in encrypted_shares
             or not {*encrypted_shares} <= {*self._keys}
-            or len(encrypted_shares) + 1 < self.parameters.fewest
+            or len(encrypted_shares) + 1 < self.parameters.threshold
         ):
             raise Refused(
                 f"{len(encrypted_shares) + 1} participants are too few or unknown; a sum needs "
-                f"{self.parameters.fewest} or more"
+                f"{self.parameters.threshold} or more"
             )
         try:
             shares = {
@@ -206,9 +206,10 @@ class Participant:
         """Round 3, ConsistencyCheck: sign U3, the participants whose masked inputs the server has received."""
         if self._survivors not in (None, [*survivors]):
             raise Refused("this site has signed another list of the participants in the sum")
-        if [*survivors] != sorted({*survivors} & {*self._received}) or len(survivors) < self.parameters.fewest:
+        if [*survivors] != sorted({*survivors} & {*self._received}) or len(survivors) < self.parameters.threshold:
             raise Refused(
-                f"{[*survivors]} is not a list of {self.parameters.fewest} or more participants that have shared keys"
+                f"{[*survivors]} is not a list of {self.parameters.threshold} or more participants that have "
+                "shared keys"
             )
         if self.number not in survivors:
             raise Refused("the list of the participants in the sum lacks this site")
@@ -227,8 +228,8 @@ class Participant:
             if signer not in survivors:
                 raise Refused(f"participant {signer} is not in the sum")
             self._verify(signer, self._list, signature, "list")
-        if len(signatures) < self.parameters.fewest:
-            raise Refused(f"{len(signatures)} have signed, and {self.parameters.fewest} must")
+        if len(signatures) < self.parameters.threshold:
+            raise Refused(f"{len(signatures)} have signed, and {self.parameters.threshold} must")
         return {
             "own": {str(member): self._received[member][:SEED_BYTES].hex() for member in survivors},
             "pairs": {
@@ -242,7 +243,7 @@ class Participant:
         """The shares for each member v: b_{u,v} followed by s^SK_{u,v}."""
         members = self.parameters.members
         of_own, of_pairs = (
-            Shamir.split(self.parameters.fewest, len(members), seed, ssss=False)
+            Shamir.split(self.parameters.threshold, len(members), seed, ssss=False)
             for seed in (self.seeds.own, self.seeds.pairs)
         )
         return {member: own[1] + pairs[1] for member, own, pairs in zip(members, of_own, of_pairs, strict=True)}
@@ -277,10 +278,10 @@ def _advertisement(channel: bytes, key: bytes) -> bytes:
 
 def reconstruct_seed(shares: Mapping[int, bytes], parameters: SumParameters) -> bytes:
     """SS.recon: reconstruct a seed from {holder: share}. Raises ValueError for fewer than t shares."""
-    if len(shares) < parameters.fewest:
-        raise ValueError(f"{len(shares)} shares of {parameters.fewest}")
+    if len(shares) < parameters.threshold:
+        raise ValueError(f"{len(shares)} shares of {parameters.threshold}")
     points = [(parameters.members.index(member) + 1, share) for member, share in sorted(shares.items())]
-    return Shamir.combine(points[: parameters.fewest], ssss=False)
+    return Shamir.combine(points[: parameters.threshold], ssss=False)
 
 
 def unmask_sum(

@@ -24,11 +24,11 @@ from fedgen.privacy.accountant import multiplier_for
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
 from fedgen.settings.old_keys import move_old_keys
 from fedgen.sites.client.columns import problems_of
-from fedgen.sites.client.ledger import ROUNDED, Costs, epsilon_by
+from fedgen.sites.client.ledger import EPSILON_TOLERANCE, Costs, composed_epsilon
 from fedgen.sites.client.policy import UNUSED, Policy, noisy_parts, sample_guarantee
 from fedgen.sites.client.site_file import AllowSection, SiteFile
 
-SHOWN = 16
+SHOWN_DIGITS = 16
 """The number of digits of a digest that operators see. The program always compares the whole digest."""
 
 
@@ -262,7 +262,7 @@ def _refusal_reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> It
     if not experiment.cross_silo or (data.clients, tuple(data.dataset.params["names"])) != (len(names), names):
         yield "data.dataset does not name these sites, as `fedgen run --sites` does"
     if rounds and registry.declared_class("method", method).traits.one_shot:
-        yield f"federation.rounds = {rounds}, and training.method {method!r} is done before the first round"
+        yield f"federation.rounds = {rounds}, and training.method {method!r} finishes before the first round"
     if allow.methods is not None and method not in allow.methods:
         yield f"training.method {method!r} is not among allow.methods ({', '.join(allow.methods) or 'none'})"
     if len(names) < allow.fewest_participants:
@@ -280,8 +280,8 @@ def _refusal_reasons(experiment: Experiment, offer: Offer, file: SiteFile) -> It
     if method == "question" and parameters["epsilon"] == "none" and parameters["smallest"] < allow.smallest_group:
         rows = parameters["smallest"]
         yield f"groups of {rows} rows would be reported, fewer than allow.smallest_group = {allow.smallest_group}"
-    if allow.epsilon is not None and not epsilon_by(requested_costs(experiment), allow.delta) <= allow.epsilon * (
-        1 + ROUNDED
+    if allow.epsilon is not None and not composed_epsilon(requested_costs(experiment), allow.delta) <= allow.epsilon * (
+        1 + EPSILON_TOLERANCE
     ):
         yield (
             f"the experiment does not guarantee a sample-level epsilon of {allow.epsilon:g} or less against the "
@@ -326,8 +326,8 @@ def check_budget(before: Costs, run: Costs, earlier: float, allow: AllowSection)
     """
     if allow.epsilon is None:
         return
-    spent, after = (earlier + epsilon_by(costs, allow.delta) for costs in (before, before + run))
-    if after > allow.epsilon * (1 + ROUNDED):
+    spent, after = (earlier + composed_epsilon(costs, allow.delta) for costs in (before, before + run))
+    if after > allow.epsilon * (1 + EPSILON_TOLERANCE):
         raise Refused(
             f"earlier runs have spent an epsilon of {spent:.3g}, and with this one it is {after:.3g}, above "
             f"allow.epsilon = {allow.epsilon:g} for all runs together"

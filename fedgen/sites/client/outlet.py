@@ -1,4 +1,4 @@
-"""The single exit of a site: everything that is computed from its rows is charged to the ledger here."""
+"""The only path by which results leave a site: everything computed from its rows is charged to the ledger here."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fedgen.contracts import PrivacyCost
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.sites.client.ledger import EXACT, FAILED, STOPPED, SentAnswer
-from fedgen.sites.client.offer import SHOWN, Waiting
+from fedgen.sites.client.offer import SHOWN_DIGITS, Waiting
 from fedgen.sites.client.request import Answer
-from fedgen.sites.client.states import States
+from fedgen.sites.client.states import StateFolder
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Outlet:
     If the site adds noise (`noisy`), a failure stops the experiment. `admit` refuses an answer that exceeds the budget.
     """
 
-    states: States
+    states: StateFolder
     noisy: bool
     admit: Callable[[SentAnswer], None] = lambda entry: None
 
@@ -62,7 +62,7 @@ class Outlet:
         if keep_from is None:
             self.states.ledger.add_once(charged)
         else:
-            self.states.give(charged, computed.answer, computed.kept, keep_from)
+            self.states.store_answer(charged, computed.answer, computed.kept, keep_from)
         return computed
 
     def check_running(self, offer: str) -> None:
@@ -70,7 +70,7 @@ class Outlet:
         if self.noisy and self.states.ledger.is_stopped(offer):
             raise Waiting(
                 offer,
-                f"experiment {offer[:SHOWN]} is stopped: the server learned of a failure, which no noise covers; the "
-                f"log has its cause, and `fedgen site accept FILE {offer[:SHOWN]}` lets it continue",
+                f"experiment {offer[:SHOWN_DIGITS]} is stopped: the server learned of a failure, which no noise "
+                f"covers; the log has its cause, and `fedgen site accept FILE {offer[:SHOWN_DIGITS]}` lets it continue",
                 "a failure has stopped it, until its operator accepts the experiment again",
             )

@@ -79,12 +79,12 @@ class Peer:
     federation: Federation
     client: int
 
-    def first(self) -> PeerState:
+    def initial_state(self) -> PeerState:
         """Return the peer's initial state."""
         agreed = self.federation.experiment.gossip.seed_agreement
         return PeerState(self.federation.method.initial_state(0 if agreed else self.client))
 
-    def together(self, state: Tensors) -> Tensors:
+    def expand_to_all_peers(self, state: Tensors) -> Tensors:
         """Expand the state to {name: [N, ...]} without a copy, which is the shape that the tasks of peers expect."""
         peers = self.federation.experiment.data.clients
         common = self.federation.common_state
@@ -92,7 +92,7 @@ class Peer:
 
     def trained(self, own: PeerState, round: int) -> TrainedPeer:
         """Train for one round. Raises RuntimeError if training fails."""
-        broadcast = self.federation.method.broadcast(self.together(own.state), round)
+        broadcast = self.federation.method.broadcast(self.expand_to_all_peers(own.state), round)
         block_clients = BlockClients(torch.tensor([self.client]), own.client_state)
         result = train_peers(self.federation, ExchangeInputs(round, broadcast), block_clients)
         if result.report.failed:
@@ -102,7 +102,7 @@ class Peer:
     def layout(self, own: PeerState, round: int) -> Layout:
         """Return the layout of the rows that peers send in this round."""
         return self.federation.sent_layout(
-            self.federation.method.broadcast(self.together(own.state), round).reply_layout
+            self.federation.method.broadcast(self.expand_to_all_peers(own.state), round).reply_layout
         )
 
     def merged(
@@ -124,7 +124,7 @@ class Peer:
         columns = np.arange(len(senders))
         inbox = sparse.csr_array((mixing, (np.zeros_like(columns), columns)), shape=(1, len(senders)))
         excluded = federation.common_state | {"model"}
-        others = self.together({name: value for name, value in before.state.items() if name not in excluded})
+        others = self.expand_to_all_peers({name: value for name, value in before.state.items() if name not in excluded})
         own_rows = row.expand(federation.experiment.data.clients, -1)
         merge = Merge(round, self.layout(before, round), own_rows, others, messages)
         memories = Memories({self.client: before.memory} if before.memory else {})
@@ -153,7 +153,7 @@ class Mailbox:
         me = self.peer.client
         message = encode(trained.row, trained.weight, self.peer.layout(state, round), round, me)
         public_keys = {receiver: self._public(receiver) for receiver in receivers}
-        encrypted = encrypt_and_sign(message, self.private, public_keys, self._about(round, me))
+        encrypted = encrypt_and_sign(message, self.private, public_keys, self._context(round, me))
         envelope = {
             "keys": {str(receiver): key.hex() for receiver, key in encrypted.keys.items()},
             "signature": encrypted.signature.hex(),
@@ -203,13 +203,13 @@ class Mailbox:
         public = self._public(sender)
         me = self.peer.client
         message = verify_and_decrypt(
-            body.numpy().tobytes(), key, signature, self.private, public, me, self._about(round, sender)
+            body.numpy().tobytes(), key, signature, self.private, public, me, self._context(round, sender)
         )
         return decode(message, layout, round, sender)
 
     def _public(self, peer: int) -> ec.EllipticCurvePublicKey:
         return public_key_of(self.manifest.keys[peer].encode())
 
-    def _about(self, round: int, sender: int) -> str:
+    def _context(self, round: int, sender: int) -> str:
         """Return the context that binds a message to its run, round and sender."""
         return f"{self.manifest.digest} round {round} from {sender}"

@@ -1,4 +1,4 @@
-"""The allowlist of a site: which values of the classified settings and components it accepts."""
+"""The allowlist of a site: which settings and components it accepts, by `fedgen.settings.classification`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PROTECTIONS = {
     "groups": "under allow.smallest_group",
     "local": 'with privacy.release = "local"',
 }
-"""The phrase with which a refusal names each column of the table."""
+"""The phrase with which a refusal names each protection, which is a column of the classification `TABLE`."""
 
 
 def sample_guarantee(experiment: Experiment) -> tuple[float, float] | None:
@@ -41,7 +41,7 @@ def noisy_parts(experiment: Experiment) -> list[Mapping[str, Any]]:
 
 @dataclass(frozen=True)
 class Policy:
-    """The allowlist under the `protections` in force, which are columns of the table.
+    """The allowlist under the `protections` in force, which are columns of the classification `TABLE`.
 
     `noisy_statistics` is set if the method or a wrapper has an epsilon of its own.
     """
@@ -60,14 +60,14 @@ class Policy:
         return cls(frozenset(name for name, holds in in_force.items() if holds), bool(noisy_parts(experiment)))
 
     @property
-    def guarded(self) -> bool:
+    def requires_noise(self) -> bool:
         """Whether the site's noise must cover everything that it computes from its rows."""
         return bool(self.protections & {"epsilon", "local"})
 
     @property
     def noisy(self) -> bool:
         """Whether the site adds noise to any answer. Failures and the choice of held-out rows must not bypass it."""
-        return self.guarded or self.noisy_statistics
+        return self.requires_noise or self.noisy_statistics
 
     def refusals(self, experiment: Experiment) -> Iterator[str]:
         """Yield a message for each setting, component and parameter that the site does not accept."""

@@ -92,7 +92,7 @@ def model_request(round: int, row: Tensor, facts: Mapping[str, Json]) -> bytes:
 
 
 def step_request(round: int) -> bytes:
-    """Encode a training request for sites that apply updates themselves. The details have the missing log."""
+    """Encode a training request for sites that apply updates themselves. Its details carry the log entries."""
     return bundle({"kind": "step", "round": round}, {})
 
 
@@ -105,7 +105,7 @@ def versions() -> dict[str, Json]:
     return {"format": PROTOCOL, "fedgen": __version__}
 
 
-def other_version(theirs: Mapping[str, Any], there: str, here: str) -> str:
+def version_mismatch(theirs: Mapping[str, Any], there: str, here: str) -> str:
     """Return a message that names both versions if side `there` is incompatible with side `here`, else ""."""
     if theirs.get("format") == PROTOCOL:
         return ""

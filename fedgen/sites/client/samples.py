@@ -19,7 +19,7 @@ from fedgen.sites.client.masks import add_mask
 from fedgen.sites.client.offer import Offer
 from fedgen.sites.client.policy import Policy
 from fedgen.sites.client.site_file import SiteFile, SiteKeys
-from fedgen.sites.client.states import States
+from fedgen.sites.client.states import StateFolder
 from fedgen.streams import Streams
 from fedgen.tables.schema import Schema
 
@@ -33,7 +33,7 @@ class SiteSamples:
     test: Tensor
 
     @classmethod
-    def read(cls, offer: Offer, experiment: Experiment, file: SiteFile, states: States) -> SiteSamples:
+    def read(cls, offer: Offer, experiment: Experiment, file: SiteFile, states: StateFolder) -> SiteSamples:
         """Read and split the site's data. Raises SettingError if they do not match the offer."""
         schema = Schema.of(offer.columns) if offer.columns else None
         allow = file.keys.allow

@@ -47,7 +47,7 @@ def update_input(gate: Gate, inputs: ExchangeInputs, sent: SentUpdates) -> tuple
     if reason := "".join(checked.report.rejected.values()) or too_large(sent.rows[0], weight, members):
         raise FedgenError(f"round {inputs.round}: the update cannot be added to those of others: {reason}")
     assert checked.total is not None
-    metrics = {} if gate.keeps_metrics else sent.metrics
+    metrics = {} if gate.withholds_metrics else sent.metrics
     values = torch.stack([metrics[name].double() for name in sorted(metrics)], 1) if metrics else torch.empty(1, 0)
     metadata: dict[str, Json] = {"weight": weight, "metrics": sorted(metrics), "noisy_steps": sent.noisy_steps}
     return torch.cat([checked.total, on_grid(values, sent.weights)]), metadata
@@ -67,13 +67,13 @@ def metrics_input(gate: Gate, metrics: Tensors) -> tuple[Tensor, dict[str, Json]
 
 
 def sum_parameters(
-    manifest: RunManifest, round: int, name: object, members: Sequence[int], fewest: int
+    manifest: RunManifest, round: int, name: object, members: Sequence[int], threshold: int
 ) -> SumParameters:
     """Return the public parameters of a sum. `name` is the random name of the attempt.
 
     The digest of the manifest binds the sum to the whole accepted experiment, the run and the keys of all sites.
     """
-    return SumParameters(f"{manifest.digest} round {round} sum {name!r}", tuple(members), fewest)
+    return SumParameters(f"{manifest.digest} round {round} sum {name!r}", tuple(members), threshold)
 
 
 class SiteAggregation:
@@ -88,18 +88,18 @@ class SiteAggregation:
         """Answer one of `SUM_STEPS`. None of them reads a row."""
         if kind == ADVERTISE_KEYS:
             return Answer({"keys": self._begin_sum(round, details["sum"]).advertised.record()})
-        participant = self.part(round, details["sum"])
+        participant = self.participant(round, details["sum"])
         if kind == SHARE_KEYS:
             keys = {int(member): PublicKeys.of(record) for member, record in details["keys"].items()}
             return Answer({"begun": participant.share_keys(keys)})
         survivors = [require_int(member, "member") for member in details["left"]]
         if kind == CONSISTENCY_CHECK:
             signature = participant.sign_survivors(survivors)
-            self._gate.open(self._manifest, round, self._names(survivors))
+            self._gate.record_survivors(self._manifest, round, self._names(survivors))
             return Answer({"signature": signature.hex()})
         shares = participant.reveal_shares(survivors, bytes_by_member(details["signatures"]))
         names = self._names(survivors)
-        self._gate.open(self._manifest, round, names)  # again, as round 3 may have withheld the signature
+        self._gate.record_survivors(self._manifest, round, names)  # again, as round 3 may have withheld the signature
         sentence = f"Round {round}: sent as a part of one sum with {', '.join(names)}."
         self._log.note("added", sentence, round=round, participants=names)
         return Answer({"shares": shares})
@@ -111,13 +111,13 @@ class SiteAggregation:
         """Return the state of this sum, with new secrets unless it is the current one already."""
         if self._current is None or self._current[0] != (round, name):
             members = self._gate.members(round)
-            fewest = self._gate.federation.experiment.min_clients_of(len(members))
-            parameters = sum_parameters(self._manifest, round, name, members, fewest)
+            threshold = self._gate.federation.experiment.min_clients_of(len(members))
+            parameters = sum_parameters(self._manifest, round, name, members, threshold)
             public_keys = {member: public_key_of(self._manifest.keys[member].encode()) for member in members}
             self._current = (round, name), Participant(parameters, self._gate.client, self._private, public_keys)
         return self._current[1]
 
-    def part(self, round: int, name: object) -> Participant:
+    def participant(self, round: int, name: object) -> Participant:
         """Return the state of the current sum. Raises Refused if this process has advertised no keys for it."""
         if self._current is None or self._current[0] != (round, name):
             raise Refused(
@@ -128,7 +128,7 @@ class SiteAggregation:
 
     def mask_input(self, round: int, trained: Answer, numbers: Tensor, details: Mapping[str, Any]) -> Answer:
         """Return the answer to a training or evaluation request with the masked input."""
-        sent = self.part(round, details["sum"]).mask_input(
+        sent = self.participant(round, details["sum"]).mask_input(
             numbers, bytes_by_member(details.get("mail")), details[COMMON]
         )
         return Answer(trained.reply, bundle({}, {MASKED: sent}))

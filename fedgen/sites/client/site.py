@@ -16,11 +16,11 @@ from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.client.gate import Gate
-from fedgen.sites.client.joined import Joined
-from fedgen.sites.client.keys import fingerprint, private_key, public_key, public_keys_of, wrong_keys
-from fedgen.sites.client.ledger import EXACT, FORM, SentAnswer, costs_after
+from fedgen.sites.client.joined import JoinedRun
+from fedgen.sites.client.keys import fingerprint, key_mismatch, private_key, public_key, public_keys_of
+from fedgen.sites.client.ledger import EXACT, FORM, SentAnswer, total_costs
 from fedgen.sites.client.offer import (
-    SHOWN,
+    SHOWN_DIGITS,
     AnsweredBefore,
     Offer,
     Refused,
@@ -36,11 +36,11 @@ from fedgen.sites.client.offer import (
 )
 from fedgen.sites.client.outlet import Failed, Outlet, SiteOutput
 from fedgen.sites.client.policy import Policy
-from fedgen.sites.client.request import Answer, other_version, parse_agreement, parse_request, versions
+from fedgen.sites.client.request import Answer, parse_agreement, parse_request, version_mismatch, versions
 from fedgen.sites.client.samples import SiteSamples, on_site_device
 from fedgen.sites.client.secure_aggregation import COMMON
 from fedgen.sites.client.site_file import SiteFile
-from fedgen.sites.client.states import LOG_FILE, LogBehind, SiteLog, States
+from fedgen.sites.client.states import LOG_FILE, LogBehind, SiteLog, StateFolder
 
 
 class Site:
@@ -48,16 +48,16 @@ class Site:
 
     def __init__(self, file: SiteFile, say: Callable[[str], None] = print) -> None:
         self.file = file
-        self.states = States(file.state)
+        self.states = StateFolder(file.state)
         self.log = SiteLog(file.state / LOG_FILE, say)
         self._samples: tuple[tuple[object, ...], SiteSamples] | None = None
-        self._joined: Joined | None = None
+        self._joined: JoinedRun | None = None
         self._last_note = ""
 
     def answer(self, common: bytes, details: Mapping[str, Any]) -> Answer:
         """Return the answer to a request. Refusals and errors become replies, not exceptions."""
         try:
-            if "format" in details and (other := other_version(details, "the server", self.file.name)):
+            if "format" in details and (other := version_mismatch(details, "the server", self.file.name)):
                 raise Refused(other)
             kind, head, tensors = parse_request(common)
             client = require_int(details["client"], "client")
@@ -101,13 +101,13 @@ class Site:
         experiment = self._check_offer(offer, client)
         allow = self.file.keys.allow
         if allow.epsilon is not None:
-            before = costs_after(self.states.ledger.answers())
-            check_budget(before, requested_costs(experiment), self.states.earlier(), allow)
+            before = total_costs(self.states.ledger.answers())
+            check_budget(before, requested_costs(experiment), self.states.legacy_epsilon(), allow)
         answer = self._describe_data(offer, experiment)
         self.log.note(
             "offered",
-            f"Experiment {offer.digest[:SHOWN]} of {', '.join(offer.names)}: {answer.reply['samples']} samples here "
-            f"will train. Sent to the server: {', '.join(answer.reply)}.",
+            f"Experiment {offer.digest[:SHOWN_DIGITS]} of {', '.join(offer.names)}: {answer.reply['samples']} "
+            f"samples here will train. Sent to the server: {', '.join(answer.reply)}.",
             experiment=offer.digest,
             client=client,
             reply={**answer.reply},
@@ -144,7 +144,7 @@ class Site:
         path = self.states.store_offer(offer)
         self._outlet(experiment).check_running(offer.digest)
         if not accepted and (self.file.keys.allow.experiments == "ask" or self._reads_differently(offer)):
-            digits = offer.digest[:SHOWN]
+            digits = offer.digest[:SHOWN_DIGITS]
             raise Waiting(
                 offer.digest,
                 f"experiment {digits} waits for this site's operator: `fedgen site check {self.file.path}` explains "
@@ -171,10 +171,12 @@ class Site:
 
     def gate_for(self, federation: Federation, client: int) -> Gate:
         keys = self.file.keys
-        return Gate(federation, client, keys.allow, self.states.ledger, self.states.earlier, keys.peers is not None)
+        return Gate(
+            federation, client, keys.allow, self.states.ledger, self.states.legacy_epsilon, keys.peers is not None
+        )
 
-    def _join(self, manifest: RunManifest, client: int) -> Joined:
-        """Validate a run manifest, and build this site's half of the method."""
+    def _join(self, manifest: RunManifest, client: int) -> JoinedRun:
+        """Validate a run manifest, and build the client side of the method."""
         offer = manifest.offer
         experiment = self._check_offer(offer, client)
         self._describe_data(offer, experiment)
@@ -194,7 +196,7 @@ class Site:
         )
         built: list[Federation] = []
 
-        def build() -> SiteOutput:  # the model is tried on the first samples
+        def build() -> SiteOutput:  # reads rows, as the model is tried on the first samples
             built.append(Federation(experiment, Loaded.of(samples.dataset), client_split))
             return SiteOutput(Answer({}))
 
@@ -209,7 +211,7 @@ class Site:
             self.states.ledger.add(*gate.sent_earlier(manifest, count))
         gate.check_plan(manifest.run)
         self.states.join(manifest, samples.dataset.sha256)
-        self._joined = Joined(manifest, manifest.digest, gate, self.file, self.states, self.log)
+        self._joined = JoinedRun(manifest, manifest.digest, gate, self.file, self.states, self.log)
         self.log.note("joined", f"Joined run {manifest.run} as client {client}.", run=manifest.run)
         return self._joined
 
@@ -226,10 +228,10 @@ class Site:
         known[self.file.name] = private_key(self.file.key).public_key()
         if files is not None and (missing := sorted(keys.keys() - known.keys())):
             raise Refused(f"the keys of peers here lack {missing[0]}; add {missing[0]}.pub to peers")
-        if wrong := wrong_keys(keys, known):
+        if wrong := key_mismatch(keys, known):
             raise Refused(wrong)
 
-    def _joined_run(self, digest: str, client: int) -> Joined | None:
+    def _joined_run(self, digest: str, client: int) -> JoinedRun | None:
         """Return the run with this manifest digest, joining it again if an earlier process had joined it."""
         joined = self._joined
         asked_for = digest, client, self.file.keys.allow

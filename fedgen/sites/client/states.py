@@ -29,7 +29,7 @@ from fedgen.files.toml_json import read_json
 from fedgen.parameters import Tensors, canonical
 from fedgen.sites.client.keys import public_keys_of
 from fedgen.sites.client.ledger import ACCEPTED, EARLIER, FILE, SentAnswer, SiteLedger
-from fedgen.sites.client.offer import SHOWN, Offer, Refused, RunManifest
+from fedgen.sites.client.offer import SHOWN_DIGITS, Offer, Refused, RunManifest
 from fedgen.sites.client.request import Answer
 
 OFFERS, RUNS, ANSWERS = "offers", "runs", "answers"
@@ -46,7 +46,7 @@ SENT, EPSILON = "sent", "epsilon"
 SHIFT = 1 << 20
 """The offset of the round in a token, because setup rounds are negative."""
 
-BITS = 40
+TOKEN_DIGEST_BITS = 40
 """The number of bits of the request digest that follow the round in a token."""
 
 SIZE_BYTES = 8
@@ -67,7 +67,7 @@ class CommonModel:
     facts: Mapping[str, Any]
 
     @property
-    def judged(self) -> str:
+    def metrics_text(self) -> str:
         """The metrics at this site and elsewhere, formatted as the end of a sentence."""
         here, at_server = self.facts.get("here") or {}, self.facts.get("metrics") or {}
         shown = [f"{name} {value:.4g}" for name, value in here.items()]
@@ -80,7 +80,7 @@ class CommonModel:
 
 
 @dataclass(frozen=True)
-class States:
+class StateFolder:
     """The state folder of one site."""
 
     home: Path
@@ -100,7 +100,7 @@ class States:
 
     def store_offer(self, offer: Offer) -> Path:
         """Store an offer, and return the file that an operator reads. Raises Refused if the shown digits collide."""
-        path = self.home / OFFERS / f"{offer.digest[:SHOWN]}.toml"
+        path = self.home / OFFERS / f"{offer.digest[:SHOWN_DIGITS]}.toml"
         record = path.with_suffix(".json")
         if not record.exists():
             _write(path, offer.experiment.encode())
@@ -116,7 +116,7 @@ class States:
 
     def is_accepted(self, digest: str) -> bool:
         """Return whether an operator has accepted the experiment with this full digest."""
-        for path in (self.home / ACCEPTED).glob("?" * SHOWN):  # earlier versions stored only these digits
+        for path in (self.home / ACCEPTED).glob("?" * SHOWN_DIGITS):  # earlier versions stored only these digits
             record = self.home / OFFERS / f"{path.name}.json"
             if record.exists():
                 _write(path.with_name(_offer(record).digest), b"")
@@ -131,18 +131,18 @@ class States:
         return digest
 
     def known_offer(self, digits: str) -> Offer:
-        """Return the offer whose digest begins with `digits`, at least `SHOWN` of them. Raises SettingError."""
+        """Return the offer whose digest begins with `digits`, at least `SHOWN_DIGITS` of them. Raises SettingError."""
         known = [*map(_offer, (self.home / OFFERS).glob("*.json"))]
         for offer in known:
-            if len(digits) >= SHOWN and offer.digest.startswith(digits):
+            if len(digits) >= SHOWN_DIGITS and offer.digest.startswith(digits):
                 return offer
-        shown = [offer.digest[:SHOWN] for offer in known]
+        shown = [offer.digest[:SHOWN_DIGITS] for offer in known]
         raise SettingError(f"no experiment {digits!r} was offered; {suggest(digits, shown)}")
 
     def last_accepted(self, besides: str) -> Offer | None:
         """Return the offer that was accepted last, ignoring the one with the digest `besides`."""
         accepted = [answer.offer for answer in self.ledger.answers() if answer.kind == ACCEPTED]
-        records = [self.home / OFFERS / f"{digest[:SHOWN]}.json" for digest in accepted if digest != besides]
+        records = [self.home / OFFERS / f"{digest[:SHOWN_DIGITS]}.json" for digest in accepted if digest != besides]
         known = [record for record in records if record.exists()]
         return _offer(known[-1]) if known else None
 
@@ -176,7 +176,7 @@ class States:
         )
         return next(([*counts[client]] for counts in matching if counts), None)
 
-    def earlier(self) -> float:
+    def legacy_epsilon(self) -> float:
         """Return the total epsilon of the noisy runs that have no entries in the ledger."""
         in_ledger = {answer.run for answer in self.ledger.answers() if answer.kind == EARLIER}
         runs = [path.parent for path in (self.home / RUNS).glob(f"*/{SENT}") if path.parent.name not in in_ledger]
@@ -221,14 +221,14 @@ class States:
         last = self.answer(sent[-1]) if sent else None
         return None if last is None else last[1]
 
-    def give(self, sent: SentAnswer, answer: Answer, beside: Tensors, least: int) -> None:
-        """Store an answer and charge it before it is sent. Delete the stored answers of rounds before `least`."""
+    def store_answer(self, sent: SentAnswer, answer: Answer, kept: Tensors, keep_from: int) -> None:
+        """Store an answer and charge it before it is sent. Delete the stored answers of rounds before `keep_from`."""
         path = self._answer(sent)
-        head = bundle(answer.reply, beside)
+        head = bundle(answer.reply, kept)
         _write(path, len(head).to_bytes(SIZE_BYTES, "little"), head, answer.message)
         self.ledger.add(sent)
         for other in path.parent.iterdir():
-            if int(other.name.partition(".")[0]) < least:
+            if int(other.name.partition(".")[0]) < keep_from:
                 other.unlink()
 
     def _answer(self, sent: SentAnswer) -> Path:
@@ -236,7 +236,7 @@ class States:
 
     # Client states, which the server refers to by a token and never sees.
 
-    def take(self, run: str, token: int | None) -> Tensors:
+    def load_state(self, run: str, token: int | None) -> Tensors:
         """Load the state of a token, or an empty state for None. Raises Refused if it is lost."""
         if token is None:
             return {}
@@ -249,11 +249,11 @@ class States:
             f"this site's state after round {round_of(token)} is lost; `fedgen site reset` lets it start again"
         )
 
-    def keep_common(self, model: CommonModel) -> None:
+    def store_common_model(self, model: CommonModel) -> None:
         facts = {"rounds": str(model.rounds), "facts": json.dumps(model.facts)}
         _write(self.home / RUNS / model.manifest.run / COMMON, save({"model": model.row.contiguous()}, facts))
 
-    def common(self) -> CommonModel | None:
+    def common_model(self) -> CommonModel | None:
         """Return the newest global model, unless a later run has left a model of this site's own."""
         files = sorted((self.home / RUNS).glob(f"*/{COMMON}"), key=lambda path: path.stat().st_mtime)
         own_model_times = [path.stat().st_mtime for path in (self.home / RUNS).glob("*/*.safetensors")]
@@ -280,14 +280,14 @@ class States:
         """Return the manifest with which the run was joined last."""
         return RunManifest.of(read_json(max(run.glob("*.json"), key=lambda path: path.stat().st_mtime)))
 
-    def keep(self, sent: SentAnswer, state: Tensors, oldest: int) -> int | None:
+    def store_state(self, sent: SentAnswer, state: Tensors, oldest: int) -> int | None:
         """Store the state after an answer, and return its token, or None if the state is empty.
 
         States that the server's oldest checkpoint, of round `oldest`, no longer needs are deleted.
         """
         if not state:
             return None
-        token = (sent.round + SHIFT << BITS) + int(sent.request[: BITS // 4], 16)
+        token = (sent.round + SHIFT << TOKEN_DIGEST_BITS) + int(sent.request[: TOKEN_DIGEST_BITS // 4], 16)
         _write(self._state(sent.run, token), save({name: value.contiguous() for name, value in state.items()}))
         (self.home / RESET).unlink(missing_ok=True)
         before = [kept for kept in self._tokens(sent.run) if round_of(kept) < oldest]
@@ -316,7 +316,7 @@ class States:
 
 def round_of(token: int) -> int:
     """Return the round after which a state was stored. Earlier versions used the round itself as the token."""
-    return token if token < 1 << BITS else (token >> BITS) - SHIFT
+    return token if token < 1 << TOKEN_DIGEST_BITS else (token >> TOKEN_DIGEST_BITS) - SHIFT
 
 
 def _offer(path: Path) -> Offer:
@@ -329,7 +329,7 @@ def _write(path: Path, *parts: bytes) -> None:
 
 
 class LogBehind(Exception):
-    """The site has received another number of bytes of the update log, `received`, than the server assumes."""
+    """The site has `received` a different number of bytes of the update log than the server assumes."""
 
     def __init__(self, received: int) -> None:
         super().__init__(f"the log was received up to byte {received}")

@@ -31,7 +31,7 @@ from fedgen.settings.experiment import Experiment, parse_experiment
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.sites.client.keys import public_key
 from fedgen.sites.client.offer import Offer, RunManifest
-from fedgen.sites.client.request import Answer, Request, other_version, versions
+from fedgen.sites.client.request import Answer, Request, version_mismatch, versions
 from fedgen.sites.server.answers import Transport, by_reason
 from fedgen.sites.server.sites_file import SitesFile
 from fedgen.topology.network import network_of
@@ -39,7 +39,7 @@ from fedgen.version import __version__
 
 
 @contextmanager
-def number_explained() -> Iterator[None]:
+def explaining_client_count() -> Iterator[None]:
     """Extend a SettingError about `data.clients` with a note on where that number comes from."""
     try:
         yield
@@ -49,7 +49,7 @@ def number_explained() -> Iterator[None]:
         raise SettingError(f"{error} (data.clients is the number of names in the file of --sites)") from error
 
 
-@number_explained()
+@explaining_client_count()
 def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
     """Return the experiment with the sites' data as its data set and partition. Refuses repeatable noise."""
     if experiment.privacy.noise == "repeatable":
@@ -112,15 +112,15 @@ def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chos
     )
 
 
-@number_explained()
-def offer_of(experiment: Experiment, dataset: Dataset, begins: bool = False) -> Offer:
+@explaining_client_count()
+def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False) -> Offer:
     """Build the offer. Every "auto" is resolved here, so that all sites use the same values.
 
-    `begins` is true for a new run, which the method may refuse.
+    `is_new_run` is true for a new run, which the method may refuse.
     """
     ones = torch.ones(experiment.data.clients, dtype=torch.int64)
     components = Components(apply_suggestions(on_device(experiment)), dataset, ones, None)
-    if begins:
+    if is_new_run:
         components.method.check_new_run()
     resolved = components.experiment
     overrides = {"runtime": RuntimeSection().model_dump(), "tracking": TrackingSection().model_dump()}
@@ -167,8 +167,8 @@ class Roster:
         ]
 
 
-POLL_S, LONGEST_POLL_S = 2.0, 15.0
-"""The first and the longest interval between offers to missing sites. It grows, as each reads its data again."""
+POLL_S, MAX_POLL_S = 2.0, 15.0
+"""The first and the longest interval between offers to missing sites. It grows, as each offer rereads the data."""
 
 
 def gather_sites(offer: Offer, transport: Transport, file: SitesFile, run: str, say: Callable[[str], None]) -> Roster:
@@ -209,7 +209,7 @@ def gather_sites(offer: Offer, transport: Transport, file: SitesFile, run: str, 
                 )
             say(f"waiting for {summary}")
             time.sleep(pause)
-            pause = min(1.3 * pause, LONGEST_POLL_S)
+            pause = min(1.3 * pause, MAX_POLL_S)
     average = {key: round(mean(int(reply[key]) for reply in replies.values())) for key in ("samples", "tested")}
     in_order = [replies.get(name, average) for name in offer.names]
     label_counts = tuple(tuple(each["held"]) for each in in_order) if all("held" in each for each in in_order) else None
@@ -232,12 +232,12 @@ def waiting_reason(answer: Answer | str) -> str:
     """Return why a site has not joined yet."""
     if isinstance(answer, str):
         return answer
-    return str(answer.reply.get("waiting") or answer.reply.get("failed") or "it answers with something else")
+    return str(answer.reply.get("waiting") or answer.reply.get("failed") or "it sends an unexpected answer")
 
 
 def check_reply(name: str, reply: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a site's reply to an offer. Raises FedgenError if it is invalid or from another version."""
-    if other := other_version(reply, name, "the server"):
+    if other := version_mismatch(reply, name, "the server"):
         raise FedgenError(other)
     counts = [reply.get(key) for key in ("samples", "tested")]
     if not all(isinstance(count, int) and count >= 0 for count in counts) or not counts[0]:
@@ -245,7 +245,7 @@ def check_reply(name: str, reply: Mapping[str, Any]) -> Mapping[str, Any]:
     return reply
 
 
-@number_explained()
+@explaining_client_count()
 class ServerFederation(Federation):
     """The federation of a server that has only its own samples, and the counts that the sites have reported."""
 
@@ -261,13 +261,15 @@ class ServerFederation(Federation):
         return Holdings(self.dataset.kind, known, counts, self.client_split.counts, owners=self.owners)
 
 
-def at_server(experiment: Experiment, dataset: Dataset, manifest: RunManifest, learns: bool = False) -> Federation:
+def build_server_federation(
+    experiment: Experiment, dataset: Dataset, manifest: RunManifest, has_validation: bool = False
+) -> Federation:
     """Build the server's federation from its own samples and the counts that the sites have reported.
 
-    `learns` says whether the server has samples for validation and for rules that need a root data set.
+    `has_validation` says whether the server has samples for validation and for rules that need a root data set.
     """
     client_split = ClientSplit.of_server(
-        held_out=torch.arange(len(dataset.y) if learns else 0),
+        held_out=torch.arange(len(dataset.y) if has_validation else 0),
         counts=torch.tensor(manifest.counts),
         tested=torch.tensor(manifest.tested),
         class_counts=None if manifest.held is None else torch.tensor(manifest.held),

@@ -60,7 +60,7 @@ def reason_of(answer: Answer | str | BlockFailure) -> str:
     return str(reason)[:300]
 
 
-MOST_NAMED = 12
+MAX_LISTED = 12
 
 
 def by_reason(reasons: Mapping[str, str]) -> str:
@@ -74,8 +74,8 @@ def by_reason(reasons: Mapping[str, str]) -> str:
     parts = []
     for reason in dict.fromkeys(reasons.values()):
         names = [name for name in reasons if reasons[name] == reason]
-        more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-        parts.append(f"{', '.join(names[:MOST_NAMED])}{more}: {reason}")
+        more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+        parts.append(f"{', '.join(names[:MAX_LISTED])}{more}: {reason}")
     return "; ".join(parts)
 
 
@@ -114,8 +114,8 @@ class Transport(Protocol):
 
 
 @dataclass(frozen=True)
-class Direct:
-    """A request to the single site in clients[1]. The fields are those of `BlockClients` and `Request`."""
+class DirectRequest:
+    """A request to a single site, the only one in `clients`. The fields are as in `BlockClients` and `Request`."""
 
     clients: Tensor
     client_state: Tensors
@@ -123,15 +123,15 @@ class Direct:
     details: Mapping[str, Json]
 
 
-def ask_directly(federation: Federation, shared: None, item: Direct) -> Answer | str:
-    """Stand for a task that `SitePool` sends to the sites. No other pool can run it."""
+def ask_directly(federation: Federation, shared: None, item: DirectRequest) -> Answer | str:
+    """Serve as a marker for a task that `SitePool` sends to the sites. No other pool can run it."""
     raise NotImplementedError("only sites can be asked directly")
 
 
 QUIET_S = 1.0
 """Shorter waits are not reported."""
 
-Doing = Callable[[str], None]
+ActivityCallback = Callable[[str], None]
 """Receives the run's current activity, and "" when it ends."""
 
 Waiting = Callable[[Collection[str]], None]
@@ -139,7 +139,7 @@ Waiting = Callable[[Collection[str]], None]
 
 
 @contextmanager
-def awaiting(doing: Doing, why: str) -> Iterator[Waiting]:
+def awaiting(doing: ActivityCallback, why: str) -> Iterator[Waiting]:
     """Report the awaited sites, with the reason `why`, whenever they change inside the block."""
     started = monotonic()
     shown = ""
@@ -168,7 +168,7 @@ class SharedLog:
     def size(self) -> int:
         return self.path.stat().st_size if self.path.exists() else 0
 
-    def rest(self, name: str) -> dict[str, Json]:
+    def missing_part(self, name: str) -> dict[str, Json]:
         """Return the request details with the part of the log that a site lacks."""
         received = min(self.received.get(name, 0), self.size())
         if not self.size():

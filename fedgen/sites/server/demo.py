@@ -21,7 +21,7 @@ NAMES = ("basel", "bern", "chur")
 
 SUPERLINK = "from flwr.superlink.cli.flower_superlink import flower_superlink; flower_superlink()"
 
-PATIENCE_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 """The time that a process gets to exit before it is killed."""
 
 EXPERIMENT = """\
@@ -41,8 +41,8 @@ epochs = 5
 rounds = 10
 """
 
-NEXT = """\
-The same files go to real machines: server/ to the one that all can reach, and each site's folder to its own.
+NEXT_STEPS = """\
+To use real machines, copy server/ to one that all sites can reach, and each site's folder to that site's machine.
 There, name the server's address in NAME.toml, and have an operator accept each experiment (experiments = "ask").
 docs/howto/sites.md explains the rest."""
 
@@ -75,7 +75,7 @@ def run_demo(home: Path, patients: Path) -> None:
         _fedgen(home, "run", "experiment.toml", "--sites", "server/sites.toml", "--out", "run")
     for name in NAMES:
         _fedgen(home, "site", "model", f"{name}/{name}.toml", "--out", f"{name}/model")
-    print(f"\nAll files are in {home}, and all processes have ended. {NEXT}")
+    print(f"\nAll files are in {home}, and all processes have ended. {NEXT_STEPS}")
 
 
 def _split_patients(patients: Path, home: Path) -> None:
@@ -122,7 +122,7 @@ def _environment(home: Path) -> Mapping[str, str]:
 def _fedgen(home: Path, *words: str) -> None:
     print(f"$ fedgen {shlex.join(words)}", flush=True)
     if subprocess.run(_fedgen_command(*words), cwd=home, env=_environment(home)).returncode:
-        raise FedgenError(f"`fedgen {shlex.join(words)}` failed in {home}; the files beside it say more")
+        raise FedgenError(f"`fedgen {shlex.join(words)}` failed in {home}; the log files there have the details")
 
 
 @contextmanager
@@ -135,7 +135,7 @@ def _run_background(home: Path, log: str, words: Sequence[str]) -> Iterator[None
     finally:
         process.terminate()
         try:
-            process.wait(PATIENCE_S)
+            process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

@@ -19,9 +19,9 @@ from fedgen.server.run.deployment import Builder, Deployment, FinalModel
 from fedgen.server.run.memory_check import check_room
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment
-from fedgen.sites.server.answers import Doing
+from fedgen.sites.server.answers import ActivityCallback
 from fedgen.sites.server.gossip import EncryptedGossip
-from fedgen.sites.server.participation import Participation, Proposal, participation_of, server_half
+from fedgen.sites.server.participation import Participation, Proposal, participation_of, server_federation_of
 from fedgen.sites.server.star import SiteStar
 
 
@@ -53,7 +53,7 @@ class CrossSilo(Deployment):
         return sites.federation
 
     def rebuild(self, folder: Path, experiment: Experiment) -> Federation:
-        return server_half(folder, experiment)
+        return server_federation_of(folder, experiment)
 
     def check(self, federation: Federation, begins: bool) -> None:
         if begins:
@@ -89,7 +89,7 @@ class CrossSilo(Deployment):
         return 0.0
 
     def connect(
-        self, federation: Federation, interrupt: Interrupt, on_event: OnEvent, folder: Path, doing: Doing
+        self, federation: Federation, interrupt: Interrupt, on_event: OnEvent, folder: Path, doing: ActivityCallback
     ) -> Pool:
         return self.sites.pool(federation, interrupt, on_event, folder, doing)
 
@@ -98,5 +98,5 @@ class CrossSilo(Deployment):
         return (
             ()
             if federation.experiment.federation.mode == "gossip"
-            else self.sites.hand_on(pool, federation, *describe_model())
+            else self.sites.distribute_model(pool, federation, *describe_model())
         )

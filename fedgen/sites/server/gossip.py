@@ -24,8 +24,8 @@ from fedgen.server.rounds.measures import own_metrics
 from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.sites.client.peer import BODY
 from fedgen.sites.client.request import Answer
-from fedgen.sites.server.agreement import number_explained
-from fedgen.sites.server.answers import Direct, RowDetails, ask_directly, reason_of
+from fedgen.sites.server.agreement import explaining_client_count
+from fedgen.sites.server.answers import DirectRequest, RowDetails, ask_directly, reason_of
 from fedgen.tracking.record import RoundRecord, Traffic
 
 
@@ -52,7 +52,7 @@ class EncryptedGossip(Gossip):
 
     end_to_end_encrypted: ClassVar[bool] = True
 
-    @number_explained()
+    @explaining_client_count()
     def check(self, federation: Federation) -> None:
         super().check(federation)
 
@@ -107,7 +107,7 @@ class EncryptedGossip(Gossip):
         peers = range(session.federation.experiment.data.clients)
         common = bundle({"kind": "peer trains", "round": run_state.round}, {})
         requests = [
-            Direct(
+            DirectRequest(
                 torch.tensor([peer]),
                 run_state.clients.take(torch.tensor([peer])),
                 common,
@@ -153,7 +153,7 @@ class EncryptedGossip(Gossip):
             }
             bodies = {str(sender): model.body for sender, model in inbox.items()}
             common = bundle({"kind": "peer merges", "round": run_state.round}, bodies)
-            requests.append(Direct(torch.tensor([peer]), {}, common, {"sent": envelopes}))
+            requests.append(DirectRequest(torch.tensor([peer]), {}, common, {"sent": envelopes}))
         digests = run_state.state["model"].clone()
         reports = []
         for peer, answer in zip(models, session.pool.map(ask_directly, requests, None), strict=True):

@@ -26,8 +26,15 @@ from fedgen.settings.experiment import Experiment, parse_experiment
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.sites.client.policy import UNUSED
 from fedgen.sites.client.request import model_request
-from fedgen.sites.server.agreement import Roster, at_server, for_sites, gather_sites, offer_of, own_samples
-from fedgen.sites.server.answers import SHIFT, Direct, Doing, Transport, ask_directly, reason_of
+from fedgen.sites.server.agreement import (
+    Roster,
+    build_server_federation,
+    for_sites,
+    gather_sites,
+    offer_of,
+    own_samples,
+)
+from fedgen.sites.server.answers import SHIFT, ActivityCallback, DirectRequest, Transport, ask_directly, reason_of
 from fedgen.sites.server.site_pool import SitePool
 from fedgen.sites.server.sites_file import SitesFile
 
@@ -45,9 +52,11 @@ class Participation:
 
     def federation(self, experiment: Experiment) -> Federation:
         has_validation = self.file.keys.validation is not None
-        return at_server(experiment, self.dataset, self.roster.manifest, has_validation)
+        return build_server_federation(experiment, self.dataset, self.roster.manifest, has_validation)
 
-    def pool(self, federation: Federation, interrupt: Interrupt, on_event: OnEvent, folder: Path, doing: Doing) -> Pool:
+    def pool(
+        self, federation: Federation, interrupt: Interrupt, on_event: OnEvent, folder: Path, doing: ActivityCallback
+    ) -> Pool:
         """Connect to the sites, and return the pool that trains on them. `doing` reports which sites it waits for."""
         checkpoints = folder / file_names.CHECKPOINTS
 
@@ -60,7 +69,9 @@ class Participation:
         timeout_s = self.file.keys.answer_timeout_s
         return SitePool(federation, transport, self.roster.manifest, timeout_s, interrupt, on_event, oldest, log, doing)
 
-    def hand_on(self, pool: Pool, federation: Federation, model: Tensor, facts: Mapping[str, Json]) -> Iterator[str]:
+    def distribute_model(
+        self, pool: Pool, federation: Federation, model: Tensor, facts: Mapping[str, Json]
+    ) -> Iterator[str]:
         """Distribute the final model if the server's file says so. Yield a message for each site that missed it."""
         traits = federation.declared.traits
         has_network = traits.predicts and not federation.method.personal
@@ -69,7 +80,7 @@ class Participation:
         row = model[:0] if traits.replicated else model  # replicas have the model already
         common = model_request(federation.experiment.federation.rounds, row, facts)
         names = self.roster.manifest.offer.names
-        items = [Direct(torch.tensor([client]), {}, common, {}) for client in range(len(names))]
+        items = [DirectRequest(torch.tensor([client]), {}, common, {}) for client in range(len(names))]
         for name, answer in zip(names, pool.map(ask_directly, items, None), strict=True):
             if reason := reason_of(answer):
                 yield f"{name} did not get the model: {reason}"
@@ -94,7 +105,7 @@ class Proposal:
         file = _file_of(experiment)
         experiment = for_sites(pin_revisions(experiment), file)
         dataset = own_samples(experiment, file)
-        offer = offer_of(experiment, dataset, begins=True)
+        offer = offer_of(experiment, dataset, is_new_run=True)
         every = parse_experiment(offer.experiment).federation.evaluate_every  # as the sites expect it
         return cls(experiment.replace(federation={"evaluate_every": every}), file, dataset, offer)
 
@@ -126,7 +137,7 @@ def participation_of(folder: Path, experiment: Experiment) -> Participation:
         )
     dataset = own_samples(experiment, file)
     offer = offer_of(experiment, dataset)
-    if not _means_the_same(offer, roster.manifest.offer):  # such as more rounds, which sites have not accepted yet
+    if not _means_the_same(offer, roster.manifest.offer):  # sites must accept changes such as more rounds
         known = roster.manifest
         with closing(open_transport(file)) as transport:
             roster = gather_sites(offer, transport, file, known.run, say)
@@ -154,7 +165,7 @@ def _means_the_same(offer: Offer, accepted: Offer) -> bool:
     return offered_settings == accepted_settings and replace(offer, experiment=accepted.experiment) == accepted
 
 
-def server_half(folder: Path, experiment: Experiment) -> Federation:
+def server_federation_of(folder: Path, experiment: Experiment) -> Federation:
     """Build the server's federation of an existing run from its own samples, without asking any site."""
     file = _file_of(experiment)
     return Participation(file, own_samples(experiment, file), _roster(folder)).federation(experiment)

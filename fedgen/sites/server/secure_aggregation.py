@@ -35,7 +35,7 @@ from fedgen.sites.client.secure_aggregation import MASKED, sum_parameters
 from fedgen.sites.server.answers import RowDetails, by_reason, reason_of
 
 Ask = Callable[[bytes, Sequence[BlockClients], Sequence[Mapping[str, Json]], int], Sequence[Answer | str]]
-"""Sends (request, sites, details of each, number of answers to wait for), and returns each answer or its absence."""
+"""Sends (request, sites, details of each, number of answers to wait for), and returns each answer or failure."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class Sum:
     answered_before: list[int] = field(default_factory=list)
 
     @property
-    def left(self) -> list[int]:
+    def survivors(self) -> list[int]:
         """The sites whose masked inputs have arrived (U3)."""
         return sorted(self.updates)
 
@@ -101,7 +101,7 @@ class Sum:
             else:
                 self.lost[member] = reason_of(answer) or "answer has no encrypted shares"
 
-    def mail(self) -> dict[int, Mapping[str, Json]]:
+    def shares_by_receiver(self) -> dict[int, Mapping[str, Json]]:
         """Return the encrypted shares as {receiver: {sender: ciphertext}}."""
         return {
             member: {
@@ -112,7 +112,7 @@ class Sum:
             for member in self.masks
         }
 
-    def take(self, answers: Mapping[int, Answer | str]) -> None:
+    def take_inputs(self, answers: Mapping[int, Answer | str]) -> None:
         """Round 2, MaskedInputCollection: add up the masked inputs."""
         for member, answer in answers.items():
             if isinstance(answer, str) or reason_of(answer):
@@ -161,9 +161,11 @@ class SecureAggregation:
         if total is None:
             return {}
         sums, undefined = total.tensor_split(2)
-        values = zip(state.updates[state.left[0]].metrics, off_grid(sums).tolist(), undefined.tolist(), strict=False)
-        means = {name: value / len(state.left) for name, value, is_undefined in values if not is_undefined}
-        return dict.fromkeys(state.left, means)
+        values = zip(
+            state.updates[state.survivors[0]].metrics, off_grid(sums).tolist(), undefined.tolist(), strict=False
+        )
+        means = {name: value / len(state.survivors) for name, value, is_undefined in values if not is_undefined}
+        return dict.fromkeys(state.survivors, means)
 
     def _run_protocol(self, items: Sequence[BlockClients], round: int, common: bytes) -> tuple[Sum, Tensor | None]:
         """Run all rounds for a request. Return the state, and the sum int64[d] unless it stays masked."""
@@ -182,9 +184,9 @@ class SecureAggregation:
             state.take_shares(self._step(SHARE_KEYS, state, parameters, state.keys, keys=keys))
         if len(state.masks) >= min_clients:
             mail: dict[int, dict[str, Json]] = {
-                member: {"sum": state.name, "mail": shares} for member, shares in state.mail().items()
+                member: {"sum": state.name, "mail": shares} for member, shares in state.shares_by_receiver().items()
             }
-            state.take(self._ask(common, mail, min_clients))
+            state.take_inputs(self._ask(common, mail, min_clients))
         if len(state.updates) >= min_clients:
             return state, self._unmask(state, parameters, hashlib.sha256(common).hexdigest())
         if state.answered_before:  # the round is skipped, and the run continues
@@ -194,21 +196,23 @@ class SecureAggregation:
 
     def _unmask(self, state: Sum, parameters: SumParameters, request: str) -> Tensor | None:
         """Run rounds 3 and 4, ConsistencyCheck and Unmasking. Return the sum int64[d], or None if too few answer."""
-        left = state.left
+        survivors = state.survivors
         signatures = self._collect(
-            "signature", parameters, self._step(CONSISTENCY_CHECK, state, parameters, left, left=left)
+            "signature", parameters, self._step(CONSISTENCY_CHECK, state, parameters, survivors, left=survivors)
         )
-        if len(signatures) < parameters.fewest:
+        if len(signatures) < parameters.threshold:
             return None
         signed = {str(member): signature for member, signature in signatures.items()}
         shares = self._collect(
-            "shares", parameters, self._step(UNMASKING, state, parameters, signatures, left=left, signatures=signed)
+            "shares",
+            parameters,
+            self._step(UNMASKING, state, parameters, signatures, left=survivors, signatures=signed),
         )
-        if len(shares) < parameters.fewest:
+        if len(shares) < parameters.threshold:
             return None
         assert state.total is not None
         try:
-            return unmask_sum(state.total, parameters, state.masks, left, shares, request)
+            return unmask_sum(state.total, parameters, state.masks, survivors, shares, request)
         except (KeyError, TypeError, ValueError) as error:
             self._note(f"{round_name(state.round)}: the sum cannot be unmasked: {error}")
             return None
@@ -217,7 +221,7 @@ class SecureAggregation:
         """Return the field `key` of all replies. If there are too few, report why the others are missing."""
         replies = {member: answer.reply for member, answer in answers.items() if isinstance(answer, Answer)}
         by_member = {member: reply[key] for member, reply in replies.items() if key in reply}
-        if len(by_member) < parameters.fewest:
+        if len(by_member) < parameters.threshold:
             names = self._manifest.offer.names
             reasons = {names[member]: reason_of(answers[member]) for member in answers if member not in by_member}
             self._note(f"secure aggregation was aborted: {by_reason(reasons)}")
@@ -232,14 +236,14 @@ class SecureAggregation:
     ) -> Mapping[int, Answer | str]:
         """Send one of `SUM_STEPS` to these members, and return their answers."""
         details_by_member = {member: {"sum": state.name, **details} for member in members}
-        return self._ask(sum_request(step, state.round), details_by_member, parameters.fewest)
+        return self._ask(sum_request(step, state.round), details_by_member, parameters.threshold)
 
 
 def _blocks(items: Sequence[BlockClients], state: Sum, total: Tensor | None, size: int) -> Iterator[TrainedBlock]:
     """Yield one result per site. The total has an update of `size` elements, followed by the metrics."""
     metrics: Tensors = {}
     if total is not None:
-        names = state.updates[state.left[0]].metrics
+        names = state.updates[state.survivors[0]].metrics
         total_weight = sum(update.weight for update in state.updates.values())
         metrics = {name: value[None] / total_weight for name, value in zip(names, off_grid(total[size:]), strict=True)}
         total = total[:size]

@@ -24,16 +24,16 @@ from fedgen.sites.client.request import (
     Answer,
     Request,
     evaluation_request,
-    other_version,
     step_request,
     training_request,
+    version_mismatch,
     versions,
 )
 from fedgen.sites.server.answers import (
     SHIFT,
     TOKEN,
-    Direct,
-    Doing,
+    ActivityCallback,
+    DirectRequest,
     RowDetails,
     SharedLog,
     Transport,
@@ -68,7 +68,7 @@ class SitePool:
         on_event: OnEvent,
         oldest: Callable[[], int],
         log: Path,
-        doing: Doing,
+        doing: ActivityCallback,
     ) -> None:
         self._local_pool = SerialPool(federation, interrupt, on_event)
         self._federation, self._transport, self._manifest = federation, transport, manifest
@@ -89,7 +89,7 @@ class SitePool:
         if task is train_block:
             return cast("Iterator[Result | BlockFailure]", self._train_sites(members, cast(ExchangeInputs, shared)))
         if task is ask_directly:
-            return cast("Iterator[Result | BlockFailure]", self._direct(cast("Sequence[Direct]", items)))
+            return cast("Iterator[Result | BlockFailure]", self._direct(cast("Sequence[DirectRequest]", items)))
         if task is measure_clients:
             return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(Measuring, shared)))
         return self._local_pool.map(task, items, shared, keep)
@@ -100,7 +100,7 @@ class SitePool:
     def close(self) -> None:
         self._transport.close()
 
-    def _direct(self, items: Sequence[Direct]) -> Iterator[Answer | str]:
+    def _direct(self, items: Sequence[DirectRequest]) -> Iterator[Answer | str]:
         """Return each answer, or the reason for its absence, in the order of the items."""
         if self._sites_apply_updates and items:
             answers = self._answers_with_log(items, items[0].common)
@@ -144,9 +144,11 @@ class SitePool:
         """Whether sites apply the updates to their own copy of the model."""
         return self._federation.declared.traits.replicated and not self._federation.method.setup_rounds
 
-    def _answers_with_log(self, items: Sequence[BlockClients | Direct], common: bytes) -> dict[str, Answer | str]:
+    def _answers_with_log(
+        self, items: Sequence[BlockClients | DirectRequest], common: bytes
+    ) -> dict[str, Answer | str]:
         """Send a request together with the part of the update log that each site lacks."""
-        answers = self._answers(items, common, self._log.rest)
+        answers = self._answers(items, common, self._log.missing_part)
         size = self._log.size()
         behind = []
         for item in items:
@@ -158,7 +160,7 @@ class SitePool:
             elif not reason_of(answer):
                 self._log.received[name] = size
         if behind:
-            answers |= self._answers(behind, common, self._log.rest)
+            answers |= self._answers(behind, common, self._log.missing_part)
             received = [self._name(item) for item in behind if not reason_of(answers[self._name(item)])]
             self._log.received.update(dict.fromkeys(received, size))
         return answers
@@ -202,12 +204,12 @@ class SitePool:
                 for name in sorted(names)
             }
 
-    def _name(self, item: BlockClients | Direct) -> str:
+    def _name(self, item: BlockClients | DirectRequest) -> str:
         return self._manifest.offer.names[int(item.clients[0])]
 
     def _answers(
         self,
-        items: Sequence[BlockClients | Direct],
+        items: Sequence[BlockClients | DirectRequest],
         common: bytes,
         more: Callable[[str], dict[str, Json]] = lambda name: {},
     ) -> dict[str, Answer | str]:
@@ -262,7 +264,7 @@ class SitePool:
             answers = self._collect_answers(joining, deadline, waiting)
         for name, answer in answers.items():
             joined = isinstance(answer, Answer) and not reason_of(answer)
-            if joined and (other := other_version(cast(Answer, answer).reply, name, "the server")):
+            if joined and (other := version_mismatch(cast(Answer, answer).reply, name, "the server")):
                 answers[name] = Answer({"refused": other})
         self._members = (self._members - answers.keys()) | {name for name in answers if not reason_of(answers[name])}
         return answers
@@ -285,7 +287,7 @@ class SitePool:
         self._slow = (self._slow - answers.keys()) | silent
         return answers
 
-    def _details(self, item: BlockClients | Direct) -> dict[str, Any]:
+    def _details(self, item: BlockClients | DirectRequest) -> dict[str, Any]:
         """Return the fields that every request to this site has, including the token of its stored state."""
         client = int(item.clients[0])
         details: dict[str, Any] = {"client": client, "charter": self._manifest.digest, "oldest": self._oldest()}

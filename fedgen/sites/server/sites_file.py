@@ -1,4 +1,4 @@
-"""The server's file of its sites, and the files that `fedgen sites init` and `fedgen site init` write."""
+"""The server's list of sites (sites.toml), and the files that `fedgen sites init` and `fedgen site init` write."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def key_of(path: Path, name: str) -> Path:
     return path.parent / f"{name}.pub"
 
 
-DAYS = 5 * 365
+VALIDITY_DAYS = 5 * 365
 """The validity period of a certificate."""
 
 AUTHORITY, SERVER = "ca", "server"
@@ -137,7 +137,7 @@ def _sign_certificate(
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(days=1))
-        .not_valid_after(now + datetime.timedelta(days=DAYS))
+        .not_valid_after(now + datetime.timedelta(days=VALIDITY_DAYS))
     )
     for extension, critical in extensions:
         builder = builder.add_extension(extension, critical)
@@ -202,7 +202,7 @@ def add_site(path: Path, public: Path, name: str) -> str:
         raise SettingError(f"{file} exists already; give another --name, or remove the file")
     for other in path.parent.glob("*.pub"):
         if other.resolve() != public.resolve() and public_key(other) == key:
-            raise SettingError(f"{public} is the key of {other.stem}, who may join already; each has its own")
+            raise SettingError(f"{public} is the key of {other.stem}, which was added already; each site needs its own")
     file.write_bytes(public.read_bytes())
     names = [*filter(None, [line[1].strip().rstrip(",")]), f'"{name}"']
     path.write_text(f"{text[: line.start()]}names = [{', '.join(names)}]{text[line.end() :]}", "utf-8")

@@ -11,7 +11,7 @@ from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.words import align_columns, join_words
 from fedgen.sites.client.keys import read_certificate
 from fedgen.sites.server.sites_file import SitesFile
-from fedgen.sites.superlink.link import key_bytes, reaching, register
+from fedgen.sites.superlink.link import connection_errors, key_bytes, register
 from fedgen.sites.superlink.presence import Presence, presences
 
 
@@ -19,7 +19,7 @@ def status(file: SitesFile, run: Path | None) -> Iterator[str]:
     """Yield the lines of the status report. This also registers newly added keys with the SuperLink."""
     keys = file.keys
     root = read_certificate(file.beside(keys.root_certificates))
-    with reaching(keys.address):
+    with connection_errors(keys.address):
         new = register(keys.address, root, key_bytes(file.public_keys))
     by_name = presences(keys.address, root)
     stored = None if run is None else StoredRun(run)

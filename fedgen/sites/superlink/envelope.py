@@ -1,7 +1,7 @@
 """Requests and answers as Flower messages. Large bodies are sent in chunks, and equal chunks are stored once.
 
 Each chunk costs the SuperLink two calls of some milliseconds, so small bodies are inlined. Flower identifies a message
-by an object; that object is random, and is never fetched.
+by the id of an object, so each message gets a random object, which is never fetched.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ BODY, TEXT, PARTS = "body", "told", "parts"
 
 LATE = "no answer in time"
 
-UNREADABLE = f"it answered with something else than fedgen's messages; it may have another version than {__version__}"
+UNREADABLE = f"its answer is not a fedgen message; its version may differ from {__version__}"
 
 LOST = {
     ErrorCode.NODE_UNAVAILABLE: "its process or network has ended",
@@ -52,13 +52,13 @@ LOST = {
 """The reasons for the errors that the SuperLink returns in place of a site's answer."""
 
 
-PART_S, LONGEST_PART_S = 0.05, 0.25
+CHUNK_POLL_S, MAX_CHUNK_POLL_S = 0.05, 0.25
 """The first and the longest interval between requests for a chunk that has not arrived yet."""
 
 
 SMALL_BYTES, PART_BYTES = 1 << 18, 8 << 20
 
-MOST_REPEATED = 200
+MAX_REPEATED_CHUNKS = 200
 """The limit on repeated chunks in a body. Without it, a few bytes could fill the receiver's memory."""
 
 Parts = dict[str, InflatableObject]
@@ -125,12 +125,16 @@ def unpack(message: Message, pull: Callable[[str], bytes]) -> tuple[bytes, str]:
         text = str(record[TEXT])
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError("the message is not in fedgen's format") from error
-    if not isinstance(body, bytes) or len(order) > 2 * len({*order}) + MOST_REPEATED:
+    if not isinstance(body, bytes) or len(order) > 2 * len({*order}) + MAX_REPEATED_CHUNKS:
         raise ValueError("the message is not in fedgen's format")
     if not order:
         return body, text
     parts = pull_objects(
-        [*dict.fromkeys(order)], pull, max_tries_per_object=None, initial_backoff=PART_S, backoff_cap=LONGEST_PART_S
+        [*dict.fromkeys(order)],
+        pull,
+        max_tries_per_object=None,
+        initial_backoff=CHUNK_POLL_S,
+        backoff_cap=MAX_CHUNK_POLL_S,
     )
     chunks = {object_id: ArrayChunk.inflate(parts.pop(object_id)).data for object_id in [*parts]}
     return b"".join(chunks[object_id] for object_id in order), text
@@ -176,7 +180,7 @@ def client_of(
 INTERVAL_S = 10
 """Flower's shortest heartbeat interval. It drops a process after two missed heartbeats."""
 
-EVERY_S = 5.0
+HEARTBEAT_PERIOD_S = 5.0
 
 
 class HeartbeatThread:
@@ -189,7 +193,7 @@ class HeartbeatThread:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._ended.wait(EVERY_S):
+        while not self._ended.wait(HEARTBEAT_PERIOD_S):
             with suppress(httpx.HTTPError, RuntimeError):
                 self._beat()
 

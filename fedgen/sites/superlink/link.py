@@ -53,7 +53,7 @@ with importing_flower():
     from flwr.supercore.task_identity import TaskIdentity
     from flwr.superlink.grid import HttpGrid
 
-AT_ONCE = 16
+PARALLEL_REGISTRATIONS = 16
 """The number of keys that are registered in parallel. Each call queues behind the sites' connection attempts."""
 
 APP = {
@@ -87,7 +87,7 @@ class Link:
         share_heap()
         self._address = address
         self._root = root
-        with reaching(address):
+        with connection_errors(address):
             register(address, root, keys)
             token = self._token()
             version = RuntimeVersionHttpInterceptor(component_name="flwr-serverapp")
@@ -103,9 +103,8 @@ class Link:
         self._grid.set_run(run_from_proto(task.run))
         self._run = task.run.run_id
         self._group = str(len(keys))
-        self._unconfirmed: deque[str] = (
-            deque()
-        )  # these messages are confirmed in the background, so that no round waits
+        # These messages are confirmed in the background, so that no round waits.
+        self._unconfirmed: deque[str] = deque()
         self._closing = False
         self._confirmer = HeartbeatThread(self._confirm_pending)
         self._heartbeat = HeartbeatThread(lambda: self._client.SendTaskHeartbeat(SendTaskHeartbeatRequest()))
@@ -130,13 +129,13 @@ class Link:
 
     def nodes(self) -> dict[str, int]:
         """Return the node id of each connected site."""
-        with reaching(self._address):
+        with connection_errors(self._address):
             nodes = self._grid.get_nodes()
         return {node.name: node.node_id for node in nodes if node.status == NodeStatus.ONLINE and node.name}
 
     def activations(self) -> dict[int, str]:
         """Return the time at which each connected node last connected."""
-        with reaching(self._address):
+        with connection_errors(self._address):
             return {node.node_id: node.last_activated_at for node in self._grid.get_nodes()}
 
     def push(self, requests: Mapping[int, Request], timeout_s: float) -> list[str]:
@@ -148,7 +147,7 @@ class Link:
             self._pack_request(node, request, bodies[request.common], timeout_s) for node, request in requests.items()
         ]
         heads, trees = [each.head for each in packed], [each.tree for each in packed]
-        with reaching(self._address):
+        with connection_errors(self._address):
             receipt = self._client.PushMessages(PushAppMessagesRequest(messages_list=heads, message_object_trees=trees))
             push = make_push_object_fn_protobuf(self._client.PushObject, self._grid.node, self._run, receipt.session_id)
             push_parts(packed, receipt.objects_to_push, push)
@@ -160,10 +159,10 @@ class Link:
         content = body.content(request.details_text)
         return PackedMessage.of(Message(content, node, "query", ttl=timeout_s, group_id=self._group), body)
 
-    def replies(self, numbers: list[str]) -> list[tuple[str, Answer | str]]:
+    def replies(self, message_ids: list[str]) -> list[tuple[str, Answer | str]]:
         """Return (message id of the request, answer) for the answers that have arrived."""
-        with reaching(self._address):
-            replies = self._client.PullMessages(PullAppMessagesRequest(message_ids=numbers))
+        with connection_errors(self._address):
+            replies = self._client.PullMessages(PullAppMessagesRequest(message_ids=message_ids))
             return [*map(self._reply, replies.messages_list, replies.message_object_trees)]
 
     def _reply(self, reply: ProtoMessage, tree: ObjectTree) -> tuple[str, Answer | str]:
@@ -207,7 +206,7 @@ def register(address: str, root: bytes, keys: Mapping[str, bytes]) -> list[str]:
     """Register the public keys of sites with the SuperLink, and return the names that were new to it."""
     control = ControlHttpClient.from_server_address(address, False, root, interceptors=[])
 
-    def let_in(name: str) -> None:
+    def register_site(name: str) -> None:
         try:
             control.RegisterNode(RegisterNodeRequest(public_key=keys[name], name=name))
         except httpx.HTTPStatusError as error:
@@ -218,8 +217,8 @@ def register(address: str, root: bytes, keys: Mapping[str, bytes]) -> list[str]:
     try:
         known = {node.public_key for node in control.ListNodes(ListNodesRequest()).nodes_info}
         new = [name for name, key in keys.items() if key not in known]
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            list(pool.map(let_in, new))
+        with ThreadPoolExecutor(PARALLEL_REGISTRATIONS) as pool:
+            list(pool.map(register_site, new))
     finally:
         control.close()
     return new
@@ -235,7 +234,7 @@ class Unreachable(FedgenError):
 
 
 @contextmanager
-def reaching(address: str) -> Iterator[None]:
+def connection_errors(address: str) -> Iterator[None]:
     """Convert connection errors in the block to Unreachable."""
     try:
         yield
@@ -244,16 +243,16 @@ def reaching(address: str) -> Iterator[None]:
         raise Unreachable(f"no SuperLink answers at {address} ({reason}); start it, then try again") from error
 
 
-POLL_S, LONGEST_POLL_S = 0.08, 0.5
+POLL_S, MAX_POLL_S = 0.08, 0.5
 """The first and the longest interval between polls for answers."""
 
-RESTARTS_S = 5.0
+RESTART_CHECK_S = 5.0
 """The interval between checks for restarted sites. A killed site needs about 20 s to reconnect.
 
 The SuperLink fails a request only if a poll finds its site offline, and a site may be back before the next poll.
 """
 
-AGAIN_S, PATIENCE_S = 2.0, 600.0
+RECONNECT_S, RECONNECT_TIMEOUT_S = 2.0, 600.0
 """The interval between attempts to reconnect, and the time after which the run gives up."""
 
 Result = TypeVar("Result")
@@ -295,7 +294,7 @@ class SuperLinkTransport:
                 if message_id in pending:
                     yield pending.pop(message_id), answer
                     pause = POLL_S
-            if pending and time.monotonic() > checked + RESTARTS_S:
+            if pending and time.monotonic() > checked + RESTART_CHECK_S:
                 checked, latest = time.monotonic(), self._call_link(link.activations)
                 restarted = {node for node, since in latest.items() if activations.setdefault(node, since) != since}
                 for message_id in [
@@ -304,7 +303,7 @@ class SuperLinkTransport:
                     yield pending.pop(message_id), "it has restarted, and lost the request"
             if pending:
                 time.sleep(pause)
-                pause = min(1.2 * pause, LONGEST_POLL_S)
+                pause = min(1.2 * pause, MAX_POLL_S)
         for name in pending.values():
             yield name, f"no answer within {time.monotonic() - started:.1f} s"
 
@@ -314,9 +313,9 @@ class SuperLinkTransport:
             return call()
         except Unreachable as lost:
             self._link.close()
-            deadline = time.monotonic() + PATIENCE_S
+            deadline = time.monotonic() + RECONNECT_TIMEOUT_S
             while True:
-                time.sleep(AGAIN_S)
+                time.sleep(RECONNECT_S)
                 try:
                     self._link = Link(self._address, self._root, self._keys)
                 except Unreachable:

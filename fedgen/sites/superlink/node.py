@@ -54,16 +54,16 @@ with importing_flower():
     from flwr.supernode.fleet_http_client import FleetHttpClient
     from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-POLL_S, LONGEST_POLL_S = 0.08, 1.0
+POLL_S, MAX_POLL_S = 0.08, 1.0
 """The first and the longest interval between polls for requests."""
 
-EACH_S, LONGEST_REST_S = 0.02, 5.0
+PAUSE_PER_SITE_S, MAX_PAUSE_S = 0.02, 5.0
 """The minimum polling interval per site in the run, and the cap on that minimum."""
 
-PRESUMED = 50
+ASSUMED_SITES = 50
 """The number of sites that is assumed until the server reports it."""
 
-AGAIN_S = 3.0
+RECONNECT_S = 3.0
 """The delay before reconnecting."""
 
 Answering = Callable[[bytes, dict[str, Any]], Answer]
@@ -86,43 +86,43 @@ def serve(address: str, certificate: Path, key: Path, answering: Answering, say:
             last_reason = ""
             connection.serve()
         except httpx.HTTPError as error:
-            reason = why_lost(error, address)
+            reason = explain_connection_error(error, address)
             if reason != last_reason:
-                say(f"{reason}; trying again every {AGAIN_S:g} s.")
+                say(f"{reason}; trying again every {RECONNECT_S:g} s.")
             last_reason = reason
         finally:
             client.close()
-        time.sleep(AGAIN_S)
+        time.sleep(RECONNECT_S)
 
 
-def why_lost(error: httpx.HTTPError, address: str) -> str:
+def explain_connection_error(error: httpx.HTTPError, address: str) -> str:
     """Explain a connection error and its remedy."""
     if isinstance(error, httpx.HTTPStatusError):
         unknown_key = (httpx.codes.UNAUTHORIZED, httpx.codes.PRECONDITION_FAILED)
         if error.response.status_code not in unknown_key:
             return f"{address} answers with {error.response.status_code}"
         return (
-            f"{address} does not take this site yet: it learns a key that its administrator has added with the next "
-            "run or `fedgen sites status`, and misses an earlier process of a site after 20 s (or the clocks of both "
-            "machines differ)"
+            f"{address} does not accept this site yet: a newly added key is registered only by the next run or "
+            "`fedgen sites status`, an earlier process of this site counts as connected for 20 s after it ends, or "
+            "the clocks of the two machines differ"
         )
     if "CERTIFICATE_VERIFY_FAILED" in str(error):
-        return (
-            f"{address} has a certificate that root_certificates does not vouch for; ask its administrator for ca.crt"
-        )
+        return f"{address} has a certificate that root_certificates cannot verify; ask its administrator for ca.crt"
     return f"{address} cannot be reached ({str(error) or type(error).__name__})"
 
 
-def rest_s(group: str, took_s: float) -> float:
+def min_pause_s(group: str, took_s: float) -> float:
     """Return the minimum pause after a poll, so that the polls of many sites do not overload the SuperLink.
 
     `group` is the number of sites, as the last request gave it. At most ten sites poll at a time.
 
-    >>> rest_s("100", 0.1), rest_s("100", 0.4), rest_s("1000000", 0.1), rest_s("", 0.1), rest_s("2", 0.5)
-    (2.0, 4.0, 5.0, 1.0, 0.1)
+    >>> min_pause_s("100", 0.1), min_pause_s("100", 0.4), min_pause_s("1000000", 0.1)
+    (2.0, 4.0, 5.0)
+    >>> min_pause_s("", 0.1), min_pause_s("2", 0.5)
+    (1.0, 0.1)
     """
-    participants = int(group[:9]) if group.isdecimal() else PRESUMED
-    return min(participants * max(EACH_S, took_s / 10), LONGEST_REST_S)
+    participants = int(group[:9]) if group.isdecimal() else ASSUMED_SITES
+    return min(participants * max(PAUSE_PER_SITE_S, took_s / 10), MAX_PAUSE_S)
 
 
 class NodeSession:
@@ -150,8 +150,8 @@ class NodeSession:
                     self._serve_request(message, tree)
                     pause = POLL_S
                     group = message.metadata.group_id
-                time.sleep(max(pause, rest_s(group, took_s)))
-                pause = min(1.1 * pause, LONGEST_POLL_S)
+                time.sleep(max(pause, min_pause_s(group, took_s)))
+                pause = min(1.1 * pause, MAX_POLL_S)
         finally:
             heartbeat.stop()
             with suppress(httpx.HTTPError):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from fedgen.flower.versions import importing_flower
-from fedgen.sites.superlink.link import reaching
+from fedgen.sites.superlink.link import connection_errors
 
 with importing_flower():
     from flwr.proto.control_pb2 import ListNodesRequest
@@ -24,7 +24,7 @@ class Presence:
 
 def presences(address: str, root: bytes) -> dict[str, Presence]:
     """Return the presence of each site by name. Raises Unreachable if the SuperLink does not answer."""
-    with reaching(address):
+    with connection_errors(address):
         control = ControlHttpClient.from_server_address(address, False, root, interceptors=[])
         try:
             nodes = control.ListNodes(ListNodesRequest()).nodes_info

@@ -96,4 +96,4 @@ def test_a_question_is_not_described_as_training(tmp_path: Path) -> None:
     words = describe_offer(site, trial)
     assert "train" not in " ".join([*trial.sentences, words["With whom"]]).lower()
     assert words["What protects it"].startswith("Groups of fewer than 10 rows are withheld")
-    assert not missing(words["What is new"], "all of it", "method 'sgd'")
+    assert not missing(words["What is new"], "everything", "method 'sgd'")

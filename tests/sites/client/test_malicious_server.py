@@ -43,7 +43,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.experiment_file import dump
 from fedgen.settings.experiment import parse_experiment
 from fedgen.sites.client import check, samples
-from fedgen.sites.client.keys import public_key, write_keys, wrong_keys
+from fedgen.sites.client.keys import key_mismatch, public_key, write_keys
 from fedgen.sites.client.ledger import STOPPED
 from fedgen.sites.client.outlet import Outlet
 from fedgen.sites.client.request import CONSISTENCY_CHECK, SHARE_KEYS, UNMASKING, Answer, model_request, sum_request
@@ -80,7 +80,7 @@ def test_two_different_survivor_lists_unmask_nobody(count: int, tmp_path: Path) 
     offer = offer_of(tmp_path, names, privacy=SECURE)
     begun = Sum([Run(site, offer, keys=True) for site in network(tmp_path, names)], 0)
     everybody = [*range(count)]
-    many, few = everybody[: begun.terms.fewest], everybody[begun.terms.fewest :]
+    many, few = everybody[: begun.terms.threshold], everybody[begun.terms.threshold :]
     of_all, of_many = begun.signatures(everybody, few), begun.signatures(many, many)
     with pytest.raises(Declined, match="signed another list"):
         begun.step(many[0], CONSISTENCY_CHECK, left=everybody)
@@ -191,8 +191,8 @@ def test_a_key_is_remembered_under_every_spelling_of_its_name(tmp_path: Path) ->
     for name in "ab":
         write_keys(tmp_path / f"{name}.key", tmp_path / f"{name}.pub", name)
     old, new = (public_key(tmp_path / f"{name}.pub") for name in "ab")
-    assert "another key of Bern" in wrong_keys({"Bern": new}, {"bern": old})
-    assert not wrong_keys({"Bern": old}, {"bern": old})
+    assert "another key of Bern" in key_mismatch({"Bern": new}, {"bern": old})
+    assert not key_mismatch({"Bern": old}, {"bern": old})
 
 
 # What the server supplies is checked before a row is read.
@@ -327,7 +327,7 @@ def test_joining_does_not_reveal_whether_two_readings_of_the_file_agree(ward: st
     offer = offer_of(tmp_path, data={"standardise": True}, **DP_SGD)
     for deviation in (1.0, 2.0, 1.0):
         scaling = {**offer.preparation["scaling"], "mean": [0.0] * 5, "deviation": [1.0] * 4 + [deviation]}
-        assert Run(site, replace(offer, preparation={**offer.preparation, "scaling": scaling})).gate.guarded
+        assert Run(site, replace(offer, preparation={**offer.preparation, "scaling": scaling})).gate.requires_noise
 
 
 def test_a_failure_stops_every_experiment_until_an_operator_accepts(tmp_path: Path) -> None:

@@ -332,7 +332,7 @@ class Neighbours:
                 views.append(view(side))
         entries = [site.states.ledger.answers()[start:] for site, start in zip(self.sites, before, strict=True)]
         if exact := [entry for each in entries for entry in each if entry.exact]:
-            without_noise = gate is not None and not gate.guarded and exact[0].round >= 0
+            without_noise = gate is not None and not gate.requires_noise and exact[0].round >= 0
             assert without_noise or all(entry.kind == STOPPED for entry in exact)
             raise Exposed(exact[0].kind)
         assert views[0] == views[1], "something has left that no noise covers"
@@ -365,7 +365,7 @@ def check_charge(gate: Gate, spent: list[Any], moved: torch.Tensor) -> None:
     """moved: the change of the mechanisms' inputs, in standard deviations of this site's own noise."""
     event("the inputs of a mechanism differ" if moved.any() else "the inputs of a mechanism are equal")
     shared = shares_noise(gate.federation.experiment) and spent[0].unit == "sample" and spent[0].rate == 1
-    shift = sqrt(sum(each.times / each.multiplier**2 for each in spent) * (gate.noise_of if shared else 1))
+    shift = sqrt(sum(each.times / each.multiplier**2 for each in spent) * (gate.noise_contributors if shared else 1))
     changes = 1 if spent[0].neighbours == "data" else 2  # a replaced row is one removed and one added
     assert moved.norm() <= changes * shift * 1.001
 

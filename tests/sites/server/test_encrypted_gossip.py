@@ -46,7 +46,7 @@ def own_model(transport: sites.MemoryTransport, name: str) -> torch.Tensor:
     """What a peer keeps."""
     states = transport.sites[name].states
     (run_folder,) = (states.home / "runs").iterdir()
-    kept: Tensors = states.take(run_folder.name, max(states._tokens(run_folder.name)))
+    kept: Tensors = states.load_state(run_folder.name, max(states._tokens(run_folder.name)))
     return kept["state/model"]
 
 

@@ -28,7 +28,7 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import off_grid, on_grid
 from fedgen.sites.client.encryption import derive_key
-from fedgen.sites.client.masks import AT_ONCE, Participant, PublicKeys, SumParameters, add_mask, unmask_sum
+from fedgen.sites.client.masks import MASK_CHUNK_SIZE, Participant, PublicKeys, SumParameters, add_mask, unmask_sum
 from fedgen.sites.client.offer import Refused
 from fedgen.sites.client.request import Answer, Request, parse_request
 from fedgen.sites.client.secure_aggregation import NUMBERS
@@ -77,7 +77,7 @@ def test_a_sum_includes_exactly_the_inputs_that_were_sent(data: st.DataObject) -
     """Whoever leaves before whatever round, unless more than a third does."""
     everyone = parts(data.draw(st.integers(2, 7)))
     terms = everyone[0].parameters
-    may_leave = len(everyone) - terms.fewest
+    may_leave = len(everyone) - terms.threshold
     gone = data.draw(st.lists(st.sampled_from(range(len(everyone))), max_size=may_leave, unique=True))
     before = {number: data.draw(st.integers(0, 4)) for number in gone}
 
@@ -147,7 +147,7 @@ def test_a_cheating_server_learns_nothing() -> None:
 
 
 def test_a_long_mask_is_the_stream_of_its_cipher() -> None:
-    size = 2 * AT_ONCE + 5
+    size = 2 * MASK_CHUNK_SIZE + 5
     stream = Cipher(AES(derive_key(b"seed", "mask")), CTR(bytes(16))).encryptor().update(bytes(8 * size))
     assert add_mask(torch.zeros(size, dtype=torch.int64), b"seed").numpy().tobytes() == stream
 
@@ -350,7 +350,7 @@ def test_a_round_is_summed_again_only_over_the_same_sites(tmp_path: Path) -> Non
     def opens(server: Asking, round: int, *left: str) -> None:
         playing = server.site._joined_run(server.manifest.digest, 0)
         assert playing is not None, server.reply
-        playing.gate.open(server.manifest, round, left)
+        playing.gate.record_survivors(server.manifest, round, left)
 
     opens(servers[0], 0, *sites.NAMES)
     opens(servers[0], 1, "basel", "bern")

@@ -80,7 +80,7 @@ def test_each_site_sees_its_own_metrics_beside_the_mean_of_all(study: Study) -> 
         assert result.metrics[f"client_{metric}"] == pytest.approx(mean, abs=1e-9)
     assert (
         f"held-out samples, accuracy {result.metrics['client_accuracy']:.4g}, "
-        in common_of(study.transport, "bern").judged
+        in common_of(study.transport, "bern").metrics_text
     )
     assert [record.round for record in result.records if "client_loss" in record.metrics] == [ROUNDS - 1]
     assert not [name for name in result.metrics if "median" in name or "worst" in name]
@@ -128,7 +128,7 @@ def test_a_site_that_gets_the_model_later_receives_the_mean_of_the_others(study:
 def test_a_single_site_gives_no_mean(study: Study) -> None:
     result = study.play(lambda name, request, ask: ask(name, request) if name == "bern" else "it is not connected")
     assert "client_accuracy" not in result.metrics
-    assert common_of(study.transport, "bern").judged.endswith("at the server")
+    assert common_of(study.transport, "bern").metrics_text.endswith("at the server")
 
 
 @pytest.mark.extra

@@ -187,7 +187,7 @@ def test_a_late_site_gets_the_model_when_it_connects(joined: Joining, tmp_path: 
     played(experiment(), tmp_path, sites.sites_file(tmp_path))
     (note,) = [line for line in events(tmp_path / "sites", "note") if "chur did not get the model" in line["reason"]]
     assert f"`fedgen resume {tmp_path / 'sites'}`" in note["reason"]
-    assert transport.sites["chur"].states.common() is None
+    assert transport.sites["chur"].states.common_model() is None
     transport.answered = usual  # type: ignore[method-assign]
     result = resume(tmp_path / "sites")
     assert torch.equal(sites.common_of(transport, "chur").row, sites.common_of(transport, "bern").row)
@@ -407,7 +407,7 @@ def test_every_site_gets_the_final_model(training: dict[str, Any], joined: Joini
         assert 0 <= card["metrics"]["own_accuracy"] <= 1
         assert card["data"]["training"] == sum(sites.common_of(transport, name).manifest.counts)
         assert card["metrics"]["accuracy"] == found.metrics["accuracy"]
-        assert "on this site's held-out samples" in site.states.common().judged
+        assert "on this site's held-out samples" in site.states.common_model().metrics_text
 
 
 def test_a_server_may_keep_the_model(joined: Joining, tmp_path: Path) -> None:

@@ -37,14 +37,14 @@ def test_equal_chunks_are_sent_once_and_cannot_fill_the_memory() -> None:
     carried = Carried(body)
     assert unpack(carried, carried.pull)[0] == bytes(2 * PART_BYTES)  # type: ignore[arg-type]
     assert len(carried.pulled) == 1
-    endless = Carried(Body(b"", body.order * envelope.MOST_REPEATED, body.parts))
+    endless = Carried(Body(b"", body.order * envelope.MAX_REPEATED_CHUNKS, body.parts))
     with pytest.raises(ValueError, match="not in fedgen's format"):
         unpack(endless, endless.pull)  # type: ignore[arg-type]
 
 
 def test_nothing_is_sent_once_a_heartbeat_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its connection is closed then, and a file that is opened next may get its number."""
-    monkeypatch.setattr(envelope, "EVERY_S", 0.0)
+    monkeypatch.setattr(envelope, "HEARTBEAT_PERIOD_S", 0.0)
     began, stopped = threading.Event(), threading.Event()
     late: list[bool] = []
 

@@ -14,7 +14,7 @@ from benchmarks.superlink import Study, wait
 from fedgen import run
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.sites.client.secure_aggregation import NUMBERS
-from fedgen.sites.client.states import States
+from fedgen.sites.client.states import StateFolder
 
 MORTAL = """
 import os, sys
@@ -98,7 +98,7 @@ def test_sums_are_correct_whichever_process_dies(count: int, studies: list[Study
     die({first: "train"})
     assert study.ended(second) == 9
 
-    states = States(tmp_path / second / f"{second}.state")
+    states = StateFolder(tmp_path / second / f"{second}.state")
     last = [each for each in states.ledger.answers() if each.kind == "train"][-1]
     known = states.answer(last)
     assert known is not None
