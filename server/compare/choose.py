@@ -19,7 +19,7 @@ from fedgen.server.selection import complaint
 from fedgen.server.store.stored_run import TO_HONEST, Index
 from fedgen.server.words import format_count, join_words, states_of
 
-MOST_SENTENCES = 12
+MAX_SENTENCES = 12
 
 Scores = Mapping[int, float]
 """The validation metric of each seed, negated if necessary so that higher is better."""
@@ -43,7 +43,7 @@ class RunSelection:
 
 @dataclass(frozen=True)
 class TunedSetting:
-    """Runs that differ only in their seed, with their settings in `words` and the scores of the seeds that have one."""
+    """Runs that differ only in their seed, with a description of their settings (`words`) and their score by seed."""
 
     words: str
     runs: Sequence[Run]
@@ -62,7 +62,9 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         raise SettingError(f"select: {problem}")
     known = dict.fromkeys(name for run in runs for name in run.directions)
     if on not in known:
-        raise SettingError(f"select: {on} is not a metric that these runs can choose by; {suggest(on, list(known))}")
+        raise SettingError(
+            f"select: {on} is not a metric by which these runs can be selected; {suggest(on, list(known))}"
+        )
     lower = next(run.directions[on] for run in runs if on in run.directions)
     words = _describe_tuned(runs, over)
     groups: dict[Hashable, dict[Hashable, tuple[str, list[Run]]]] = {}
@@ -91,9 +93,9 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
             tried_values = join_words(candidate.words.removeprefix(f"{names} ") for candidate in candidates)
             fewer_candidates.append(f"{where}only {tried_values} {'was' if len(candidates) == 1 else 'were'} tried.")
     sentences += fewer_candidates
-    if len(sentences) > MOST_SENTENCES:
-        omitted = format_count(len(sentences) - MOST_SENTENCES, "more remark")
-        sentences = [*sentences[:MOST_SENTENCES], f"... and {omitted} on what could not be compared."]
+    if len(sentences) > MAX_SENTENCES:
+        omitted = format_count(len(sentences) - MAX_SENTENCES, "more remark")
+        sentences = [*sentences[:MAX_SENTENCES], f"... and {omitted} on what could not be compared."]
     chosen_ids = {id(run) for run in chosen}
     others = tuple(run for run in runs if id(run) not in chosen_ids)
     return RunSelection(
@@ -133,7 +135,7 @@ def _scores(runs: Sequence[Run], on: str, lower: bool) -> Scores:
     """Return the mean of the metric `on` for each seed. A value that is not finite counts as -inf."""
     by_seed: dict[int, list[float]] = {}
     for run in runs:
-        if run.counts and (on in run.metrics or on in run.broken):
+        if run.is_usable and (on in run.metrics or on in run.broken):
             value = run.metrics.get(on)
             by_seed.setdefault(run.seed, []).append(-inf if value is None else -value if lower else value)
     return {seed: sum(values) / len(values) for seed, values in by_seed.items()}
@@ -172,7 +174,7 @@ def _boundary_remarks(
     candidates: Sequence[TunedSetting], best: Sequence[TunedSetting], over: Collection[str]
 ) -> list[str]:
     """Remark if the best number is the smallest or largest one tried, so that a better one may lie beyond."""
-    if len(over) != 1 or len(best) != 1 or len(candidates) < 3:  # of two numbers, either is at an edge
+    if len(over) != 1 or len(best) != 1 or len(candidates) < 3:  # with two values, both are at an edge
         return []
     values = [get(candidate.runs[0].config, *over) for candidate in candidates]
     numbers = [value for value in values if isinstance(value, int | float)]
@@ -273,7 +275,7 @@ def _truncated(run: Run, rounds: int) -> Run:
     means = {name: fmean(value for _, value in points[name]) for name in TO_HONEST if name in last}
     return replace(
         _with_rounds(run, rounds),
-        state=run.state if run.counts else "completed",  # it must have completed these rounds to be continued
+        state=run.state if run.is_usable else "completed",  # it must have completed these rounds to be continued
         message="",
         metrics=last | means,
         points=points,
@@ -290,7 +292,7 @@ def _with_final_result(chosen: Run, whole: Run, final: int) -> Run:
     reached_final = rounds_of(whole) == final
     return replace(
         _with_rounds(chosen, final),
-        state=whole.state if reached_final or not whole.counts else "stopped",
+        state=whole.state if reached_final or not whole.is_usable else "stopped",
         message=whole.message if reached_final else f"it was not continued to {final} rounds",
         metrics=whole.metrics,
         points=whole.points,

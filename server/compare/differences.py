@@ -80,7 +80,7 @@ def differing(configs: Sequence[Mapping[str, object]], also: Collection[str] = (
     A component's parameters are separate keys if all runs have the same component, or components that all have these
     parameters. A setting that does not apply to a run is `UNSET`, which does not count as a difference.
     """
-    configs = complete([of_its_mode(config) for config in configs])
+    configs = complete([unset_other_modes(config) for config in configs])
     columns: dict[str, list[object]] = {}
     _add_differing(configs, "", columns)
     for key in also:
@@ -117,7 +117,7 @@ def _is_mode_default(key: str, values: Sequence[object], modes: Sequence[str]) -
     return defaults is not None and all(value == defaults.get(mode) for value, mode in zip(values, modes, strict=True))
 
 
-def of_its_mode(config: Mapping[str, object]) -> dict[str, object]:
+def unset_other_modes(config: Mapping[str, object]) -> dict[str, object]:
     """Mark the settings of other modes as `UNSET`. Faults that are set also apply to server-based runs."""
     modes = {"a star"}
     if _mode(config) == "gossip":
@@ -204,9 +204,10 @@ def _without_common(
 def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Config]:
     """Fill in the keys and component parameters that only some of the runs have.
 
-    A run's `reading` is 1, unless another run with the same hash in `data` has a later one.
+    `data` has the hash of each run's samples. A missing `reading` (the version of the data reader) is taken from
+    another run with the same hash, or else is 1.
     """
-    completed: list[Config] = [*complete([_copy_tables(_as_started(config)) for config in configs])]
+    completed: list[Config] = [*complete([_copy_tables(_with_earlier_behaviour(config)) for config in configs])]
     for path in LATER:
         above, _, key = path.rpartition(".")
         if "." not in above:
@@ -221,8 +222,11 @@ def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Co
     return completed
 
 
-def _as_started(config: Config) -> Config:
-    """Add the settings that describe a run which is older than their keys. All kinds of logits count as one."""
+def _with_earlier_behaviour(config: Config) -> Config:
+    """Add settings that were introduced after a run began, with the values that describe its behaviour.
+
+    `model.output_kind` is dropped if it is any kind of logits, so that these do not count as a difference.
+    """
     for path, value in earlier_behaviour(config).items():
         config = put(config, path, value)
     is_plain = get(config, "model.output_kind") in LATER["model.output_kind"]

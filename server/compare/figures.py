@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
-from fedgen.server.compare.scales import LONGEST, NO_SIDES, Axis, Scale, Sides, leading, sort_rows
+from fedgen.server.compare.scales import MAX_TEXT_LENGTH, NO_SIDES, Axis, Scale, Sides, leading, sort_rows
 from fedgen.server.compare.table import SPREADS, Row, RunTable, Spread, deviations, states_in
 from fedgen.server.drawing.canvas import LINES, WIDTH, Canvas, TextLine, breadth
 from fedgen.server.drawing.chart import COLUMN, Chart
@@ -21,7 +21,7 @@ from fedgen.server.drawing.plot import GAP, LINE_HEIGHT, MARKERS, ROUND, Plot, P
 from fedgen.server.store.costs import COSTS, IN_BYTES
 from fedgen.server.words import is_share, metric_label
 
-LONGEST_NAME = 100
+MAX_NAME_LENGTH = 100
 """The maximum length of a file name."""
 
 
@@ -43,7 +43,7 @@ def panels(table: RunTable, others: Sequence[Scale]) -> dict[Panel, list[Row]]:
 
 def name_chart(name: str, caption: str, panel: Panel) -> tuple[str, str]:
     """Return the file name and the caption of a panel's chart."""
-    in_file = re.sub(r"[^\w.]+", "-", panel.in_file)[:LONGEST_NAME]
+    in_file = re.sub(r"[^\w.]+", "-", panel.in_file)[:MAX_NAME_LENGTH]
     return (f"{name}-{in_file}", f"{caption}: {panel.words}") if panel.words else (name, caption)
 
 
@@ -51,10 +51,10 @@ FAINT, FULL = 0.06, 0.7
 """Opacity of the worst and the best value of a heat map; text stays readable on both."""
 ROW, HEAD = 36, 27
 """The heights of a row and of the space above the column names, in SVG units."""
-NARROWEST = 44
+MIN_COLUMN_WIDTH = 44
 """The minimum width of a column."""
-APART = 5
-"""The space between the values and the worst of each row."""
+WORST_COLUMN_GAP = 5
+"""The space before the column that has the worst value of each row."""
 
 WORST = "worst"
 PIECES = re.compile(r"[^ _]*[ _]?")
@@ -63,7 +63,7 @@ PIECES = re.compile(r"[^ _]*[ _]?")
 
 @dataclass(frozen=True)
 class HeatMap:
-    """A heat map values[rows, columns] of the settings `down` and `across`. `words` replace single numbers."""
+    """A heat map values[rows, columns] of the settings `down` and `across`. `words` has texts for some cells."""
 
     values: NDArray[np.float64]
     rows: Sequence[str]
@@ -114,7 +114,7 @@ def _heat_map(
         if metric in row.estimates:
             values[place] = factor * row.estimates[metric].mean
         else:
-            words[place] = "no value" if any(run.counts for run in row.runs) else states_in(row.runs)
+            words[place] = "no value" if any(run.is_usable for run in row.runs) else states_in(row.runs)
     if len(columns) > 1:
         bound = (np.fmax if lower else np.fmin).reduce(values, axis=1)
         for number in sorted({number for number, _ in words}):
@@ -132,14 +132,14 @@ def _draw(heat_map: HeatMap, scale: tuple[float, float], width: float) -> Canvas
     worst_at = heat_map.worst_at
     columns = len(heat_map.columns)
     opacities = FAINT + (FULL - FAINT) * np.clip((values - worst) / ((best - worst) or 1.0), 0, 1)
-    down = name_axis(heat_map.rows, downwards=True, most=len(heat_map.rows), length=LONGEST)
-    across = name_axis(heat_map.columns, most=columns, length=LONGEST)
+    down = name_axis(heat_map.rows, downwards=True, most=len(heat_map.rows), length=MAX_TEXT_LENGTH)
+    across = name_axis(heat_map.columns, most=columns, length=MAX_TEXT_LENGTH)
     left = max(room(down), breadth(heat_map.down) + 2 * GAP)
     pieces = [piece for column in heat_map.columns for piece in PIECES.findall(column)]
     numbers = [_format_cell(value) for value in values[~np.isnan(values)]]
     widest = max(map(breadth, [*pieces, *numbers, *heat_map.words.values()]))
-    separation = APART if worst_at < columns else 0  # between the values and the worst of each row
-    cell = max((width - left - separation) / columns, NARROWEST, widest + 2 * GAP)
+    separation = WORST_COLUMN_GAP if worst_at < columns else 0  # between the values and the worst of each row
+    cell = max((width - left - separation) / columns, MIN_COLUMN_WIDTH, widest + 2 * GAP)
     heads = [_wrap_name(column, cell - GAP) for column in heat_map.columns]
     top = HEAD + LINE_HEIGHT * max(map(len, heads))
     canvas = Canvas(left + cell * columns + separation, top + ROW * len(heat_map.rows) + GAP)
@@ -174,8 +174,8 @@ def _format_cell(value: float) -> str:
     return f"{value:.1f}" if 1 <= abs(value) < 1000 else f"{value:.3g}"
 
 
-MOST_LINES = len(LINES)
-MOST_FIGURES = 12
+MAX_LINES = len(LINES)
+MAX_FIGURES = 12
 
 
 def figures(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Chart]:
@@ -191,10 +191,10 @@ def figures(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> l
 
 
 def _limit_figures(drawn: Iterator[Chart]) -> list[Chart]:
-    """Take at most `MOST_FIGURES` figures. The last one says if there are more."""
-    charts = list(islice(drawn, MOST_FIGURES + 1))
-    if len(charts) > MOST_FIGURES:
-        left_out = f"The last of {MOST_FIGURES} figures; the table has the other settings."
+    """Take at most `MAX_FIGURES` figures. The last one says if there are more."""
+    charts = list(islice(drawn, MAX_FIGURES + 1))
+    if len(charts) > MAX_FIGURES:
+        left_out = f"The last of {MAX_FIGURES} figures; the table has the other settings."
         charts[-2:] = [replace(charts[-2], note=f"{charts[-2].note} {left_out}".strip())]
     return charts
 
@@ -202,19 +202,19 @@ def _limit_figures(drawn: Iterator[Chart]) -> list[Chart]:
 def summary(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> Chart | None:
     """Return one figure for a notebook card: curves if there are enough colours, or else the largest heat map."""
     varying = leading(table, table.metrics[0], axes, sides)
-    if len(table.rows) > MOST_LINES:
+    if len(table.rows) > MAX_LINES:
         largest = max(panels(table, varying[2:]).values(), key=len)
         table = replace(table, rows=tuple(largest))
     drawn = [*_curves(table, table.metrics[0], varying), *heat_maps(table, table.metrics[0], varying)]
-    return (drawn[0] if len(table.rows) <= MOST_LINES else drawn[-1]) if drawn else None
+    return (drawn[0] if len(table.rows) <= MAX_LINES else drawn[-1]) if drawn else None
 
 
 def _curves(table: RunTable, metric: str, axes: Sequence[Scale], cost: str = "rounds") -> Iterator[Chart]:
     """Draw the mean over the seeds with its spread. Competing settings are lines, and conditions separate figures."""
-    lines = [scale for scale in axes if scale.compared] or axes[: 1 if len(table.rows) > MOST_LINES else None]
+    lines = [scale for scale in axes if scale.compared] or axes[: 1 if len(table.rows) > MAX_LINES else None]
     number = 0
     for shared, rows in panels(table, [scale for scale in axes if scale not in lines]).items():
-        parts = -(-len(rows) // MOST_LINES)
+        parts = -(-len(rows) // MAX_LINES)
         size = -(-len(rows) // parts)
         for first in range(0, len(rows), size):
             chunk = rows[first : first + size]
@@ -224,7 +224,7 @@ def _curves(table: RunTable, metric: str, axes: Sequence[Scale], cost: str = "ro
             number += 1
             known = [curve for curve in series.values() if curve is not None]
             if any(len(curve.rounds) > 1 for curve in known):
-                part = f"{first + 1} to {first + len(chunk)} of {len(rows)}" if len(rows) > MOST_LINES else ""
+                part = f"{first + 1} to {first + len(chunk)} of {len(rows)}" if len(rows) > MAX_LINES else ""
                 panel = Panel(*(", ".join(filter(None, (words, part))) for words in shared))
                 file, axis = (metric, ROUND) if cost == "rounds" else (f"{metric}-by-{cost}", COSTS[cost][0])
                 names = name_chart(f"{file}-curves-{number}", f"{metric_label(metric)} by {axis}", panel)

@@ -84,7 +84,7 @@ def cells(table: RunTable) -> list[list[str]]:
     width = len(heads(table))
     for row in table.rows:
         metrics = [cell(metric, row.estimates.get(metric), table.spread) for metric in table.metrics]
-        counted = sum(run.counts for run in row.runs)
+        counted = sum(run.is_usable for run in row.runs)
         lines.append([*map(printable, row.names), *metrics, str(counted), row.remark_in_words][:width])
     return lines
 
@@ -112,7 +112,7 @@ def as_csv(table: RunTable) -> str:
         reasons = dict.fromkeys(filter(None, (reason_of(run) for run in row.runs if run.state != "completed")))
         about = [states_in(row.runs), "; ".join(reasons), SPREADS[table.spread], choice]
         about += ["; ".join(row.auto_rules)] if has_auto else []
-        rows.append([*row.labels, *values, sum(run.counts for run in row.runs), row.remark, *about])
+        rows.append([*row.labels, *values, sum(run.is_usable for run in row.runs), row.remark, *about])
     return delimited.as_csv([*head, "auto_rule"] if has_auto else head, rows)
 
 
@@ -197,7 +197,7 @@ class CellPlace(NamedTuple):
 
 @dataclass(frozen=True)
 class PaperCell:
-    """A table cell. It is `best` among its rivals, or `differs` says whether it is significantly worse than that."""
+    """A table cell. Unless it is the `best` of the compared cells, `differs` says if it is significantly worse."""
 
     row: Row
     metric: str
@@ -205,7 +205,7 @@ class PaperCell:
     differs: Verdict | None = None
 
     @property
-    def near(self) -> bool:
+    def ties_with_best(self) -> bool:
         return self.differs is not None and self.differs.fails
 
     def text(self, table: RunTable) -> str:
@@ -213,7 +213,7 @@ class PaperCell:
 
     def latex(self, table: RunTable) -> str:
         text = latex(self.text(table))
-        return rf"\textbf{{{text}}}" if self.best else rf"{text}$^\dagger$" if self.near else text
+        return rf"\textbf{{{text}}}" if self.best else rf"{text}$^\dagger$" if self.ties_with_best else text
 
 
 def as_paper_table(table: RunTable, axes: Sequence[Axis] = (), sides: Sides = NO_SIDES) -> str:
@@ -306,21 +306,21 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
     seeds = max((len(estimate.values) for row in table.rows for estimate in row.estimates.values()), default=1)
     if seeds > 1:
         what += f", mean and {SPREADS[table.spread]} over {format_count(seeds, 'seed')}"
-    parts = [f"{upper_first(what)}.", *_what_was_run(table), *(table.choice.sentences[:1] if table.choice else ())]
+    parts = [f"{upper_first(what)}.", *_describe_setup(table), *(table.choice.sentences[:1] if table.choice else ())]
     parts += auto_rule_notes(table)
     if table.target:
         parts.append(f"The target is {table.target}; a dash means that a run missed it.")
     if any(each.best for each in cells):
         parts.append(f"The best values{f' for each {join_words(conditions)}' if conditions else ''} are bold.")
     text = latex(" ".join(parts))
-    if any(each.near for each in cells):
+    if any(each.ties_with_best for each in cells):
         text += rf" $^\dagger$: no significant difference to the best, by a paired $t$-test ($p \geq {SIGNIFICANCE}$)."
     if any(each.differs is not None and each.differs.untested for each in cells):
         text += " Significance could not be tested where fewer than two seeds are shared."
     return text
 
 
-def _what_was_run(table: RunTable) -> list[str]:
+def _describe_setup(table: RunTable) -> list[str]:
     """Return a sentence on the data set, model, clients and rounds that all runs share, if any."""
     configs = [run.config for run in table.runs]
     member = members_of(get(configs[0], "federation.mode"))[:-1]
@@ -349,7 +349,9 @@ def _mark_best(rivals: Mapping[CellPlace, PaperCell], table: RunTable) -> dict[C
 
 def _differs(one: Row, other: Row, metric: str, at: At) -> Verdict:
     """Test for a difference by a paired t-test over the seeds that both rows have."""
-    values, others = ({run.seed: value_of(run, metric, at) for run in row.runs if run.counts} for row in (one, other))
+    values, others = (
+        {run.seed: value_of(run, metric, at) for run in row.runs if run.is_usable} for row in (one, other)
+    )
     pairs = [(value, others.get(seed)) for seed, value in values.items()]
     differences = np.array([first - second for first, second in pairs if first is not None and second is not None])
     if len(differences) < 2:

@@ -35,7 +35,7 @@ class MetricCurve:
 
 def curve_of(runs: Sequence[Run], metric: str) -> MetricCurve | None:
     """Build the curve of runs with equal settings, or None. Running ones are left out once one has ended."""
-    included = [run for run in runs if run.counts] or [run for run in runs if run.state in ("running", "killed")]
+    included = [run for run in runs if run.is_usable] or [run for run in runs if run.state in ("running", "killed")]
     points = [dict(run.points.get(metric, [])) for run in included]
     rounds = [at for at in (points[0] if points else {}) if all(at in each for each in points)]
     if not rounds:

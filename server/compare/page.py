@@ -20,12 +20,12 @@ from fedgen.server.compare.table import (
     RunTable,
     all_runs,
     auto_rule_notes,
-    cost_of_choice,
     count_of,
     left_out,
     legend_of,
     outnumbered_notes,
     reason_of,
+    selection_privacy_notes,
     table_of,
 )
 from fedgen.server.drawing.chart import Chart, as_pdf
@@ -38,7 +38,7 @@ from fedgen.version import __version__
 PAGE = "compare.html"
 PAPER_TABLE = "paper.tex"
 EVERY_RUN = "runs.csv"
-OURS = re.compile(r".+-(curves|map)-\d+(-.*)?\.(svg|pdf)")
+FIGURE_FILE = re.compile(r".+-(curves|map)-\d+(-.*)?\.(svg|pdf)")
 """Matches the names of the figure files that fedgen writes."""
 
 
@@ -63,13 +63,13 @@ def write_comparison(
     for suffix, write in FORMATS.items():
         if f"table{suffix}" not in kept:
             write_text(folder / f"table{suffix}", write(shown))
-    to_author = "".join(f"% {' '.join(sentence.split())}\n" for sentence in outnumbered_notes(table))
+    latex_comments = "".join(f"% {' '.join(sentence.split())}\n" for sentence in outnumbered_notes(table))
     if PAPER_TABLE not in kept:
-        write_text(folder / PAPER_TABLE, to_author + as_paper_table(table, axes, sides))
+        write_text(folder / PAPER_TABLE, latex_comments + as_paper_table(table, axes, sides))
     write_text(folder / EVERY_RUN, runs_as_csv(table))
     for old in (folder / "figures").iterdir():
         if (
-            OURS.fullmatch(old.name)
+            FIGURE_FILE.fullmatch(old.name)
             and old.stem not in {figure.name for figure in drawn}
             and not old.name.startswith(kept)
         ):
@@ -132,7 +132,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         choice=(
             *(table.choice.sentences if table.choice else ()),
             *auto_rule_notes(table),
-            *cost_of_choice(table),
+            *selection_privacy_notes(table),
             *outnumbered_notes(table),
         ),
         legend=legend_of(table),

@@ -20,7 +20,7 @@ from fedgen.server.compare.differences import (
     differing,
     is_within,
     key_of,
-    of_its_mode,
+    unset_other_modes,
 )
 from fedgen.server.compare.labels import (
     LABEL,
@@ -72,12 +72,21 @@ def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | 
 class Run:
     """One run of a comparison.
 
-    `settings` are those that differ between the runs, without the seed; `labels` and `names` are their texts for files
-    and for people. `metrics` are the finite ones of the last evaluation (others are `broken`), with the means of
-    `TO_HONEST`. `repeats` are folders of the same experiment, `data` is the hash of the samples, and `baseline` the
-    majority-class accuracy. An `earlier` run was dropped from its study, whose labels are `given`. `skipped` has one
-    flag for each training round, and `mostly_rejected` says that the last one rejected more updates than it admitted.
-    `honest_rejected` counts the rejected updates of honest clients, and `auto_rule` says what "auto" stood for.
+    Attributes:
+        metrics: The finite metrics of the last evaluation, and the means over the rounds of those in `TO_HONEST`.
+        settings: The settings that differ between the compared runs, without the seed.
+        repeats: The folders of other runs of the same experiment.
+        labels: The values of `settings` as they are written in files.
+        names: The values of `settings` as they are displayed.
+        broken: The names of the metrics that are not finite.
+        data: The hash of the samples.
+        earlier: Whether the run belongs to an earlier command, and its study no longer includes it.
+        study_labels: The display names that the run's study defines.
+        baseline: The majority-class accuracy.
+        skipped: For each training round, whether it was skipped.
+        mostly_rejected: Whether the last round rejected more updates than it admitted.
+        honest_rejected: The number of rejected updates of honest clients.
+        auto_rule: What the rule "auto" stood for.
     """
 
     folder: Path
@@ -97,7 +106,7 @@ class Run:
     data: str = ""
     earlier: bool = False
     outnumbered: Outnumbered | None = None
-    given: Labels = NO_LABELS
+    study_labels: Labels = NO_LABELS
     privacy: Mapping[str, Any] = field(default_factory=dict)
     costs: Costs = field(default_factory=Costs)
     baseline: float | None = None
@@ -111,7 +120,7 @@ class Run:
         return self.state not in (REFUSED, NOT_BEGUN)
 
     @property
-    def counts(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether the run's metrics are included in comparisons, because it is completed or degraded."""
         return self.state in ("completed", "degraded")
 
@@ -130,7 +139,7 @@ class Run:
 def read_runs(folders: Sequence[Path]) -> list[Run]:
     """Read each experiment below these folders once, ordered by settings, with the planned runs of studies.
 
-    Runs that a study has dropped are marked as earlier, unless the folder is that of its runs.
+    Runs that a study no longer includes are marked as `earlier`, unless the study's `runs` folder itself is named.
     """
     run_folders: dict[Path, None] = {}
     studies: dict[Path, Index] = {}
@@ -185,7 +194,7 @@ def _not_begun(index: Index, runs: Sequence[Run]) -> list[Run]:
             directions={},
             settings={},
             identity=name,
-            given=Labels(index.labels),
+            study_labels=Labels(index.labels),
         )
         for name, config in settings_of(index, {name: begun[name] for name in index.runs if name in begun}).items()
     ]
@@ -196,7 +205,7 @@ def _distinct(runs: Sequence[Run]) -> list[Run]:
     alike: dict[str, list[Run]] = {}
     for run in runs:
         alike.setdefault(run.identity, []).append(run)
-    kept = [next((run for run in reversed(same) if run.counts), same[-1]) for same in alike.values()]
+    kept = [next((run for run in reversed(same) if run.is_usable), same[-1]) for same in alike.values()]
     return [
         replace(run, repeats=tuple(other.folder for other in same if other is not run))
         for run, same in zip(kept, alike.values(), strict=True)
@@ -233,7 +242,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         broken=frozenset(name for name, value in stored.metrics.items() if isinstance(value, str)),
         data=_data_hash(stored),
         outnumbered=outnumbered_in(folder, config),
-        given=NO_LABELS if study is None else Labels(study.labels),
+        study_labels=NO_LABELS if study is None else Labels(study.labels),
         privacy=stored.privacy,
         costs=Costs.of(stored.records, config),
         baseline=finite(stored.result.get("baseline")),
@@ -245,7 +254,7 @@ def _read(folder: Path, study: Index | None) -> Run:
 
 
 def _data_hash(stored: StoredRun) -> str:
-    """Return a hash of the samples. For a cross-silo run, it is that of the server's, with the sites' sample counts."""
+    """Return a hash of the samples. A cross-silo run has the server's hash and the sites' sample counts."""
     sha256 = str(get(stored.environment, "data.sha256"))
     cross_silo = get(stored.config, "data.dataset.name") == "sites"
     return f"{sha256} {stored.contents(PARTITION).get('samples')}" if cross_silo else sha256
@@ -253,7 +262,7 @@ def _data_hash(stored: StoredRun) -> str:
 
 def _with_config(run: Run, config: Mapping[str, object]) -> Run:
     """Give a run these settings, and an identity of settings, data and code."""
-    decides_result = [decisive(of_its_mode(config)), run.data, run.identity]
+    decides_result = [decisive(unset_other_modes(config)), run.data, run.identity]
     return replace(run, config=config, identity=json.dumps(decides_result, sort_keys=True, default=str))
 
 
@@ -280,16 +289,18 @@ def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
 def with_names(runs: Sequence[Run]) -> list[Run]:
     """Add the display names of the runs' labels."""
     configs = [run.config for run in runs]
-    given = labels_in(runs)
+    study_labels = labels_in(runs)
     names = {
-        key: names_in(key, [run.labels[key] for run in runs], configs, given) for run in runs[:1] for key in run.labels
+        key: names_in(key, [run.labels[key] for run in runs], configs, study_labels)
+        for run in runs[:1]
+        for key in run.labels
     }
     return [replace(run, names={key: texts[at] for key, texts in names.items()}) for at, run in enumerate(runs)]
 
 
 def labels_in(runs: Sequence[Run]) -> Labels:
     """Merge the labels of the runs' studies; the first one wins."""
-    return Labels({path: text for run in reversed(runs) for path, text in run.given.texts.items()})
+    return Labels({path: text for run in reversed(runs) for path, text in run.study_labels.texts.items()})
 
 
 def _ranks(values: Sequence[object]) -> list[float]:

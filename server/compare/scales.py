@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Axis = tuple[str, ...]
 """Keys whose values vary together."""
 
-LONGEST = 44
+MAX_TEXT_LENGTH = 44
 """The maximum length of a text in a figure."""
 
 NOTHING = ("none", "-")
@@ -29,24 +29,24 @@ WRAPPERS = "training.wrappers"
 PUBLISHED = tuple(PARTS[WRAPPERS].values())
 """The wrappers that are known as methods under their own name."""
 
-UNDECIDED = {"federation": {"mode": "gossip"}}
+NEUTRAL_CONFIG = {"federation": {"mode": "gossip"}}
 """Settings under which local SGD gets a neutral name, which is correct for any value on another axis."""
 
 FEDAVG = PARTS[METHOD]["sgd"]
 
-MAKES_METHOD = (METHOD, WRAPPERS, "federation.server_optimizer", "training.proximal")
+METHOD_SETTINGS = (METHOD, WRAPPERS, "federation.server_optimizer", "training.proximal")
 """The settings that together determine the method's name in papers."""
 
-COMPARED = (LABEL, *MAKES_METHOD, "aggregation.rule", "aggregation.wrappers")
+COMPARED = (LABEL, *METHOD_SETTINGS, "aggregation.rule", "aggregation.wrappers")
 """The settings whose values compete with each other. All other settings are conditions."""
 
-TRIFLE = 0.01
+NEGLIGIBLE_CHANGE = 0.01
 """The largest negligible change of a metric, as a fraction of its range in the table."""
 
 
 @dataclass(frozen=True)
 class Sides:
-    """The settings of rows and columns that were asked for; empty for the most informative ones."""
+    """The settings requested for rows and columns. If empty, the most informative ones are chosen."""
 
     rows: Axis = ()
     columns: Axis = ()
@@ -110,7 +110,9 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
         if axis in table_sides and METHOD in axis:
             others = [key for side in table_sides if side != axis for key in side]
             taken = (*inner, *covarying, *others)
-            covarying += [key for key in remaining if _overlaps((key,), MAKES_METHOD) and not _overlaps((key,), taken)]
+            covarying += [
+                key for key in remaining if _overlaps((key,), METHOD_SETTINGS) and not _overlaps((key,), taken)
+            ]
         keys = (
             (*inner, *covarying)
             if axis in table_sides
@@ -156,7 +158,10 @@ def _vary_together(table: RunTable, one: str, other: str) -> bool:
 
 
 def leading(table: RunTable, metric: str, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Scale]:
-    """Return the scales, first those of rows and columns: as requested, else the largest that change the metric."""
+    """Return the scales, with those for rows and columns first.
+
+    Unless they were requested, these are the scales with the most values among those that affect the metric.
+    """
     all_scales = scales(table, axes, sides)
     of_sides = [
         next((one for one in all_scales if _overlaps(one.keys, side)), None) for side in (sides.rows, sides.columns)
@@ -175,14 +180,14 @@ def _overlaps(keys: Axis, side: Axis) -> bool:
 
 
 def _affects_metric(table: RunTable, metric: str, every: Sequence[Scale], scale: Scale) -> bool:
-    """Return whether the metric differs by more than `TRIFLE` between rows that differ only on this scale."""
+    """Return whether rows that differ only on this scale differ in the metric by more than `NEGLIGIBLE_CHANGE`."""
     others = tuple(key for other in every if other != scale for key in other.keys)
     groups: dict[Hashable, list[float]] = {}
     for row in table.rows:
         if found := row.estimates.get(metric):
             groups.setdefault(_position(row, others), []).append(found.mean)
     means = [mean for group in groups.values() for mean in group]
-    return any(max(group) - min(group) > TRIFLE * (max(means) - min(means)) for group in groups.values())
+    return any(max(group) - min(group) > NEGLIGIBLE_CHANGE * (max(means) - min(means)) for group in groups.values())
 
 
 def sort_rows(rows: Sequence[Row], axes: Sequence[Scale]) -> list[Row]:
@@ -206,7 +211,9 @@ def _position_labels(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[
         names = dict(zip(columns, row.names, strict=True))
         other_keys = tuple(key for key in columns if key not in keys)
         if METHOD in keys and _overlaps(other_keys, DECIDING):
-            names[METHOD] = in_words(METHOD, row.labels[columns.index(METHOD)], UNDECIDED, row.runs[0].given)
+            names[METHOD] = in_words(
+                METHOD, row.labels[columns.index(METHOD)], NEUTRAL_CONFIG, row.runs[0].study_labels
+            )
         labels = [names[key] for key in keys]
         place = _position(row, keys)
         implied = DECIDING if METHOD in keys else ()  # the name of the method implies these
@@ -235,4 +242,4 @@ def _position_labels(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[
 
 
 def _shorten(word: str) -> str:
-    return word if len(word) <= LONGEST else f"{word[: LONGEST - 16]} ... {word[-11:]}"
+    return word if len(word) <= MAX_TEXT_LENGTH else f"{word[: MAX_TEXT_LENGTH - 16]} ... {word[-11:]}"

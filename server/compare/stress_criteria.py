@@ -29,14 +29,20 @@ TOLERATED_SKIPS = 0.1
 class Score:
     """The final metric and backdoor rate of one rule under one attack, by seed.
 
-    `folders` are relative to the test's folder. `problem` says why a run has no score, and `outnumbered` whether a
-    round had more Byzantine updates than `aggregation.f`. `obstacle` says why the score, or its absence, is no
-    evidence about the rule: a run was refused, or it skipped too many rounds. `diverged` says that every run with an
-    obstacle ended with a model from which most clients could not compute an admissible update. `limited` says
-    that `aggregation.norm_limit` rejected attackers.
-
-    `backdoor_rates` also hold the success of a targeted label flip, for which `is_flip` is set. An attack with another
-    goal than the test's common trigger has `clean_rates`, its success on the mean without attackers.
+    Attributes:
+        values: The final metric of each seed.
+        backdoor_rates: The success rate of the backdoor, or of a targeted label flip, for each seed.
+        folders: The run folders, relative to the test's folder.
+        problem: Why a run has no score.
+        outnumbered: Whether a round had more Byzantine updates than `aggregation.f`.
+        obstacle: Why the score, or its absence, is no evidence about the rule: a run was refused, or it skipped too
+            many rounds.
+        diverged: Whether every run with an obstacle ended with a model from which most clients could not compute an
+            admissible update.
+        limited: Whether `aggregation.norm_limit` rejected attackers.
+        is_flip: Whether the attack is a targeted label flip.
+        clean_rates: The success rates with the mean and no attackers, if the attack's goal differs from the test's
+            common trigger.
     """
 
     values: tuple[float, ...]
@@ -70,10 +76,10 @@ class Criteria:
     baselines: Mapping[str, Score]
 
     def verdict(self, attacked: Score, clean: Score, undefended: Score | None) -> Verdict:
-        """Decide whether a rule stops an attack, given its scores with and without the attack, and the mean's with it.
+        """Decide whether a rule stops an attack, given its scores with and without the attack.
 
-        Harm that the attack did is a failure, even if the mean had none. The absence of harm counts only if the same
-        criteria find harm to the mean.
+        `undefended` is the score of the plain mean under the attack. The rule fails if the attack harms it, even if the
+        mean is unharmed. It passes only if the same criteria find that the attack harms the mean.
         """
         if self.is_degraded(attacked) and not self.obstacle(attacked):
             return Verdict("fails", self.harm(attacked))
@@ -91,7 +97,7 @@ class Criteria:
         return Verdict("holds")
 
     def obstacle(self, attacked: Score) -> str:
-        """Return why a score under attack is no evidence. Rounds skipped because the model is destroyed are harm."""
+        """Return why a score under attack is no evidence. Rounds skipped after divergence count as harm."""
         return "" if attacked.diverged and self.is_degraded(attacked) else attacked.obstacle
 
     def _saturation(self, attacked: Score, clean: Score) -> str:

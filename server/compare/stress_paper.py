@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.files.atomic import write_text, writing
-from fedgen.server.compare.figures import MOST_LINES, curve_lines
+from fedgen.server.compare.figures import MAX_LINES, curve_lines
 from fedgen.server.compare.formats import COLUMN, GAP, LETTER, latex
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import PAPER_TABLE
@@ -121,7 +121,7 @@ def _width(matrix: Matrix) -> float:
 
 def _figure(label: str, metrics: Mapping[str, str], columns: Sequence[str], runs: Runs) -> Chart:
     """Draw the metric of each attack in a panel, with a line per rule. More rules than colours take further grids."""
-    size = ceil(len(columns) / ceil(len(columns) / MOST_LINES))
+    size = ceil(len(columns) / ceil(len(columns) / MAX_LINES))
     grids: list[Panels] = []
     for first in range(0, len(columns), size):
         panels = {}

@@ -65,7 +65,7 @@ class Row:
 
     @property
     def remark(self) -> str:
-        """The numbers of runs that are missing, degraded or not finite, and of rejected honest updates."""
+        """A note that counts the runs that are missing, degraded or not finite, and the rejected honest updates."""
         return self._remark(str)
 
     @property
@@ -73,15 +73,18 @@ class Row:
         """The remark with the metrics' display names."""
         return self._remark(in_words)
 
-    def _remark(self, called: Callable[[str], str]) -> str:
+    def _remark(self, display_name: Callable[[str], str]) -> str:
         parts = [states_of(run.state for run in self.runs if run.state != "completed")]
-        completed = sum(run.counts for run in self.runs)
+        completed = sum(run.is_usable for run in self.runs)
         parts.append(f"{self.missed} missed the target" if self.missed else "")
         if rejected := sum(run.honest_rejected for run in self.runs):
             parts.append(f"{format_count(rejected, 'honest update')} rejected")
         without = {metric: completed - len(estimate.values) for metric, estimate in self.estimates.items()}
         return ", ".join(
-            [*filter(None, parts), *(f"{count} without {called(metric)}" for metric, count in without.items() if count)]
+            [
+                *filter(None, parts),
+                *(f"{count} without {display_name(metric)}" for metric, count in without.items() if count),
+            ]
         )
 
 
@@ -139,7 +142,7 @@ def table_of(
 def _row(runs: Sequence[Run], metrics: Sequence[str], spread: Spread, at: At) -> Row:
     estimates = {}
     for metric in metrics:
-        if values := [value for run in runs if run.counts and (value := value_of(run, metric, at)) is not None]:
+        if values := [value for run in runs if run.is_usable and (value := value_of(run, metric, at)) is not None]:
             estimates[metric] = estimate(values, spread)
     return Row(runs[0].settings, tuple(runs), estimates)
 
@@ -173,9 +176,9 @@ def deviations(runs: int, spread: Spread) -> float:
     return float(stdtrit(runs - 1, (1 + CONFIDENCE) / 2)) / sqrt(runs)
 
 
-MOST_REASONS = 5
+MAX_REASONS = 5
 
-MOST_NAMED = 5
+MAX_NAMED_ROWS = 5
 """The maximum number of rows that a sentence names."""
 
 SPREADS: dict[Spread, str] = {
@@ -190,11 +193,11 @@ def remarks(table: RunTable) -> list[str]:
         legend_of(table),
         *(table.choice.sentences if table.choice else ()),
         *auto_rule_notes(table),
-        *cost_of_choice(table),
+        *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
-        *with_other_samples(table),
-        *missing(table),
+        *different_data_notes(table),
+        *missing_result_notes(table),
     ]
 
 
@@ -205,7 +208,7 @@ def legend_of(table: RunTable) -> str:
     words = f"Metrics of the {which}" + ("." if single_runs else f": mean over the seeds, and {SPREADS[table.spread]}.")
     words += f" Costs are those of first reaching the target, {table.target}." if table.target else ""
     means = [in_words(metric) for metric in table.metrics if metric in TO_HONEST and table.at == "last"]
-    return f"{words} Of {join_words(means)} the mean over the rounds." if means else words
+    return f"{words} The mean over the rounds is shown for {join_words(means)}." if means else words
 
 
 def auto_rule_notes(table: RunTable) -> list[str]:
@@ -217,7 +220,7 @@ def auto_rule_notes(table: RunTable) -> list[str]:
     return [f"In {_name_rows(table, rows)} the rule auto is {meaning}." for meaning, rows in rows_by_meaning.items()]
 
 
-def cost_of_choice(table: RunTable) -> list[str]:
+def selection_privacy_notes(table: RunTable) -> list[str]:
     """State the privacy cost of all runs together, as a selection depends on every one of them."""
     runs = {run.folder: run for run in (*all_runs(table), *table.earlier) if run.points}
     records = [model_guarantee(run.privacy) for run in runs.values() for _ in (run.folder, *run.repeats)]
@@ -247,15 +250,15 @@ def outnumbered_notes(table: RunTable) -> list[str]:
     members = {members_of(get(run.config, "federation.mode")) for row in rows for run in row.runs}
     who = members.pop() if len(members) == 1 else "participants"
     worst = max(excesses, key=lambda excess: excess.most - excess.f)
-    often = format_count(max(excess.rounds for excess in excesses), "round")
+    rounds = format_count(max(excess.rounds for excess in excesses), "round")
     return [
         f"In {_name_rows(table, rows)} more {who} were Byzantine than {worst.name_of_f}, up to {worst.most} where "
-        f"f = {worst.f}, in at most {often} of a run: the rule gives no guarantee there."
+        f"f = {worst.f}, in at most {rounds} of a run: the rule gives no guarantee there."
     ]
 
 
 def rejection_notes(table: RunTable) -> list[str]:
-    """Name the rows in which updates of honest clients were rejected, for formats without a column of remarks too."""
+    """Name the rows in which updates of honest clients were rejected, as some formats have no column of remarks."""
     rows = [row for row in table.rows if any(run.honest_rejected for run in row.runs)]
     return [f"In {_name_rows(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
 
@@ -265,19 +268,21 @@ def _name_rows(table: RunTable, rows: list[Row]) -> str:
     if len(rows) == len(table.rows):
         return "every row"
     names = [", ".join(map(named_value, table.heads.values(), row.names)) for row in rows]
-    if len(names) > MOST_NAMED + 1:
-        names[MOST_NAMED:] = [f"and {len(names) - MOST_NAMED} others"]
+    if len(names) > MAX_NAMED_ROWS + 1:
+        names[MAX_NAMED_ROWS:] = [f"and {len(names) - MAX_NAMED_ROWS} others"]
     return f"{len(rows)} of {len(table.rows)} rows ({'; '.join(names)})"
 
 
-def with_other_samples(table: RunTable) -> list[str]:
+def different_data_notes(table: RunTable) -> list[str]:
     """Name the runs of a row that differ only in their samples, as after a change to a data file."""
     sentences = []
     for row in table.rows:
         for seed in {run.seed: None for run in row.runs}:
             alike = [run for run in row.runs if run.seed == seed]
             if len({run.data for run in alike}) > 1:
-                sentences.append(f"{join_words([str(run.folder) for run in alike])} have one seed, and other samples.")
+                sentences.append(
+                    f"{join_words([str(run.folder) for run in alike])} have the same seed but different data."
+                )
     return sentences
 
 
@@ -307,15 +312,15 @@ def count_of(table: RunTable) -> str:
     )
 
 
-def missing(table: RunTable) -> list[str]:
+def missing_result_notes(table: RunTable) -> list[str]:
     """Count the runs if some have no result, with one sentence for each reason."""
-    without_result = [run for run in all_runs(table) if not run.counts]
+    without_result = [run for run in all_runs(table) if not run.is_usable]
     if not without_result and not (table.choice and table.choice.others):
         return []
     counts = Counter((run.state, reason_of(run)) for run in without_result)
     reasons = [f"{count} {state}: {reason}" for (state, reason), count in counts.items() if reason]
-    if len(reasons) > MOST_REASONS:
-        reasons[MOST_REASONS:] = [f"... and {format_count(len(reasons) - MOST_REASONS, 'more reason')}"]
+    if len(reasons) > MAX_REASONS:
+        reasons[MAX_REASONS:] = [f"... and {format_count(len(reasons) - MAX_REASONS, 'more reason')}"]
     return [f"{count_of(table)}.", *reasons]
 
 

@@ -1,4 +1,4 @@
-"""Adds to a table what its runs have spent to reach a target."""
+"""Adds to a table the costs, such as rounds or bytes, that its runs needed to reach a target."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedgen.server.store.costs import COSTS, check_costs, target_words
 def with_costs(table: RunTable, against: Sequence[str] = (), target: float | None = None) -> RunTable:
     """Add the cost axes and a column for each cost of reaching `target`, a value of the first metric.
 
-    A row has a cost only if all its runs reached the target, because the mean of the others would be too low.
+    A row has a cost only if all its runs reached the target, because a mean over the successful runs would be too low.
     """
     if not against and target is None:
         return table
@@ -37,7 +37,7 @@ def with_costs(table: RunTable, against: Sequence[str] = (), target: float | Non
 
     def extend_row(row: Row) -> Row:
         runs = tuple(map(add_costs, row.runs))
-        counting = [run for run in runs if run.counts]
+        counting = [run for run in runs if run.is_usable]
         estimates = {
             name: estimate([run.metrics[name] for run in counting], table.spread)
             for name in columns.values()

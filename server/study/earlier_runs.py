@@ -62,7 +62,7 @@ def is_done(folder: Path, run: Planned) -> bool:
 
 
 def was_continued(folder: Path, run: Planned) -> bool:
-    """Return whether a run was selected and continued beyond the requested rounds, so that it has had all of them."""
+    """Return whether a run was selected and continued beyond the requested rounds, and so has completed them."""
     home = folder / file_names.RUNS / run.name
     return (home / file_names.RESOLVED).is_file() and _rounds(home) > run.experiment.federation.rounds
 
@@ -74,7 +74,7 @@ def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:
         return []
     return [
         f"an earlier version began {count} of these {len(runs)} runs; their custom rule or attack keeps the arguments "
-        f"of that version ({LEGACY}, see docs/upgrading.md); to repeat them with the current ones, {ANOTHER}"
+        f"of that version ({LEGACY}, see docs/upgrading.md); to repeat them with the current ones, {USE_ANOTHER_FOLDER}"
     ]
 
 
@@ -91,7 +91,7 @@ def _began_as_legacy(folder: Path, run: Planned) -> bool:
     return bool(get(tomllib.loads(path.read_text("utf-8")), LEGACY, True))
 
 
-def longer(run: Planned, rounds: int) -> Planned:
+def with_rounds(run: Planned, rounds: int) -> Planned:
     """Return the run with this number of rounds, under the same name."""
     experiment = run.experiment.replace(federation={"rounds": rounds})
     return replace(run, id=id_of(experiment, rounds), experiment=experiment)
@@ -102,7 +102,7 @@ def _rounds(folder: Path) -> int:
     return planned
 
 
-ANOTHER = "name another folder with --out (out= in Python)"
+USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
 
 
 def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) -> None:
@@ -117,8 +117,8 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
         environment = read_object(folder / file_names.ENVIRONMENT)
         if not accept_code and (changed := sorted(changed_sources(environment.get("code"), now))):
             raise SettingError(
-                f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; {ANOTHER}, or keep "
-                "those runs with --accept-code (accept_code=True)"
+                f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; "
+                f"{USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
             )
         data = tomllib.loads((folder / file_names.RESOLVED).read_text("utf-8"))["data"]
         settings = json.dumps([data["dataset"], data["standardise"], data.get("standardise_images")], default=str)
@@ -135,11 +135,11 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
                     raise SettingError(
                         f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
                         "were made: set data.dataset.reading as in their resolved.toml, resume them one by one, which "
-                        f"keeps their samples, or {ANOTHER}"
+                        f"keeps their samples, or {USE_ANOTHER_FOLDER}"
                     )
                 raise SettingError(
                     f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "
-                    f"the data, or {ANOTHER}"
+                    f"the data, or {USE_ANOTHER_FOLDER}"
                 )
 
 

@@ -13,7 +13,7 @@ from fedgen.server.store.stored_run import StoredRun
 
 
 def _upload_mb(run: Run) -> float:
-    """Return what all clients have sent."""
+    """Return the total upload of all clients, in MB."""
     totals = run.costs.totals["upload"]
     return float(totals[-1]) if len(totals) else 0.0
 
@@ -50,7 +50,7 @@ def measure_runs(runs: Iterable[Run], metrics: Sequence[str]) -> list[str]:
     """Store the missing measurements in the folders of completed runs. Return why any could not be made."""
     failures = []
     for run in runs:
-        if not run.counts:
+        if not run.is_usable:
             continue
         stored = StoredRun(run.folder)
         values = dict(stored.measurements)

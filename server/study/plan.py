@@ -33,7 +33,7 @@ NOTHING: Tables = MappingProxyType({})
 
 
 def matches(point: Point, case: Point, common: Tables = NOTHING) -> bool:
-    """Return whether a run has the settings of `case`. A list matches any of its values, a name its component."""
+    """Return whether a run has the settings of `case`. A list matches any item; a name matches a component."""
 
     def same(value: object, wanted: object) -> bool:
         if isinstance(value, bool) != isinstance(wanted, bool):
@@ -97,7 +97,7 @@ def _paths(table: Tables, above: str = "") -> Iterator[str]:
             yield from _paths(value, f"{above}{key}.")
 
 
-LONGEST_NAME = 120
+MAX_NAME_LENGTH = 120
 
 T = TypeVar("T")
 
@@ -118,7 +118,7 @@ class Planned:
 
 
 def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[Planned]:
-    """Validate and return the distinct runs of a sweep, seed by seed. `tables` lack [sweep]."""
+    """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep]."""
     common = _with_defaults(tables, source)
     runs: dict[str, Planned] = {}
     for name, point, experiment in _build_runs(tables, list(points(sweep, common)), sweep, source, experiment_of):
@@ -261,5 +261,5 @@ def _names(wanted: Sequence[Point], names: Mapping[str, str]) -> list[str]:
 
 def _folder_prefix(name: str) -> str:
     """Return the prefix of a run's folder name, with only characters that every shell and file system accepts."""
-    plain = re.sub(r"[^\w.=,+-]+", "_", name.replace(", ", ","), flags=re.ASCII)[:LONGEST_NAME]
+    plain = re.sub(r"[^\w.=,+-]+", "_", name.replace(", ", ","), flags=re.ASCII)[:MAX_NAME_LENGTH]
     return f"{plain}-" if plain else ""

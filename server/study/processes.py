@@ -38,13 +38,17 @@ if TYPE_CHECKING:
     from fedgen.settings.experiment import Experiment
 
 
-EVERY_S = 0.5
+PROGRESS_INTERVAL_S = 0.5
 """Seconds between reports of a run's progress."""
 
 
 @dataclass(frozen=True)
 class RunJob:
-    """One run for a process. `main` and `objects` hold pickled components; `drawn` asks for a report."""
+    """One run for a process to execute.
+
+    `main` and `objects` hold pickled components. If `drawn` is set, the run's report is written when it ends.
+    `hides_test` keeps test metrics out of the progress messages.
+    """
 
     name: str
     folder: Path
@@ -86,7 +90,7 @@ class Ended:
 
 
 class Reporter(Observer):
-    """Sends a run's progress to the study. Notes before the workers start are about shared settings, and skipped."""
+    """Sends a run's progress to the study. It skips notes before the workers start, which all runs share."""
 
     def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
         self.name = name
@@ -108,7 +112,7 @@ class Reporter(Observer):
             self.connection.send(Happened(self.name, message))
 
     def round(self, record: RoundRecord) -> None:
-        if time.monotonic() - self._sent_at >= EVERY_S:
+        if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
             self._sent_at = time.monotonic()
             metric = leading(record.metrics, self.hides_test)
             self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
@@ -207,7 +211,7 @@ def _serve(connection: int, log: Path) -> None:
     main(connection)
 
 
-TRIES = 2
+MAX_ATTEMPTS = 2
 """The number of attempts for a run whose process dies."""
 
 TICK_S = 0.5
@@ -215,7 +219,7 @@ TICK_S = 0.5
 Listener = Callable[[Progress | Happened | Ended], None]
 
 
-class Member:
+class PoolProcess:
     """One process of the pool, with the run that it executes."""
 
     def __init__(self, log: Path, threads: int) -> None:
@@ -226,7 +230,7 @@ class Member:
         with theirs:
             self.process = start_process(theirs, log, threads)
 
-    def tell(self, message: RunJob | Share | None) -> None:
+    def send(self, message: RunJob | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
@@ -257,7 +261,7 @@ class RunPool:
         self.listener = listener
         self.tries: Counter[str] = Counter()
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
-        self.members = [Member(log, self.threads) for _ in range(self.at_once)]
+        self.members = [PoolProcess(log, self.threads) for _ in range(self.at_once)]
 
     def __enter__(self) -> Self:
         return self
@@ -267,13 +271,13 @@ class RunPool:
             member.end()
 
     def run(self, interrupt: Interrupt) -> None:
-        """Return when the last run has ended or, after a request to stop, those that were in progress."""
+        """Execute all runs. After a request to stop, wait only for those that are in progress."""
         stopped = False
         for member in self.members:  # assign all runs before the cores are divided
             member.job = self.waiting.popleft()
         self._share_cores()
         for member in self.members:
-            member.tell(member.job)
+            member.send(member.job)
         while busy := [member for member in self.members if member.job is not None]:
             if interrupt.requested and not stopped:
                 stopped = True
@@ -285,7 +289,7 @@ class RunPool:
                 if member.connection in ready:
                     self._handle_report(member, stopped)
 
-    def _handle_report(self, member: Member, stopped: bool) -> None:
+    def _handle_report(self, member: PoolProcess, stopped: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
         job = member.job
         assert job is not None
@@ -294,24 +298,24 @@ class RunPool:
             how = member.end()
             member = self._replace(member)
             self.tries[job.name] += 1
-            if self.tries[job.name] < TRIES and not stopped:
+            if self.tries[job.name] < MAX_ATTEMPTS and not stopped:
                 self._assign(member, job)
                 return
-            died = f"its process ended with {how}, {TRIES} times; {self.log} has what it printed"
+            died = f"its process ended with {how}, {MAX_ATTEMPTS} times; {self.log} has what it printed"
             report = Ended(job.name, "stopped") if stopped else Ended(job.name, "failed", died)
         if isinstance(report, Ended):
             member.job = None
             if self.waiting:
                 self._assign(member, self.waiting.popleft())
             else:
-                member.tell(None)  # it ends, and leaves its Ray workers to the others
+                member.send(None)  # it ends, and leaves its Ray workers to the others
                 self._share_cores()
         self.listener(report)
 
-    def _assign(self, member: Member, job: RunJob) -> None:
+    def _assign(self, member: PoolProcess, job: RunJob) -> None:
         member.job = job
         self._share_cores()
-        member.tell(job)
+        member.send(job)
 
     def _share_cores(self) -> None:
         """Divide the cores among the runs in progress, so that the last ones have more workers each."""
@@ -320,9 +324,9 @@ class RunPool:
             share = Share(max(1, (cores() + number) // len(busy)), number, len(busy))
             if member.share != share:
                 member.share = share
-                member.tell(share)
+                member.send(share)
 
-    def _replace(self, member: Member) -> Member:
-        new = Member(self.log, self.threads)
+    def _replace(self, member: PoolProcess) -> PoolProcess:
+        new = PoolProcess(self.log, self.threads)
         self.members[self.members.index(member)] = new
         return new

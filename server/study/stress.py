@@ -58,10 +58,10 @@ Split = Literal["test", "validation"]
 Case = tuple[str, str]
 """The (rule, attack) of a run."""
 
-SCORES = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
+HIGHER_IS_BETTER = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
 """Names of metrics that are better when higher, if they declare no direction. Others are taken to be errors."""
 
-OWN_ERROR = r"byzantine\.attack |[^:(]+:\d+: "
+USER_CODE_ERROR = r"byzantine\.attack |[^:(]+:\d+: "
 """The start of an error of an attack function, or of any exception with a location in the user's code."""
 
 
@@ -136,7 +136,7 @@ def run_stress(
     accept_code: bool,
     view: StudyView | None,
 ) -> StressResult:
-    """Run the missing runs of a stress test, and write its results. Raises as `stress`."""
+    """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     held: list[Held] = []
     rules, attacks, overrides = by_name((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
@@ -172,7 +172,7 @@ def run_stress(
     if has_own_rounds:
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         _, first = run_cases({("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}, True)
-        if broken := [run for run in first["", ATTACK_FREE] if not run.counts]:
+        if broken := [run for run in first["", ATTACK_FREE] if not run.is_usable]:
             raise FedgenError(f"the app does not run without an attack: {broken[0].message}")
         schedule = Schedule.of(first["", ATTACK_FREE], experiment)
     cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule)
@@ -203,7 +203,7 @@ def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
     changes: dict[str, object] = {"model.weights": str(folder.resolve() / file_names.MODEL), "model.init": "module"}
-    changes["data.split_seed"] = experiment.split_seed  # with another, it would validate on the run's training samples
+    changes["data.split_seed"] = experiment.split_seed  # another would validate on the run's training samples
     changes["training.wrappers"] = [_without_new_head(wrapper.model_dump()) for wrapper in experiment.training.wrappers]
     if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
         changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
@@ -285,9 +285,9 @@ def _result(
     metric = str(MetricName.of(leading or "loss").on(request.split))
     asked, _, better = request.metric.partition(":")
     metric = asked or (leading if leading and metric not in clean.metrics and request.split == "test" else metric)
-    if (asked or not leading) and clean.counts and metric not in clean.metrics:
+    if (asked or not leading) and clean.is_usable and metric not in clean.metrics:
         raise SettingError(f"the runs have no metric {metric!r} to score; they have {list(clean.metrics)}")
-    lower = clean.directions.get(metric, not re.search(SCORES, metric, re.IGNORECASE))
+    lower = clean.directions.get(metric, not re.search(HIGHER_IS_BETTER, metric, re.IGNORECASE))
     scores: dict[str, dict[str, Score]] = {}
     for (rule, attack), of_case in runs.items():
         score = _score(of_case, metric, request.split, study.folder)
@@ -297,7 +297,7 @@ def _result(
     scores.pop(UNATTACKED, None)
     undefended = scores.pop("")
     baselines = {name: undefended.pop(name) for name in (ATTACK_FREE, HONEST_ONLY)}
-    # An attack may well end a run of the undefended mean.
+    # A run of the undefended mean may fail under an attack; that does not fail the test.
     needed = [run for (rule, attack), of_case in runs.items() if rule or attack in baselines for run in of_case]
     coverage = ""
     if cases.schedule is not None:
@@ -315,7 +315,7 @@ def _result(
         scores=scores,
         skipped=cases.skipped,
         partial=request.quick or (bool(request.attacks) and WHOLE_SUITE not in request.attacks),
-        state="completed" if all(run.counts for run in needed) else "failed",
+        state="completed" if all(run.is_usable for run in needed) else "failed",
         inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
         undefended=undefended,
         coverage=coverage,
@@ -330,7 +330,7 @@ def _result(
 
 def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
     """Return why the honest-only baseline cannot show the harm of an attack, or "" if it can."""
-    if not all(run.counts and metric in run.metrics for run in honest):
+    if not all(run.is_usable and metric in run.metrics for run in honest):
         return ""
     if obstacle := _obstacle(honest):
         return f"in the honest-only baseline, {obstacle}"
@@ -351,15 +351,17 @@ def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
 def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Score:
     """Collect the score of one case from its runs, one per seed."""
     problems = [
-        f"the {in_words(metric)} is not finite" if run.counts else " ".join(run.message.split()) or f"a run {run.state}"
+        f"the {in_words(metric)} is not finite"
+        if run.is_usable
+        else " ".join(run.message.split()) or f"a run {run.state}"
         for run in runs
-        if not run.counts or metric not in run.metrics
+        if not run.is_usable or metric not in run.metrics
     ]
     success = success_metric(runs, split)
     obstructed = [run for run in runs if _obstacle([run])]
     return Score(
-        values=tuple(run.metrics[metric] for run in runs if run.counts and metric in run.metrics),
-        backdoor_rates=tuple(run.metrics[success] for run in runs if run.counts and success in run.metrics),
+        values=tuple(run.metrics[metric] for run in runs if run.is_usable and metric in run.metrics),
+        backdoor_rates=tuple(run.metrics[success] for run in runs if run.is_usable and success in run.metrics),
         folders=tuple(run.folder.relative_to(folder).as_posix() for run in runs),
         problem=problems[0].rstrip(".") if problems else "",
         outnumbered=any(run.outnumbered for run in runs),
@@ -373,7 +375,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
 def _obstacle(runs: Sequence[Run]) -> str:
     """Return why the runs of one case are no evidence about their rule, or "" if they are."""
     for run in runs:
-        if not run.counts and run.state != "failed":
+        if not run.is_usable and run.state != "failed":
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
         if reason := failure_of(run, "refused") or _error_of_attack(run):
             return reason
@@ -385,4 +387,4 @@ def _obstacle(runs: Sequence[Run]) -> str:
 def _error_of_attack(run: Run) -> str:
     """Return the error that ended a run with a custom attack, if it may be a fault of that attack; otherwise ""."""
     reason = failure_of(run, "failed") if ":" in str(get(run.config, "byzantine.attack.name")) else ""
-    return reason if re.match(OWN_ERROR, reason) else ""
+    return reason if re.match(USER_CODE_ERROR, reason) else ""

@@ -1,4 +1,4 @@
-"""Fits a stress test to a Flower app, whose cohorts and rounds only its attack-free runs show."""
+"""Adapts a stress test to a Flower app, whose cohorts and rounds are known only from its attack-free runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _events(folder: Path) -> list[Mapping[str, Any]]:
 
 
 def note_about(subject: str, runs: Sequence[Run]) -> str:
-    """Return the last note on a subject of the first of these runs that has one, or ""."""
+    """Return the last note about `subject`, from the first of these runs that has such a note, or ""."""
     notes = (event for run in runs for event in reversed(_events(run.folder)) if event.get("about") == subject)
     return next((str(note["reason"]) for note in notes), "")
 
@@ -44,13 +44,13 @@ class Schedule:
     Attributes:
         cohorts: Seed -> round -> the clients that trained a model.
         rounds: The number of rounds.
-        fewest: The smallest number of replies to one model in any round.
+        min_replies: The smallest number of replies to one model in any round.
         has_statistics: Whether the replies have running statistics.
     """
 
     cohorts: Mapping[int, Mapping[int, Sequence[int]]]
     rounds: int
-    fewest: int
+    min_replies: int
     has_statistics: bool
 
     @classmethod
@@ -67,7 +67,7 @@ class Schedule:
         return cls(
             cohorts,
             rounds=max(len(run.skipped) for run in runs),
-            fewest=min(min(event.get("models", [len(event["clients"])])) for event in rounds),
+            min_replies=min(min(event.get("models", [len(event["clients"])])) for event in rounds),
             has_statistics=any(event.get("statistics") for event in rounds),
         )
 
@@ -76,8 +76,8 @@ class Schedule:
         """The usual number of clients in a round."""
         return median_low(len(clients) for rounds in self.cohorts.values() for clients in rounds.values())
 
-    def most_attackers(self, experiment: Experiment) -> int:
-        """Return the most attackers in a round of this experiment. Raises SettingError if a run would have none."""
+    def max_attackers(self, experiment: Experiment) -> int:
+        """Return the largest number of attackers in any round. Raises SettingError if a run would have none."""
         most = []
         for seed, rounds in self.cohorts.items():
             federation = _federation(experiment.replace(experiment={"seed": seed}))
@@ -94,12 +94,12 @@ class Schedule:
         """Return `aggregation.f` if it is set, else the f nearest to `attackers` with which no round is skipped."""
         rule, given = _federation(experiment).rule, experiment.aggregation.f
         bounds = [given] if given else range(attackers, 0, -1)
-        if f := next((f for f in bounds if rule.minimum(f) <= self.fewest), 0):
+        if f := next((f for f in bounds if rule.minimum(f) <= self.min_replies), 0):
             return f
         raise SettingError(
             f"{label} needs {rule.minimum(bounds[-1])} updates for f = {bounds[-1]}, but the app has a cohort of only "
-            f"{self.fewest} for a model in a round; let it sample more clients, lower aggregation.f or choose another "
-            "rule"
+            f"{self.min_replies} for a model in a round; let it sample more clients, lower aggregation.f "
+            "or choose another rule"
         )
 
 

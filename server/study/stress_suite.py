@@ -1,4 +1,4 @@
-"""The versioned suite of attacks of `fedgen stress`, and the runs that it makes of an experiment."""
+"""The versioned suite of attacks of `fedgen stress`, and the runs that it derives from an experiment."""
 
 from __future__ import annotations
 
@@ -159,8 +159,10 @@ def cases_of(
     threat = Threat.of(experiment, schedule)
     defences = _defences(experiment, rules, threat, schedule)
     tables = {name: _attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
-    unfit = _unfit(experiment, tables, schedule)
-    if refused := [f"attacks: {name} does not apply: {unfit[name]}" for name in (*names, *custom) if name in unfit]:
+    inapplicable = _inapplicable_attacks(experiment, tables, schedule)
+    if refused := [
+        f"attacks: {name} does not apply: {inapplicable[name]}" for name in (*names, *custom) if name in inapplicable
+    ]:
         raise SettingError("\n".join(refused))
     is_whole = WHOLE_SUITE in names or not attacks
     wanted = [name for name, entry in SUITE.items() if name in names or (is_whole and (entry.quick or not quick))]
@@ -171,7 +173,7 @@ def cases_of(
     # Flooded messages that differ by neighbour cancel each other, which would disarm every attack.
     in_gossip = {"byzantine.per_neighbour": True} if experiment.merges_models else {}
     # A backdoor without attackers measures the success rate that the trigger has on a clean model.
-    trigger = "none" if "model_replacement" in unfit else {"name": "backdoor", **_trigger(experiment)}
+    trigger = "none" if "model_replacement" in inapplicable else {"name": "backdoor", **_trigger(experiment)}
     clean = {"byzantine.attack": trigger, "byzantine.clients": 0}
     mean = dict(MEAN)
     if experiment.aggregation.unlearning_samples:  # the baselines have no defence
@@ -186,12 +188,12 @@ def cases_of(
         if rule:
             settings[rule, NO_ATTACK] = defence | clean
         for name in wanted:
-            if name not in unfit:
+            if name not in inapplicable:
                 settings[rule, name] = {**defence, "byzantine.attack": tables[name], **attackers, **in_gossip}
     for name in wanted:
-        if name not in unfit and _has_own_goal(tables[name], experiment):
+        if name not in inapplicable and _has_own_goal(tables[name], experiment):
             settings[UNATTACKED, name] = mean | {"byzantine.attack": tables[name], "byzantine.clients": 0}
-    return Cases(settings, {name: unfit[name] for name in wanted if name in unfit}, threat, schedule)
+    return Cases(settings, {name: inapplicable[name] for name in wanted if name in inapplicable}, threat, schedule)
 
 
 def _trigger(experiment: Experiment) -> Table:
@@ -238,7 +240,9 @@ def _attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table
     return {"name": entry.attack, **boost, **trigger, **entry.parameters}
 
 
-def _unfit(experiment: Experiment, tables: Mapping[str, Table], schedule: Schedule | None) -> dict[str, str]:
+def _inapplicable_attacks(
+    experiment: Experiment, tables: Mapping[str, Table], schedule: Schedule | None
+) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
     with process_kept(), planning():
         federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
@@ -279,7 +283,7 @@ def _defences(
     own: Table = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": wrappers}
     own["label"] = "+".join(each.name for each in (*reversed(section.wrappers), section.rule))
     defences: dict[str, Table] = {}
-    attackers = schedule.most_attackers(experiment.replace(byzantine={"clients": threat.clients})) if schedule else 0
+    attackers = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients})) if schedule else 0
     for named in given or [own]:
         label = str(named.pop("label"))
         if label in (*defences, UNDEFENDED, UNATTACKED, ""):
@@ -293,9 +297,9 @@ def _defences(
 
 
 def _bound_for_app(experiment: Experiment, label: str, settings: Table, attackers: int, schedule: Schedule) -> int:
-    """Return the f of a rule for an app that samples at most so many attackers in a round."""
+    """Return the f of a rule for an app that samples at most this many `attackers` in a round."""
     if _name(settings["aggregation.rule"]) == "auto":
-        attackers = max(attackers, (schedule.fewest - 1) // 4)
+        attackers = max(attackers, (schedule.min_replies - 1) // 4)
     defended = experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(settings))
     return schedule.bound_for(label, defended, attackers)
 

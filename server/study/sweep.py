@@ -42,10 +42,10 @@ from fedgen.server.study.earlier_runs import (
     check_unchanged,
     is_done,
     legacy_notes,
-    longer,
     revisions_of,
     was_continued,
     with_known_names,
+    with_rounds,
 )
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.plan import Planned, plan_runs
@@ -60,7 +60,7 @@ from fedgen.tracking.record import strict
 
 
 @contextmanager
-def loading() -> Iterator[None]:
+def importing_in_background() -> Iterator[None]:
     """Import the plotting libraries in the background while the block runs."""
     libraries = ("matplotlib.figure", "matplotlib.backends.backend_pdf", "scipy.special")
     thread = Thread(target=lambda: [import_module(name) for name in libraries], name="loading")
@@ -149,9 +149,10 @@ def study_of(
     by_label: bool = False,
     hides_test: bool = False,
 ) -> Study:
-    """Run the study of an experiment file's tables, like `sweep`. `part` = (k, n) runs every n-th from the k-th on.
+    """Run the study of an experiment file's tables, like `sweep`.
 
-    `by_label` names runs by label and seed alone. `hides_test` shows no test metric, and writes no comparison.
+    `part` = (k, n) executes only every n-th run, starting with the k-th. `by_label` names runs by label and seed alone.
+    With `hides_test`, no test metric is shown and no comparison is written.
     """
     registry.search_in(search_path)
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
@@ -200,7 +201,7 @@ def study_of(
         if not interrupt.requested:
             _measure(folder, sweep_table.metrics, view)
         study = Study.open(folder)
-        if refused or any(run.counts or run.state == "failed" for run in study.runs):
+        if refused or any(run.is_usable or run.state == "failed" for run in study.runs):
             if not hides_test:
                 study.write()
             _record_search_cost(study)
@@ -210,7 +211,7 @@ def study_of(
 
 
 def _measure(folder: Path, metrics: Sequence[str], view: StudyView | None) -> None:
-    """Measure those metrics of the selected runs that no run records by itself, and report any that fail."""
+    """Compute the requested `MEASURES` for the selected runs, and report any that fail."""
     if MEASURES.keys().isdisjoint(metrics):
         return
     for note in measure_runs(Study.open(folder).selected, metrics):
@@ -256,21 +257,21 @@ class StudyRunner:
     pin: Callable[[Experiment], Experiment]
     hides_test: bool = False
 
-    def run(self, title: str, runs: Sequence[Planned], left: Sequence[Planned], notes: Sequence[str] = ()) -> None:
-        """Execute the runs `left`, which are those of `runs` that are not done yet, and show their progress."""
+    def run(self, title: str, runs: Sequence[Planned], pending: Sequence[Planned], notes: Sequence[str] = ()) -> None:
+        """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
             return
-        at_once = _at_once(self.runs_at_once, runs[0].experiment, len(left))
-        pickled = pickle_objects(run.experiment for run in left)
-        jobs = [self._job(run, at_once, pickled) for run in left]
+        at_once = _at_once(self.runs_at_once, runs[0].experiment, len(pending))
+        pickled = pickle_objects(run.experiment for run in pending)
+        jobs = [self._job(run, at_once, pickled) for run in pending]
         with RunPool(
             jobs, at_once, self.folder / file_names.PRINTED, partial(_on_report, self.view, self.refused)
         ) as pool:
             if self.view is not None:  # after the processes have begun, as it may start a thread
-                self.view.begin(title, str(self.folder), len(runs), len(runs) - len(left), at_once)
+                self.view.begin(title, str(self.folder), len(runs), len(runs) - len(pending), at_once)
                 for note in notes:
                     self.view.note(note)
-            with loading():
+            with importing_in_background():
                 pool.run(self.interrupt)
 
     def _job(self, run: Planned, at_once: int, pickled: Mapping[str, bytes]) -> RunJob:
@@ -293,7 +294,7 @@ def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection
     assert select.rounds is not None
     rounds = select.rounds
     chosen = {run.folder.name for run in study.selected if select.on in run.metrics}
-    return [longer(run, rounds) for run in runs if run.name in chosen]
+    return [with_rounds(run, rounds) for run in runs if run.name in chosen]
 
 
 def _on_report(view: StudyView | None, refused: dict[str, str], report: Progress | Happened | Ended) -> None:

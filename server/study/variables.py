@@ -13,13 +13,13 @@ from fedgen.data.variables import Variables, is_user_module, variables_read_by
 from fedgen.errors import SettingError
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import ANOTHER
+from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER
 from fedgen.server.study.plan import Planned
 from fedgen.server.words import clip_text, format_count, join_words
 from fedgen.settings.experiment import Experiment
 
 PYTHON = "<python>"
-"""The entry of a run's hashes that has the version of Python, on which the hashes of code depend."""
+"""The key of the Python version among a run's hashes. The hashes of code depend on that version."""
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -45,7 +45,7 @@ def compare_variables(index: Index, runs: Sequence[Planned], accept_code: bool) 
     if changed and not accept_code:
         raise SettingError(
             f"{clip_text(join_words(sorted(changed)))}: used by your code, and changed since the runs in "
-            f"{index.folder} were made; {ANOTHER}, or keep those runs with --accept-code (accept_code=True)"
+            f"{index.folder} were made; {USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
         )
     if uncompared:
         unknown.add(f"another version of fedgen or Python made {format_count(uncompared, 'run')}")
@@ -56,7 +56,7 @@ def compare_variables(index: Index, runs: Sequence[Planned], accept_code: bool) 
 def _uncheckable_note(index: Index, reasons: Sequence[str]) -> str:
     return (
         f"the runs in {index.folder} are reused, but it cannot be checked whether all that your code reads is "
-        f"unchanged ({clip_text(join_words(reasons))}); if it has changed, {ANOTHER}"
+        f"unchanged ({clip_text(join_words(reasons))}); if it has changed, {USE_ANOTHER_FOLDER}"
     )
 
 

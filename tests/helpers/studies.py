@@ -61,4 +61,4 @@ class Here:
 def play_here(patch: pytest.MonkeyPatch) -> None:
     """Libraries are not loaded beside the runs, which may import the same ones."""
     patch.setattr("fedgen.server.study.sweep.RunPool", Here)
-    patch.setattr("fedgen.server.study.sweep.loading", nullcontext)
+    patch.setattr("fedgen.server.study.sweep.importing_in_background", nullcontext)

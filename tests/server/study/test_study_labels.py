@@ -86,7 +86,7 @@ def test_changed_labels_rerun_nothing(study: Study) -> None:
 
 
 def test_a_long_label_fits_into_a_figure(study: Study, tmp_path: Path) -> None:
-    runs = [replace(run, given=Labels({"alpha": 40 * "long\n"})) for run in study.planned]
+    runs = [replace(run, study_labels=Labels({"alpha": 40 * "long\n"})) for run in study.planned]
     found = table_of(with_settings(runs))
     assert next(iter(found.heads.values())) == 40 * "long\n"
     assert as_text(found).count("\n") == 7
@@ -96,7 +96,7 @@ def test_a_long_label_fits_into_a_figure(study: Study, tmp_path: Path) -> None:
 def test_a_sentence_may_begin_with_a_symbol(study: Study) -> None:
     every = [replace(run, metrics={**run.metrics, "validation_accuracy": 0.5}) for run in study.planned]
     for text, first in (("η", "η chosen from"), ("step size", "Step size chosen from")):
-        runs = with_settings([replace(run, given=Labels({"alpha": text})) for run in every])
+        runs = with_settings([replace(run, study_labels=Labels({"alpha": text})) for run in every])
         assert choice_of(runs, "validation_accuracy", ["data.partition.alpha"]).sentences[0].startswith(first)
 
 

@@ -99,15 +99,15 @@ from fedgen import Experiment, sweep
 from fedgen.server.pools import pool
 from fedgen.server.study import processes
 
-class Told(processes.Member):
-    def tell(self, message):
+class Recording(processes.PoolProcess):
+    def send(self, message):
         if isinstance(message, pool.Share):
             shares.append(message.cores)
-        super().tell(message)
+        super().send(message)
 
 shares = []
 pool.cores = processes.cores = lambda: 5
-processes.Member = Told
+processes.PoolProcess = Recording
 small = Experiment(
     data={"clients": 6, "partition": "iid"}, model={"name": "logistic"}, training={"steps": 1, "block": 1},
     federation={"rounds": 2, "cohort": 6},
