@@ -210,6 +210,8 @@ OLD = (
         OldName("attribute", "RunInfo", name, f"table.{name}", f"{_PARTS}:{name}_of")
         for name in ("schema", "suggested", "draft")
     ),
+    OldName("attribute", "Run", "counts", "is_usable"),
+    OldName("attribute", "Run", "given", "study_labels"),
     OldName("attribute", "RunInfo", "classes", "targets.classes"),
     OldName("attribute", "RunInfo", "model", "Learner.model, of a field `learner`", f"{_PARTS}:model_of"),
     OldName("attribute", "RunInfo", "trainer", "Learner.trainer, of a field `learner`", f"{_PARTS}:trainer_of"),

@@ -78,14 +78,14 @@ def span(column: Column, low: float, high: float) -> str:
 def most_frequent(rows: Mapping[str, int]) -> str:
     """Format the most frequent cells with their percentages.
 
-    >>> most_frequent({"north": 30, "south": 60, "": 2, "east": 10, "west": 0})
-    'south 60 %, north 30 %, east 10 %'
+    >>> most_frequent({"north": 30, "south": 60, "": 2, "east": 9, "west": 1})
+    'south 60 %, north 30 %, east 9 %, 1 more'
     """
     known = {cell: count for cell, count in rows.items() if cell}
     total = max(1, sum(known.values()))
     order = sorted(known, key=lambda cell: (-known[cell], cell))
     named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in order[:MAX_CATEGORIES]]
-    more = f", {len(order) - MAX_CATEGORIES:,} more" if len(order) > 1 + MAX_CATEGORIES else ""
+    more = f", {len(order) - MAX_CATEGORIES:,} more" if len(order) > MAX_CATEGORIES else ""
     return ", ".join(named) + more
 
 

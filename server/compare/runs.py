@@ -12,6 +12,7 @@ from typing import Any
 
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
+from fedgen.old_names import with_old_names
 from fedgen.server.compare.differences import (
     SEED,
     UNSET,
@@ -68,6 +69,7 @@ def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | 
     return Outnumbered(len(excesses), most, f, bound_name(events[0]))
 
 
+@with_old_names
 @dataclass(frozen=True)
 class Run:
     """One run of a comparison.

@@ -87,7 +87,7 @@ class FirstCounting(Counting):
         return ColumnSketch(tuple(own.refine(least / 2, again=False) if left else own for own in columns), total)
 
     def bins(self, sketch: ColumnSketch) -> list[Bins]:
-        floor = max(MIN_BIN_ROWS, MIN_RANKS_SHARE, OVER_NOISE * self.pair_noise)
+        floor = max(MIN_BIN_ROWS, OVER_NOISE * self.pair_noise)
         unseen = self.sketch_noise / 2
         return [
             Bins.of(intervals, np.maximum(intervals.rows, 0), grid.named, self._max_bins, floor, unseen)
