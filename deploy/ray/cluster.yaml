@@ -10,10 +10,11 @@ auth:
 min_workers: 2
 max_workers: 2
 file_mounts: { ~/.ray/auth_token: ~/.ray/auth_token } # the token of this machine, to all others
+# RDMA pins memory, so each node raises that limit as far as it may (deploy/README.md).
 head_start_ray_commands:
   - /opt/fedgen/bin/ray stop
   # Version 2 of the autoscaler starts no workers of this provider.
-  - RAY_AUTH_MODE=token RAY_enable_autoscaler_v2=0 /opt/fedgen/bin/python -m fedgen.server.ray_start --head --port=6379 --include-dashboard=false --autoscaling-config=~/ray_bootstrap_config.yaml
+  - ulimit -S -l "$(ulimit -H -l)"; RAY_AUTH_MODE=token RAY_enable_autoscaler_v2=0 /opt/fedgen/bin/python -m fedgen.server.ray_start --head --port=6379 --include-dashboard=false --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - /opt/fedgen/bin/ray stop
-  - RAY_AUTH_MODE=token /opt/fedgen/bin/ray start --address=$RAY_HEAD_IP:6379
+  - ulimit -S -l "$(ulimit -H -l)"; RAY_AUTH_MODE=token /opt/fedgen/bin/ray start --address=$RAY_HEAD_IP:6379

@@ -143,6 +143,15 @@ def test_the_launcher_of_ray_takes_the_clusters(name: str) -> None:
         validate_config(prepare_config(configuration))
 
 
+@pytest.mark.parametrize("role", ["head", "worker"])
+def test_the_launcher_raises_memlock_on_own_machines(role: str) -> None:
+    command = yaml.safe_load((DEPLOY / "ray/cluster.yaml").read_text())[f"{role}_start_ray_commands"][-1]
+    before_ray = command.partition("RAY_AUTH_MODE")[0]
+    script = f"ulimit -S -l 0; {before_ray} ulimit -S -l; ulimit -H -l"
+    soft, hard = subprocess.check_output(["bash", "-c", script], text=True).split()
+    assert soft == hard
+
+
 def test_the_dockerfile_has_no_faults() -> None:
     hadolint = Path(sys.executable).with_name("hadolint")
     subprocess.run([str(hadolint), str(DEPLOY / "docker/Dockerfile")], check=True)
