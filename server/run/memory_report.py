@@ -80,7 +80,7 @@ def _by_name(parts: Parts) -> dict[str, int]:
 
 
 def _table(title: str, rows: dict[str, int], total: str) -> list[str]:
-    rows = rows | {total: sum(rows.values())}
+    rows = {name: size for name, size in rows.items() if size} | {total: sum(rows.values())}
     return [title, *(f"  {name:<24}{human_bytes(size):>9}" for name, size in rows.items())]
 
 

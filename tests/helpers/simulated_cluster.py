@@ -2,6 +2,7 @@
 
 from collections import Counter
 from copy import copy
+from functools import cached_property
 from itertools import count
 
 from torch import Tensor
@@ -106,12 +107,44 @@ class SimulatedCluster:
         self._stores = None
 
 
-def simulate(monkeypatch, **settings):
+class OnHost:
+    """A GPU's tensor in the object store."""
+
+    def __init__(self, tensor):
+        self.tensor, self.device = on_host(tensor), tensor.device
+
+
+class OneGpuCluster(SimulatedCluster):
+    """Runs all tasks on one worker, and stores results on the host as Ray does. The mock's peak is then a worker's."""
+
+    def _worker(self):
+        return None
+
+    @cached_property
+    def _only_worker(self):
+        return super()._worker()
+
+    def _computed(self, node, task, shared, item, keep):
+        inputs = with_leaves((shared, item), RemoteRef, lambda held: RemoteRef(self._uploaded(held)))
+        result = self._only_worker.run(task, *inputs)
+        result = with_leaves(
+            result, RemoteRef, lambda held: self._stored(node, with_leaves(held.value, Tensor, OnHost))
+        )
+        return with_leaves(result, Tensor, on_host)
+
+    def _uploaded(self, held):
+        return with_leaves(self._stores[held.node][held.value], OnHost, lambda each: each.tensor.to(each.device))
+
+    def fetch(self, held):
+        return with_leaves(self._stores[held.node][held.value], OnHost, lambda each: each.tensor)
+
+
+def simulate(monkeypatch, kind=SimulatedCluster, **settings):
     """Runs with runtime.backend = "ray" use a simulated cluster; returns the list to which each is added."""
     clusters = []
 
     def pool(runner, journal, backend):
-        clusters.append(SimulatedCluster(runner.federation, **settings))
+        clusters.append(kind(runner.federation, **settings))
         return clusters[-1]
 
     monkeypatch.setattr(

@@ -6,6 +6,7 @@ import pytest
 import torch
 from data_path_cases import GOSSIP, experiment, method, rule
 from forked_group import forking
+from simulated_cluster import OneGpuCluster, simulate
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 from tracer import Tracer
 
@@ -29,6 +30,7 @@ COMMON = {
 SPSA = [method("spsa"), {"training": {"steps": None}}]
 CASES = {"mean": [], "krum": [rule("krum")], "gossip": [GOSSIP], "scaffold": [method("scaffold")], "spsa": SPSA}
 COLLECTIVE, SERIAL = {"transport": "collective", "workers": 2}, {"backend": "serial"}
+OBJECT_STORE = {"transport": "object_store", "workers": 2}
 
 
 def highest_peak(rank):
@@ -36,6 +38,7 @@ def highest_peak(rank):
 
 
 def measured_peak(chosen, folder, monkeypatch):
+    simulate(monkeypatch, OneGpuCluster, nodes=OBJECT_STORE["workers"])
     groups, peaks = forking(monkeypatch.setattr), []
 
     class Reading(Observer):
@@ -48,7 +51,7 @@ def measured_peak(chosen, folder, monkeypatch):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("runtime", [COLLECTIVE, SERIAL], ids=["collective", "serial"])
+@pytest.mark.parametrize("runtime", [COLLECTIVE, OBJECT_STORE, SERIAL], ids=["collective", "object_store", "serial"])
 @pytest.mark.parametrize("case", CASES)
 def test_check_is_within_a_quarter_of_the_measured_peak(case, runtime, tmp_path, monkeypatch, capsys):
     chosen = experiment([COMMON, *CASES[case]], **runtime)
@@ -64,6 +67,15 @@ def test_spsa_needs_no_more_on_a_rank_than_in_one_process(tmp_path, monkeypatch)
     changes = [COMMON, *SPSA, {"data": {"clients": 2}}]
     alone = measured_peak(experiment(changes, **SERIAL), tmp_path / "alone", monkeypatch)
     assert measured_peak(experiment(changes, **COLLECTIVE), tmp_path / "ranks", monkeypatch) < 1.01 * alone
+
+
+@pytest.mark.extra
+def test_the_hosts_plan_omits_what_it_does_not_count(tmp_path, capsys):
+    (tmp_path / "e.toml").write_text(dump(experiment([COMMON], **OBJECT_STORE)))
+    assert main(["run", str(tmp_path / "e.toml"), "--check"]) == 0
+    plan = capsys.readouterr().out.partition("plan for the host")[2]
+    assert "object store" in plan
+    assert " 0 B" not in plan
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
