@@ -78,7 +78,7 @@ def sha256(printed: str) -> str:
     return str(result["sha256"])
 
 
-def test_a_container_has_the_hash_of_the_machine(podman: Podman, tmp_path: Path) -> None:
+def test_a_container_gives_the_same_hash_as_the_host(podman: Podman, tmp_path: Path) -> None:
     examples = f"--volume={QUICKSTART.parent}:/examples:ro"
     command = ["run", "/examples/quickstart.toml", "--json", "--set=runtime.backend=serial"]
     printed = podman("run", "--rm", "--network=none", *LIMITS, *AS_SHIPPED, examples, "fedgen:test", *command)

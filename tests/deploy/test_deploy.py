@@ -37,7 +37,7 @@ def module(path: Path) -> ModuleType:
     return loaded
 
 
-def test_the_dashboard_is_as_its_code_writes_it() -> None:
+def test_the_dashboard_json_matches_its_generator() -> None:
     written = module(DEPLOY / "grafana/dashboard.py").dashboard()
     assert json.loads((DEPLOY / "grafana/dashboard.json").read_text()) == written
 
@@ -65,7 +65,7 @@ def test_the_dashboard_has_the_types_of_grafana(tmp_path: Path) -> None:
 
 
 @pytest.mark.prometheus
-def test_rules_hold() -> None:
+def test_prometheus_config_and_rules_pass_promtool() -> None:
     needs("promtool")
     for words in (["check", "config", "prometheus.yml"], ["test", "rules", "rules_test.yml"]):
         done = subprocess.run(
@@ -130,7 +130,7 @@ def test_a_gateway_shows_when_a_run_has_pushed_and_deletes_it_on_request(
 
 
 @pytest.mark.parametrize("name", ["aws.yaml", "aws-gpu.yaml", "cluster.yaml"])
-def test_the_launcher_of_ray_takes_the_clusters(name: str) -> None:
+def test_the_ray_launcher_accepts_the_cluster_files(name: str) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     configuration = yaml.safe_load((DEPLOY / "ray" / name).read_text())
@@ -202,8 +202,8 @@ def slurm_job(
 
 def test_a_slurm_job_ends_if_ray_does_not_start(tmp_path: Path) -> None:
     job = slurm_job(tmp_path, srun='echo "port in use"; exit 1', ray="exit 1")
-    _, said = job.communicate(timeout=60)
-    assert (job.returncode, "Ray did not start on node1" in said) == (1, True)
+    _, errors = job.communicate(timeout=60)
+    assert (job.returncode, "Ray did not start on node1" in errors) == (1, True)
     assert list(tmp_path.glob(".fedgen-token*")) == []
 
 
@@ -219,10 +219,10 @@ def test_a_slurm_job_runs_a_study_or_its_share(tmp_path: Path, given: dict[str, 
     """On one node without Ray, as several runs play at a time."""
     study = tmp_path / "study.toml"
     study.write_text("[sweep.grid]\ntraining.epochs = [1, 2]\n")
-    told = tmp_path / "told"
-    job = slurm_job(tmp_path, given, str(study), srun="exit 1", ray="exit 1", fedgen=f'echo "$@" > {told}')
+    arguments_file = tmp_path / "told"
+    job = slurm_job(tmp_path, given, str(study), srun="exit 1", ray="exit 1", fedgen=f'echo "$@" > {arguments_file}')
     assert job.communicate(timeout=60) == (None, "")
-    assert (job.returncode, told.read_text()) == (0, f"sweep {study} {said}\n")
+    assert (job.returncode, arguments_file.read_text()) == (0, f"sweep {study} {said}\n")
 
 
 def test_a_task_that_is_submitted_again_keeps_its_share(tmp_path: Path) -> None:

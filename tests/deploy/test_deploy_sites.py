@@ -42,8 +42,8 @@ def command(name: str) -> list[str]:
 
 
 def test_the_service_starts_the_superlink_as_the_servers_file_says(tmp_path: Path) -> None:
-    told = begin_study(tmp_path / "study", []).splitlines()
-    (expected,) = [line for line in told if line.lstrip().startswith("flower-superlink")]
+    lines = begin_study(tmp_path / "study", []).splitlines()
+    (expected,) = [line for line in lines if line.lstrip().startswith("flower-superlink")]
     words = [word.replace(STUDY, str(tmp_path / "study")) for word in command(SERVICES[0])]
     assert words == [f"{PROGRAMS}/flower-superlink", *shlex.split(expected)[1:]]
 
@@ -58,21 +58,21 @@ def test_participants_are_started_by_commands_that_exist() -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_systemd_takes_the_services(name: str, tmp_path: Path) -> None:
+def test_systemd_accepts_the_service_files(name: str, tmp_path: Path) -> None:
     """It warns of what it would ignore, and needs programs that exist."""
     (verify,) = needs("systemd-analyze")
     text = changed(name, {command(name)[0]: sys.executable})
 
-    def said(text: str) -> str:
+    def verify_output(text: str) -> str:
         (tmp_path / name).write_text(text)
         done = subprocess.run([verify, "verify", str(tmp_path / name)], capture_output=True, text=True, check=False)
         return done.stdout + done.stderr
 
-    assert said(text) == ""
-    assert "Unknown key" in said(text.replace("Restart=", "Restrat="))
+    assert verify_output(text) == ""
+    assert "Unknown key" in verify_output(text.replace("Restart=", "Restrat="))
 
 
-def test_nginx_takes_the_proxy(tmp_path: Path) -> None:
+def test_nginx_accepts_the_proxy_configuration(tmp_path: Path) -> None:
     (nginx,) = needs("nginx")
     begin_study(tmp_path / "study", [])
     file = proxy_file(tmp_path, tmp_path / "study", 8000, f"127.0.0.1:{free_port()}")
@@ -118,7 +118,7 @@ def proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Study, i
 
 @pytest.mark.slow
 @pytest.mark.participants
-def test_a_stranger_reaches_the_fleet_api_alone_which_asks_for_a_key(proxied: tuple[Study, int]) -> None:
+def test_the_proxy_exposes_only_the_fleet_api_which_requires_a_key(proxied: tuple[Study, int]) -> None:
     study, port = proxied
     closed = (
         *("/", "/docs", "/openapi.json", "/v1/control/list-runs", "/v1/control/start-run", "/v1/runtime/acquire-task"),

@@ -30,7 +30,7 @@ def strict(file: Path) -> int:
 
 
 @pytest.mark.extra
-def test_resources_are_what_kubernetes_takes(tmp_path: Path) -> None:
+def test_resources_match_the_kubernetes_schemas(tmp_path: Path) -> None:
     files = ("base/monitor", "base/network", "storage/namespace", "storage/storage", "files/pod")
     assert [name for name in files if strict(DEPLOY / f"kubernetes/{name}.yaml")] == []
     mistaken = tmp_path / "storage.yaml"
@@ -49,7 +49,7 @@ def kuberay() -> dict[str, Draft7Validator]:
 
 
 @pytest.mark.extra
-def test_the_job_is_what_kuberay_takes(kuberay: dict[str, Draft7Validator]) -> None:
+def test_the_job_matches_the_kuberay_schema(kuberay: dict[str, Draft7Validator]) -> None:
     job = yaml.safe_load((DEPLOY / "kubernetes/base/job.yaml").read_text())
     kuberay["RayJob"].validate(job)
     cluster = {"apiVersion": "ray.io/v1", "kind": "RayCluster", "metadata": {}, "spec": job["spec"]["rayClusterSpec"]}
@@ -67,7 +67,7 @@ def rendered(overlay: str) -> str:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu", "interactive"])
-def test_overlays_are_whole(overlay: str, kuberay: dict[str, Draft7Validator]) -> None:
+def test_overlays_render_to_valid_resources(overlay: str, kuberay: dict[str, Draft7Validator]) -> None:
     text = rendered(overlay)
     resources = {resource["kind"]: resource for resource in yaml.safe_load_all(text)}
     kind = "RayCluster" if overlay == "interactive" else "RayJob"
@@ -88,7 +88,7 @@ def within(value: object, key: str) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu", "interactive", "files"])
-def test_the_namespace_holds_all_and_takes_every_container(overlay: str) -> None:
+def test_all_resources_are_in_the_namespace_and_containers_are_unprivileged(overlay: str) -> None:
     """KubeRay adds the container of the autoscaler, with the rights of its options."""
     resources = [*yaml.safe_load_all(rendered(overlay))]
     assert {each["metadata"].get("namespace") for each in resources if each["kind"] != "Namespace"} == {"fedgen"}
@@ -160,7 +160,7 @@ def test_the_experiment_asks_for_more_machines_than_the_cluster_begins_with() ->
 
 @pytest.mark.extra
 @pytest.mark.parametrize("name", ["kuberay-operator", "kuberay"], ids=["Helm", "kustomize"])
-def test_the_operator_is_let_in_however_it_was_installed(name: str) -> None:
+def test_the_network_policy_admits_the_kuberay_operator_under_each_name(name: str) -> None:
     labels = {"app.kubernetes.io/name": name, "app.kubernetes.io/component": "kuberay-operator"}
     policy = yaml.safe_load((DEPLOY / "kubernetes/base/network.yaml").read_text())
     selectors = [each["podSelector"]["matchLabels"] for rule in policy["spec"]["ingress"] for each in rule["from"]]
@@ -188,14 +188,14 @@ def test_only_an_unfinished_run_is_restarted(code: int, told: int, tmp_path: Pat
         shutil.copy(DEPLOY / "kubernetes/base" / name, tmp_path)
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": str(tmp_path / "runs")}
 
-    def play() -> str:
+    def run_script() -> str:
         command = ["sh", f"{tmp_path}/run.sh", "--set", "a=b"]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == told, done.stderr
         return done.stdout.strip()
 
-    began, file, _, folder, *others = play().split()
+    began, file, _, folder, *others = run_script().split()
     assert (began, file, others) == ("run", f"{tmp_path}/experiment.toml", ["--set", "a=b"])
     Path(folder).mkdir(parents=True)
     (Path(folder) / "resolved.toml").touch()
-    assert play() == f"resume {folder} --set a=b"
+    assert run_script() == f"resume {folder} --set a=b"

@@ -71,6 +71,6 @@ def test_the_services_complete_a_run_and_restart_when_they_are_killed(tmp_path: 
     alone = ("--private-network", "--register=no", "--keep-unit", "--console=passive", "--link-journal=no")
     mounts = (f"--bind-ro={ROOT}:/opt/source", f"--bind-ro={sysconfig.get_path('purelib')}:/opt/packages")
     subprocess.run([boot, "--boot", f"--directory={root}", *alone, *mounts], stdin=subprocess.DEVNULL, check=True)
-    said = (root / "opt/said").read_text()
-    assert said.count("completed after 2 rounds") == 2, said
-    assert (root / "var/lib/fedgen/model/model.safetensors").exists(), said
+    output = (root / "opt/said").read_text()
+    assert output.count("completed after 2 rounds") == 2, output
+    assert (root / "var/lib/fedgen/model/model.safetensors").exists(), output

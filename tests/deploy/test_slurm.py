@@ -104,7 +104,7 @@ def test_a_cancelled_job_leaves_a_checkpoint_and_no_token(slurm: Callable[..., s
     assert json.loads((folder / "result.json").read_text())["state"] == "stopped"
 
 
-def test_a_requeued_job_ends_in_the_hash_of_an_undisturbed_run(slurm: Callable[..., str], tmp_path: Path) -> None:
+def test_a_requeued_job_gives_the_hash_of_an_uninterrupted_run(slurm: Callable[..., str], tmp_path: Path) -> None:
     experiment = tmp_path / "experiment.toml"
     experiment.write_text("[training]\nblock = 5\n[federation]\nrounds = 1500\n[tracking]\nreport = false\n")
     folder = tmp_path / "run"

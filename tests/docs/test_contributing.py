@@ -24,7 +24,7 @@ print(json.dumps([accuracy(method) for method in ("sgd", "steady_sgd", {"name": 
 """
 
 
-def test_the_method_of_the_guide_learns_more_from_unlike_clients(tmp_path: Path) -> None:
+def test_the_method_of_the_guide_beats_the_baseline_on_non_iid_clients(tmp_path: Path) -> None:
     [method] = [block for block in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if "steady_sgd.py" in block]
     done = forked.python(method + RUNS, tmp_path)
     assert done.returncode == 0, done.stderr

@@ -110,12 +110,12 @@ def command_problems(text: str) -> list[str]:
 
 
 def fedgen_problem(arguments: list[str]) -> str:
-    said = StringIO()
+    output = StringIO()
     try:
-        with redirect_stderr(said), redirect_stdout(said):
+        with redirect_stderr(output), redirect_stdout(output):
             parsed = parser().parse_args(arguments)
     except SystemExit as end:
-        return said.getvalue() if end.code else ""
+        return output.getvalue() if end.code else ""
     try:
         given = [parse_values(text) for text in getattr(parsed, "set", [])]
         is_app = getattr(parsed, "file", "").endswith("/")
@@ -255,7 +255,9 @@ def test_python_blocks_run(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.all_cases
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
-def test_document_is_true(document: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_blocks_commands_and_links_of_a_document_are_valid(
+    document: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.syspath_prepend(MODULE_EXAMPLE.parent)  # as if the experiments were files there
     text = document.read_text()
     problems = [
@@ -329,7 +331,7 @@ def test_python_example_learns(tmp_path: Path) -> None:
 
 
 @pytest.mark.extra
-def test_own_module_example_learns(tmp_path: Path) -> None:
+def test_custom_module_example_learns(tmp_path: Path) -> None:
     """Its metric is measured each round, and it learns."""
     histories = {
         name: list(map(float, values))
@@ -341,12 +343,12 @@ def test_own_module_example_learns(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_own_gan_example_draws_what_it_is_asked_for(tmp_path: Path) -> None:
+def test_custom_gan_example_samples_the_requested_labels(tmp_path: Path) -> None:
     output = printed(ROOT / "examples/own_gan.py", tmp_path).splitlines()[-1]
     assert output == f"completed (20, 1, 8, 8) {[*range(10)] * 2}"
 
 
-def test_readme_counts_the_parts_that_are_registered() -> None:
+def test_readme_counts_the_registered_components() -> None:
     """The attack "none" and the topology "file" are named apart."""
     counts = {"aggregation rules": ("rule", 0), "attacks": ("attack", 1), "topologies": ("topology", 1)}
     for words, (kind, apart) in counts.items():
@@ -378,8 +380,8 @@ def test_the_start_page_shows_what_make_run_prints(quickstart: list[str]) -> Non
     for line in shown[2:]:
         assert any(re.fullmatch(shape_of(line), printed) for printed in quickstart), f"nothing printed is like: {line}"
     for line, printed in zip(shown[-2:], quickstart[-2:], strict=True):
-        told, real = (float(re.search(r"accuracy (\d+\.\d+) %", each)[1]) for each in (line, printed))  # type: ignore[index]
-        assert abs(told - real) < 1, printed
+        documented_accuracy, real = (float(re.search(r"accuracy (\d+\.\d+) %", each)[1]) for each in (line, printed))  # type: ignore[index]
+        assert abs(documented_accuracy - real) < 1, printed
 
 
 @pytest.mark.extra
@@ -412,8 +414,8 @@ def test_tutorial_can_be_followed(tmp_path: Path) -> None:
     (shown,) = (fence.text.partition("\n...\n")[2].splitlines() for fence in fences(text, "console"))
     for line, real in zip(shown, printed[-len(shown) :], strict=True):
         assert re.fullmatch(shape_of(line), real), real
-        told, found = (re.search(r"(\d+\.\d+) ±", each) for each in (line, real))
-        assert told is None or (found and abs(float(told[1]) - float(found[1])) < 2), real
+        documented_mean, found = (re.search(r"(\d+\.\d+) ±", each) for each in (line, real))
+        assert documented_mean is None or (found and abs(float(documented_mean[1]) - float(found[1])) < 2), real
     done = execute(TUTORIAL.name, text, tmp_path)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "label-skew.pdf").exists()
@@ -430,7 +432,7 @@ def test_tutorial_can_be_followed(tmp_path: Path) -> None:
         ("All checks passed!", "Found 1 error.", False),
     ],
 )
-def test_a_sample_is_compared_by_its_shape(line: str, printed: str, alike: bool) -> None:
+def test_example_output_is_compared_by_its_pattern(line: str, printed: str, alike: bool) -> None:
     assert bool(re.fullmatch(shape_of(line), printed)) is alike
 
 
@@ -456,12 +458,12 @@ def test_a_sample_is_compared_by_its_shape(line: str, printed: str, alike: bool)
         "See `fedgen/nonsense.py`.",
     ],
 )
-def test_a_false_document_is_found(text: str) -> None:
+def test_an_error_in_a_document_is_found(text: str) -> None:
     checks = [fence_problems(text), experiment_problems(text), command_problems(text), link_problems(text, ROOT)]
     assert sum(map(len, checks)) == 1
 
 
-def test_a_true_document_passes() -> None:
+def test_a_correct_document_passes() -> None:
     text = (
         "# A heading, and more\n\n[up](#a-heading-and-more) [out](https://example.org/x) `fedgen list rule`\n\n"
         "```console\n$ A=1 fedgen run x.toml --set training.epochs=2 | tail -1\nfedgen nonsense\n```\n"
@@ -472,7 +474,7 @@ def test_a_true_document_passes() -> None:
 
 
 @pytest.mark.extra
-def test_python_blocks_share_a_namespace_and_fail_aloud(tmp_path: Path) -> None:
+def test_python_blocks_share_a_namespace_and_fail_on_errors_and_warnings(tmp_path: Path) -> None:
     assert execute("x.md", "```python\na = 1\n```\n\n```python\nassert a == 1\n```\n", tmp_path).returncode == 0
     assert 'File "x.md", line 4' in execute("x.md", "\n\n```python\nraise ValueError\n```\n", tmp_path).stderr
     assert execute("x.md", "```python\nimport warnings\nwarnings.warn('x')\n```\n", tmp_path).returncode != 0

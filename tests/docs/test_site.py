@@ -48,7 +48,7 @@ def test_every_document_has_a_page_in_the_sidebar(site: Path) -> None:
     assert pages - {urlsplit(link).path for link in Page(site / "README.html").links} == {"README.html"}
 
 
-def test_links_lead_somewhere(site: Path) -> None:
+def test_no_internal_link_is_broken(site: Path) -> None:
     pages = {path: Page(path) for path in site.glob("**/*.html")}
     broken = []
     for path, page in pages.items():

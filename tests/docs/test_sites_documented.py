@@ -60,7 +60,7 @@ def alike(shown: str, printed: str) -> bool:
     return re.fullmatch(shape_of(DIGEST.sub("0", shown)), DIGEST.sub("0", printed)) is not None
 
 
-def test_everybody_can_follow_the_document(study: Followed) -> None:
+def test_the_documented_commands_of_server_and_sites_work(study: Followed) -> None:
     home = study.home
     server = study.section("At the server")
     begin, *letting_in, playing = [words for _, words in commands(server) if words[0] == "fedgen" and len(words) > 3]

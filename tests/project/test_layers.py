@@ -190,7 +190,7 @@ def core() -> list[str]:
     return [name for name in modules() if layer_of(name) == "fedgen" and name != FACADE]
 
 
-def test_packages_of_the_core_know_only_those_below() -> None:
+def test_core_packages_import_only_lower_packages() -> None:
     assert [*chain(*(trespasses(modules()[module].read_text(), module) for module in core()))] == []
 
 
@@ -206,7 +206,7 @@ def test_every_package_of_the_core_is_in_the_table() -> None:
     assert folders - {"clients", "server"} == set(ROOMS)
 
 
-def test_no_package_of_the_core_leads_back_to_itself() -> None:
+def test_core_import_rules_have_no_cycle() -> None:
     graph = {room: allowed & ROOMS.keys() for room, allowed in (ROOMS | BELOW).items()}
     assert circles(graph) == []
 
@@ -220,7 +220,7 @@ def test_no_package_of_the_core_leads_back_to_itself() -> None:
         ("fedgen.privacy.central", "from ..federation import Federation"),
     ],
 )
-def test_trespasses_are_found(module: str, source: str) -> None:
+def test_forbidden_core_imports_are_found(module: str, source: str) -> None:
     assert len(trespasses(source, module)) == 1
 
 
@@ -260,7 +260,7 @@ def packaged() -> list[str]:
     return [name for name in modules() if name.startswith("fedgen.server.") and name.split(".")[2] in PACKAGES]
 
 
-def test_packages_of_the_server_know_only_those_below() -> None:
+def test_server_packages_import_only_lower_packages() -> None:
     assert [*chain(*(strangers(modules()[module].read_text(), module) for module in packaged()))] == []
 
 
@@ -278,7 +278,7 @@ def test_every_package_of_the_server_has_import_rules() -> None:
         "from ..cli import main",
     ],
 )
-def test_strangers_are_found(source: str) -> None:
+def test_forbidden_server_imports_are_found(source: str) -> None:
     assert len(strangers(source, "fedgen.server.pools.ray_pool")) == 1
 
 
@@ -326,7 +326,7 @@ def test_no_modules_import_one_another() -> None:
         ({"p": "", "p.a": "from . import b", "p.b": "from .a import name"}, [["p.a", "p.b"]]),
     ],
 )
-def test_circles_are_found(sources: dict[str, str], expected: list[list[str]]) -> None:
+def test_import_cycles_are_found(sources: dict[str, str], expected: list[list[str]]) -> None:
     graph = {module: arrows(source, module, sources, is_package=module == "p") for module, source in sources.items()}
     assert circles(graph) == expected
 
@@ -382,11 +382,11 @@ def test_violations_are_found(module: str, source: str) -> None:
         ("fedgen.server.flower", "import flwr.app, grpc\nfrom ..clients import worker\nfrom fedgen import rows"),
     ],
 )
-def test_what_is_allowed_passes(module: str, source: str) -> None:
+def test_allowed_imports_pass(module: str, source: str) -> None:
     assert violations(source, module) == []
 
 
-def test_a_package_resolves_its_dots_against_itself() -> None:
+def test_relative_imports_of_a_package_resolve_against_the_package() -> None:
     assert violations("from .server import run", "fedgen.methods", is_package=True) == []
     assert violations("from ..server import run", "fedgen.methods", is_package=True) != []
 

@@ -21,7 +21,7 @@ fi
 
 
 @pytest.mark.parametrize("ends", [0, 1])
-def test_setup_shows_that_it_lives(ends: int, tmp_path: Path) -> None:
+def test_make_setup_shows_progress(ends: int, tmp_path: Path) -> None:
     for name in ("Makefile", "pyproject.toml", "constraints.txt", "setup.py"):
         shutil.copy(ROOT / name, tmp_path)
     python = tmp_path / "python"
@@ -34,8 +34,8 @@ def test_setup_shows_that_it_lives(ends: int, tmp_path: Path) -> None:
     )  # fmt: skip
     assert (made.returncode == 0) == (ends == 0), made.stderr
     assert (tmp_path / ".venv/.fedgen-installed").exists() == (ends == 0)
-    told = [line.partition(" MB; ")[2] for line in made.stdout.splitlines() if " MB; " in line]
-    assert told.count("Collecting torch") >= 2
-    assert ("Compiling what is installed" in told) == (ends == 0)
+    progress = [line.partition(" MB; ")[2] for line in made.stdout.splitlines() if " MB; " in line]
+    assert progress.count("Collecting torch") >= 2
+    assert ("Compiling what is installed" in progress) == (ends == 0)
     assert ("Collecting torch" in made.stderr) == (ends != 0)
     assert time.monotonic() - began < 10, "nothing goes on behind it"

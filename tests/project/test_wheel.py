@@ -181,7 +181,7 @@ def test_wheel_is_imported_not_the_repository(elsewhere: Path) -> None:
 
 
 @pytest.mark.extra
-def test_wheel_runs_beside_strangers(elsewhere: Path) -> None:
+def test_wheel_runs_beside_user_modules_named_server_and_clients(elsewhere: Path) -> None:
     def run(backend: str) -> dict[str, Any]:
         (elsewhere / "experiment.toml").write_text(EXPERIMENT.format(backend=backend))
         out = call("venv/bin/fedgen", "run", "experiment.toml", "--out", f"out-{backend}", "--json", cwd=elsewhere)

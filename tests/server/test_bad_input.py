@@ -250,7 +250,7 @@ def test_a_folder_that_holds_a_run_is_refused_and_the_run_unharmed(
     assert files_under(tmp_path / "out") == before
 
 
-def test_resuming_what_is_no_run_is_refused(fedgen: Fedgen, tmp_path: Path) -> None:
+def test_resuming_a_folder_without_a_run_is_refused(fedgen: Fedgen, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert_refused(fedgen("resume", "empty"), "empty holds no run", "fedgen run")
     assert_refused(fedgen("resume", "nowhere"), "nowhere holds no run", "fedgen run")
@@ -277,7 +277,7 @@ def test_resuming_another_experiment_is_refused_and_the_run_unharmed(
 
 
 @pytest.mark.parametrize("ending", ["refused", "failed"])
-def test_a_run_that_is_let_go_no_longer_names_its_ray_folder(
+def test_a_refused_or_failed_run_clears_its_ray_folder_from_the_lock_file(
     ending: str, fedgen: Fedgen, write: Callable[[str], str], nets: None, tmp_path: Path
 ) -> None:
     assert fedgen("run", write(TINY), "--out", "refused").code == 0
@@ -501,7 +501,7 @@ def test_init_does_not_overwrite(fedgen: Fedgen, tmp_path: Path) -> None:
     assert fedgen("init", "other.toml").code == 0
 
 
-def test_a_report_of_what_is_no_run_is_refused(fedgen: Fedgen, tmp_path: Path) -> None:
+def test_a_report_of_a_folder_without_a_run_is_refused(fedgen: Fedgen, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert_refused(fedgen("report", "empty"), "empty")
     assert_refused(fedgen("report", "nowhere"), "nowhere")
@@ -524,7 +524,7 @@ def test_threads_and_torch_survive_a_refusal(fedgen: Fedgen, write: Callable[[st
     assert hashes[0] == hashes[1]
 
 
-def test_files_of_ones_own_are_not_overwritten(fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path) -> None:
+def test_the_users_files_are_not_overwritten(fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path) -> None:
     file = write(TINY)
     (tmp_path / "report.html").write_text("mine")
     assert_refused(
@@ -535,7 +535,9 @@ def test_files_of_ones_own_are_not_overwritten(fedgen: Fedgen, write: Callable[[
 
 
 @pytest.mark.parametrize("name", ["partition.json", "metrics.jsonl", "events.jsonl", "checkpoints", "figures"])
-def test_every_part_of_a_run_is_guarded(name: str, fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path) -> None:
+def test_an_output_folder_with_any_file_name_of_a_run_is_refused(
+    name: str, fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
+) -> None:
     own = tmp_path / "mine" / name
     own.mkdir(parents=True) if "." not in name else own.parent.mkdir()
     if "." in name:
@@ -573,7 +575,7 @@ class Data:
     ],
     ids=["constructor", "no parameters", "data", "minimum"],
 )
-def test_own_parts_that_fail_are_named(
+def test_failing_custom_components_are_named(
     settings: list[str], fragments: list[str], fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
 ) -> None:
     (tmp_path / "faulty.py").write_text(FAULTY)

@@ -91,7 +91,7 @@ def test_a_fault_is_named_with_its_fix(
         ("FEDGEN_DATA_DIR", __file__, "data directory", "is not a folder"),
     ],
 )
-def test_what_a_variable_names_must_be_there(
+def test_an_environment_variable_that_names_something_missing_is_a_problem(
     variable: str, value: str, subject: str, told: str, healthy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, value)

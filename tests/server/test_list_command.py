@@ -23,7 +23,7 @@ def test_listing_needs_no_torch(kind: str | None) -> None:
     assert done.stdout == f"{listing(kind)}\nFalse\n"
 
 
-def test_a_part_that_was_added_since_is_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_component_missing_from_the_stored_list_is_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = parts.STORED.read_text().splitlines(keepends=True)
     stale = tmp_path / "parts.txt"
     stale.write_text("".join(line for line in lines if not line.startswith("  krum ")))

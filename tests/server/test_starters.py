@@ -57,7 +57,7 @@ def marks_of(purpose: str) -> list[pytest.MarkDecorator]:
 @pytest.mark.short(purpose="gossip")
 @pytest.mark.extra
 @pytest.mark.parametrize("purpose", [pytest.param(name, marks=marks_of(name)) for name in STARTERS])
-def test_what_is_run_learns(purpose: str, tmp_path: Path) -> None:
+def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:
     path = tmp_path / "made.toml"
     main(["init", str(path), "--for", purpose])
     result = run(
@@ -68,7 +68,7 @@ def test_what_is_run_learns(purpose: str, tmp_path: Path) -> None:
     assert (result.metrics[metric] or 0) > least
 
 
-def test_files_that_are_read_are_written_beside_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_data_files_are_written_beside_the_starter_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """They are those of examples/, and never replace the user's own."""
     (tmp_path / "patients.csv").write_text("mine")
     assert main(["init", str(tmp_path / "rows.toml"), "--for", "rows"]) == 0

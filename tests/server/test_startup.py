@@ -29,14 +29,14 @@ def test_help_costs_less_than_three_tenths_of_a_cpu_second() -> None:
 
 
 @pytest.mark.parametrize("module", ["fedgen", "fedgen.server.cli"])
-def test_importing_loads_nothing_heavy(module: str) -> None:
+def test_importing_loads_no_heavy_library(module: str) -> None:
     program = f"import json, sys, {module}; print(json.dumps([name for name in {HEAVY} if name in sys.modules]))"
     out = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True).stdout
     assert json.loads(out) == []
 
 
 @pytest.mark.parametrize("purpose", ["", "--for=table"])
-def test_a_starter_file_is_written_without_anything_heavy(purpose: str, tmp_path: Path) -> None:
+def test_init_imports_no_heavy_library(purpose: str, tmp_path: Path) -> None:
     command = ["init", f"{tmp_path}/x.toml", *([purpose] if purpose else [])]
     program = (
         f"import json, sys; from fedgen.server.cli import main; main({command}); "
@@ -59,7 +59,7 @@ def test_a_run_loads_only_what_it_needs(tmp_path: Path) -> None:
     assert out.splitlines()[-1] == "[]"
 
 
-def test_a_command_ends_when_everything_registered_has_ended(tmp_path: Path) -> None:
+def test_a_command_waits_for_threads_and_exit_handlers(tmp_path: Path) -> None:
     """Exit handlers, such as those of trackers, and threads are waited for; the exit code is that of the command."""
     program = (
         "import atexit, sys, threading, time\n"

@@ -64,7 +64,7 @@ def test_a_repeated_run_counts_once() -> None:
     ]
 
 
-def test_a_heat_map_names_both_settings_and_a_legend_the_numbers(table: RunTable) -> None:
+def test_a_heat_map_names_both_settings_and_curves_name_their_methods(table: RunTable) -> None:
     heat_map, *curves = figures(table, [(key,) for key in table.names])
     assert heat_map.caption == "accuracy (%) by Dirichlet α and method"
     for word in ("Dirichlet α", "method", "0.1", "SCAFFOLD", "worst"):
@@ -171,7 +171,7 @@ def test_a_setting_with_the_same_selected_value_everywhere_is_shown() -> None:
     assert [row.labels for row in table_of(chosen).rows] == [["sgd", "0.1"], ["adam", "0.1"]]
 
 
-def test_nothing_is_chosen_on_test_samples() -> None:
+def test_selection_by_a_test_metric_is_refused() -> None:
     with pytest.raises(SettingError, match="name a validation metric"):
         choice_of(with_settings([tuned("sgd", 0.1, 0.8)]), "accuracy", ["training.optimizer.lr"])
 
@@ -196,14 +196,14 @@ def tuned_study(tmp_path: Path) -> Path:
 
 def test_compare_shows_what_a_study_has_chosen(tuned_study: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", str(tuned_study)]) == 0
-    said = capsys.readouterr()
-    assert [line.split()[:2] for line in said.out.splitlines()[1:]] == [["a", "1"], ["b", "0.1"]]
-    assert "learning rate: chosen by validation accuracy" in said.err
+    output = capsys.readouterr()
+    assert [line.split()[:2] for line in output.out.splitlines()[1:]] == [["a", "1"], ["b", "0.1"]]
+    assert "learning rate: chosen by validation accuracy" in output.err
     assert main(["compare", str(tuned_study / "runs")]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 5
 
 
-def test_compare_takes_the_names_of_its_table(tuned_study: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_select_accepts_the_column_names_of_the_table(tuned_study: Path, capsys: pytest.CaptureFixture[str]) -> None:
     runs = str(tuned_study / "runs")
     assert main(["compare", runs, "--select", "lr"]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 3

@@ -36,7 +36,7 @@ KINDS: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_different_values_are_rows_curves_places_and_choices_of_their_own(kind: str) -> None:
+def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind: str) -> None:
     values = KINDS[kind]
     several = [run_of(place, {"extra": value}) for place, value in enumerate(values)]
     table = table_of(with_settings(several))
@@ -61,8 +61,8 @@ def test_different_values_are_rows_curves_places_and_choices_of_their_own(kind: 
     )
 )
 def test_labels_are_equal_where_values_are(values: list[Any]) -> None:
-    for (one, said), (other, told) in combinations(zip(values, labels_of(values), strict=True), 2):
-        assert (said == told) == (type(one) is type(other) and one == other)
+    for (one, label), (other, other_label) in combinations(zip(values, labels_of(values), strict=True), 2):
+        assert (label == other_label) == (type(one) is type(other) and one == other)
 
 
 def test_labels_have_no_more_digits_than_they_need() -> None:
@@ -109,7 +109,7 @@ def test_long_values_fit_into_the_name_of_a_file(tmp_path: Path) -> None:
     assert len([*tmp_path.glob("figures/accuracy-map-*.svg")]) == 2
 
 
-def test_settings_of_another_mode_are_no_differences() -> None:
+def test_settings_unused_by_a_mode_do_not_count_as_differences() -> None:
     """A star has no degree, gossip no cohort; what follows from the mode is no difference either."""
     star = {"federation": {"mode": "star", "cohort": 0.5}, "gossip": {"topology": {"name": "ring"}, "clock": "rounds"}}
     gossip = {

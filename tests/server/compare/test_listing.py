@@ -24,7 +24,7 @@ def begun(folder: Path, result: dict[str, object] | None = None) -> Path:
     return folder
 
 
-def test_runs_have_their_states_and_studies_count_theirs(tmp_path: Path) -> None:
+def test_the_listing_shows_run_states_and_counts_them_for_studies(tmp_path: Path) -> None:
     begun(tmp_path / "a", {"state": "completed", "metrics": {"accuracy": 0.9}, "rounds": 3, "seconds": 2.0})
     begun(tmp_path / "b")
     playing = begun(tmp_path / "c")
@@ -70,7 +70,7 @@ def test_runs_are_sorted_by_a_metric_that_they_have(tmp_path: Path) -> None:
 def test_a_character_that_the_terminal_lacks_is_replaced(tmp_path: Path) -> None:
     begun(tmp_path / "a", {"state": "completed"})
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
-    told = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "fedgen.server", "runs", str(tmp_path)], env=environment, capture_output=True
     )
-    assert told.stdout.split()[:3] == [b"?", b"completed", b"a"], told.stderr.decode()
+    assert process.stdout.split()[:3] == [b"?", b"completed", b"a"], process.stderr.decode()

@@ -82,7 +82,7 @@ def test_labels_stand_for_their_settings_and_the_best_of_each_condition_is_bold(
 
 def test_a_dagger_marks_values_that_the_paired_test_of_scipy_cannot_distinguish_from_the_best() -> None:
     draws = np.random.default_rng(0)
-    said = set()
+    outcomes = set()
     for gap in (0.0, 0.01, 0.02, 0.05, 0.1):
         common = draws.normal(0.5, 0.1, 5)  # good and bad seeds, which a test without pairs would drown in
         values = {"sgd": common, "scaffold": common + gap + draws.normal(0, 0.02, 5)}
@@ -94,8 +94,8 @@ def test_a_dagger_marks_values_that_the_paired_test_of_scipy_cannot_distinguish_
         ]
         unclear = bool(ttest_rel(*values.values()).pvalue >= 0.05)
         assert ("dagger" in line) is unclear
-        said.add(unclear)
-    assert said == {True, False}
+        outcomes.add(unclear)
+    assert outcomes == {True, False}
     assert "could not be tested" not in as_paper_table(table_of(with_settings(runs)))
     one_seed = [run for run in runs if run.seed == 0]
     assert "Significance could not be tested" in as_paper_table(table_of(with_settings(one_seed)))
@@ -124,7 +124,7 @@ def test_figures_are_as_wide_as_a_column_with_fonts_that_journals_accept(first: 
 
 
 @pytest.mark.extra
-def test_a_study_with_more_rounds_is_as_if_it_had_begun_with_them(tmp_path: Path) -> None:
+def test_an_extended_study_equals_one_that_began_with_all_rounds(tmp_path: Path) -> None:
     """Also where some runs had their last rounds in an earlier command than others."""
     one = {"alphas": (1.0,)}
     study(tmp_path / "grown", **one)
@@ -147,7 +147,7 @@ def test_methods_have_their_published_names() -> None:
 
 
 @pytest.mark.extra
-def test_tables_show_what_the_study_asks_for_today(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_tables_show_only_the_runs_of_the_current_sweep(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Earlier runs are in no table or picture, but on the page, and one line says how to see them."""
     cases = {name: [values[0], values[2]] for name, values in CASES.items()}
     study(tmp_path / "study", seeds=1, alphas=(1.0,))
@@ -221,7 +221,7 @@ def test_settings_that_follow_from_rows_and_columns_do_not_split_the_table() -> 
     assert [picture.name for picture in figures(table, [], sides) if "-map-" in picture.name] == ["accuracy-map-1"]
 
 
-def test_a_table_wider_than_a_column_goes_over_both() -> None:
+def test_a_table_wider_than_one_column_spans_both_columns() -> None:
     """In a paper of one column, `table*` is the same as `table`."""
     for attacks, environment in ((["ipm"], "table"), (["ipm", "alie", "sign_flip", "min_max"], "table*")):
         runs = [
@@ -248,7 +248,7 @@ def test_methods_are_named_without_the_key_that_distinguishes_fedprox_from_fedav
     )
 
 
-def test_methods_on_the_rows_are_called_as_in_papers_with_what_was_set() -> None:
+def test_method_rows_have_published_names_with_their_changed_parameters() -> None:
     """Whatever makes them: the method, its wrappers, or a proximal term."""
     whole = {"target": 100, "rank": 32, "upload": "packed", "start": "ridge"}  # as runs store them
     methods = {

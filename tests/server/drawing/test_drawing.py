@@ -31,7 +31,7 @@ def test_text_stays_text_in_files_and_pages() -> None:
         assert '"<i>' in (root.get("aria-label"), *root.itertext())
 
 
-def test_every_shape_has_its_place_and_colour_on_paper() -> None:
+def test_shapes_have_the_right_position_and_colour_in_a_png() -> None:
     """As a browser draws them: one unit is two pixels of the PNG."""
     canvas = Canvas(50, 20)
     square = np.array([[0.0, 0.0], [10, 0], [10, 10], [0, 10]])
@@ -53,12 +53,12 @@ def test_every_shape_has_its_place_and_colour_on_paper() -> None:
         ([], ["0.0", "0.2", "0.4", "0.6", "0.8", "1.0"]),
     ],
 )
-def test_marks_are_round_numbers(values: list[float], marks: list[str]) -> None:
+def test_axis_ticks_are_round_numbers(values: list[float], marks: list[str]) -> None:
     assert [*number_axis(values, margin=0).marks.values()] == marks
 
 
 @given(st.lists(NUMBERS, min_size=1, max_size=5), st.booleans(), st.booleans(), st.booleans())
-def test_an_axis_holds_its_numbers_and_marks(values: list[float], zero: bool, whole: bool, log: bool) -> None:
+def test_an_axis_covers_its_values_and_ticks(values: list[float], zero: bool, whole: bool, log: bool) -> None:
     axis = number_axis(values, from_zero=zero, whole=whole, log=log)
     assert len(axis.marks) <= 9
     for shares in (axis.shares(values), axis.shares([*axis.marks])):
@@ -108,7 +108,7 @@ def test_a_wide_figure_takes_more_of_the_page() -> None:
     assert [for_paper(Canvas(width)).points for width in (330, 460, 920)] == [240, 240, 504]
 
 
-def test_axes_of_powers_have_plain_numbers(tmp_path: Path) -> None:
+def test_log_axes_have_plain_tick_labels(tmp_path: Path) -> None:
     """Text stays text in the pictures, so that formulas would stay formulas."""
     for values, marks in {
         (0.001, 1.0): ["0.001", "0.01", "0.1", "1"],

@@ -80,7 +80,7 @@ def table(tiny: Tiny, folder: Path) -> tuple[Result, Path]:
 
 
 @pytest.mark.extra
-def test_the_lines_of_the_card_predict_without_fedgen(table: tuple[Result, Path]) -> None:
+def test_the_code_in_the_model_card_predicts_without_fedgen(table: tuple[Result, Path]) -> None:
     result, exported = table
     program = [sys.executable, "-c", ELSEWHERE + lines_of(exported)]
     done = subprocess.run(program, cwd=exported, capture_output=True, text=True, check=False)
@@ -96,14 +96,14 @@ def test_the_lines_of_the_card_predict_without_fedgen(table: tuple[Result, Path]
 @pytest.mark.extra
 def test_the_card_says_how_numbers_are_written(table: tuple[Result, Path], tiny: Tiny, tmp_path: Path) -> None:
     _, exported = table
-    said = "Cells are values of Python, or texts as the file of the training data has them."
-    assert said in (exported / "README.md").read_text()
+    sentence = "Cells are values of Python, or texts as the file of the training data has them."
+    assert sentence in (exported / "README.md").read_text()
     row = {"age": 83.4, "pressure": 120, "smoker": "no", "ward": "day"}
     assert load(exported).predict({**row, "age": "83,4"}) == load(exported).predict(row)
     with pytest.raises(ValueError, match="'age' has 'old'; expected a number"):
         load(exported).predict({**row, "age": "old"})
     pictures = fedgen.export(run(tiny(), tmp_path / "run").folder, tmp_path / "exported")
-    assert said not in (pictures / "README.md").read_text()
+    assert sentence not in (pictures / "README.md").read_text()
 
 
 @pytest.mark.extra
@@ -132,7 +132,7 @@ def test_mlflow_finds_the_model(table: tuple[Result, Path]) -> None:
 @pytest.mark.extra
 @pytest.mark.track
 @pytest.mark.filterwarnings("ignore")  # of MLflow's own imports
-def test_mlflow_gives_a_frame_for_a_frame(table: tuple[Result, Path], tiny: Tiny, tmp_path: Path) -> None:
+def test_the_mlflow_model_takes_and_returns_a_dataframe(table: tuple[Result, Path], tiny: Tiny, tmp_path: Path) -> None:
     pyfunc = pytest.importorskip("mlflow.pyfunc")
     frame = pytest.importorskip("pandas").DataFrame
     columns = {"age": [56, 71], "pressure": [132.5, 150], "smoker": ["yes", "no"], "ward": ["kidney", "day"]}
@@ -200,7 +200,9 @@ print(found(load), found(load_second), found(model.load), found(by_file.load), l
 
 @pytest.mark.extra
 @pytest.mark.parametrize("older", [False, True])
-def test_two_models_live_in_one_process(table: tuple[Result, Path], older: bool, tmp_path: Path) -> None:
+def test_two_exported_models_load_independently_in_one_process(
+    table: tuple[Result, Path], older: bool, tmp_path: Path
+) -> None:
     """Each reads its samples by its own code, also where that is of another version."""
     for name in ("first", "second"):
         shutil.copytree(table[1], tmp_path / name)
@@ -215,7 +217,7 @@ def test_two_models_live_in_one_process(table: tuple[Result, Path], older: bool,
 
 @pytest.mark.extra
 @pytest.mark.parametrize("name", ["mlp", "cnn", f"{__name__}:Residual", f"{__name__}:Undecided"])
-def test_every_kind_of_network_gives_the_same_without_fedgen(name: str, tiny: Tiny, tmp_path: Path) -> None:
+def test_every_kind_of_network_predicts_the_same_without_fedgen(name: str, tiny: Tiny, tmp_path: Path) -> None:
     """As layers of torch, as a program, or by its source."""
     extra = {"mlp": {"hidden": [8], "norm": "batch"}, "cnn": {"channels": [4], "hidden": 8}}.get(name, {"width": 4})
     result = run(tiny(model={"name": name, **extra}), tmp_path / "run")
@@ -300,7 +302,7 @@ def test_a_program_says_which_torch_it_needs(tiny: Tiny, tmp_path: Path) -> None
 
 
 @pytest.mark.extra
-def test_images_are_read_alike(tiny: Tiny, tmp_path: Path) -> None:
+def test_image_predictions_are_the_same_with_and_without_fedgen(tiny: Tiny, tmp_path: Path) -> None:
     for name, least in (("bright", 128), ("dark", 0)):
         (tmp_path / "pictures" / name).mkdir(parents=True)
         for each in range(8):
@@ -361,17 +363,17 @@ def test_the_card_has_the_metrics_of_the_clients_own_model(changes: Any, tiny: T
     assert metrics == {name: float(line[name]) for name in ("accuracy", "loss")}
 
 
-def test_the_card_says_what_noise_bounds(tiny: Tiny, tmp_path: Path) -> None:
+def test_the_card_of_a_private_run_states_epsilon_and_omits_the_data_hash(tiny: Tiny, tmp_path: Path) -> None:
     """With it, the hash of the data stays away: it would confirm a guess."""
     result = run(tiny(privacy={"epsilon": 8.0}), tmp_path / "run")
     exported = fedgen.export(result.folder, tmp_path / "exported")
     assert result.privacy is not None
-    said = (exported / "README.md").read_text()
-    assert "| method | FedAvg |" in said
-    assert "| validation accuracy |" in said
-    assert re.search(r"epsilon is [78][\d.]* for every participant", said)
+    readme = (exported / "README.md").read_text()
+    assert "| method | FedAvg |" in readme
+    assert "| validation accuracy |" in readme
+    assert re.search(r"epsilon is [78][\d.]* for every participant", readme)
     assert json.loads((exported / "card.json").read_text())["data"]["sha256"] is None
-    assert json.loads((result.folder / "environment.json").read_text())["data"]["sha256"] not in said
+    assert json.loads((result.folder / "environment.json").read_text())["data"]["sha256"] not in readme
 
 
 class Letters:
@@ -449,7 +451,7 @@ def test_the_rules_of_a_schema_hold_for_new_rows(change: dict[str, Any], declare
 
 
 @pytest.mark.extra
-def test_an_exported_model_warns_of_a_column_that_is_nothing_declared(declared: tuple[Result, Path]) -> None:
+def test_an_exported_model_warns_if_a_column_has_only_undeclared_categories(declared: tuple[Result, Path]) -> None:
     _, exported = declared
     with pytest.warns(UserWarning, match=r"2 of 2 cells .* 'other'; where 'eye' is 'day', .* same = { eye = \"day\" }"):
         load(exported).predict([ROW | {"ward": "eye"}] * 2)
@@ -457,7 +459,7 @@ def test_an_exported_model_warns_of_a_column_that_is_nothing_declared(declared: 
 
 @pytest.mark.extra
 @pytest.mark.parametrize("change", [{"dose": 3}, {"dose": ""}, {"smoker": "perhaps"}, {"seen": "2031-01-01"}], ids=str)
-def test_what_a_schema_refuses_is_refused(change: dict[str, Any], declared: tuple[Result, Path]) -> None:
+def test_values_that_violate_the_schema_are_refused(change: dict[str, Any], declared: tuple[Result, Path]) -> None:
     result, exported = declared
     (name,) = change
     with pytest.raises(SettingError, match=f"line 1: column '{name}' has "):

@@ -269,7 +269,7 @@ class Bag(nn.Module):
         return found
 
 
-def test_byte_pairs_need_no_training_texts_again(tiny: Tiny, tmp_path: Path) -> None:
+def test_a_byte_pair_tokenizer_predicts_without_its_training_texts(tiny: Tiny, tmp_path: Path) -> None:
     lines = [f"{'good fine nice' if each % 2 else 'bad poor weak'} {each},{each % 2}" for each in range(40)]
     (tmp_path / "texts.csv").write_text("\n".join(["text,category", *lines]))
     tokens = {"tokenizer": "byte_pairs", "parameters": {"files": ["texts.csv:text"], "pairs": 9}, "length": 12}

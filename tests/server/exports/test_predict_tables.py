@@ -140,7 +140,7 @@ def test_training_and_prediction_read_a_table_alike(rows: list[tuple[Any, ...]])
         ({"seen": "soon"}, r"line 3: column 'seen' has 'soon'; expected a date"),
     ],
 )
-def test_a_cell_that_training_had_not_is_named_or_skipped(
+def test_a_cell_value_unseen_in_training_is_reported_or_skipped(
     change: dict[str, str], said: str, table: Result, tmp_path: Path
 ) -> None:
     rows = [dict(zip(HEAD, row, strict=True)) for row in patients()[:3]]
@@ -210,7 +210,9 @@ def test_a_column_in_another_unit_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("further", [{}, {"temperature": "36.5"}, {"temperature": 36.5}])
-def test_thousands_are_some_wherever_a_model_reads_them(further: dict[str, object], tmp_path: Path) -> None:
+def test_thousands_separators_are_parsed_in_prediction_as_in_training(
+    further: dict[str, object], tmp_path: Path
+) -> None:
     """A column may have another decimal mark than the others, which a single new row does not show."""
     rows = [[f"{1 + row % 2}.{100 + row}.000" if row % 9 else "55.000", f"{36 + row % 40 / 10}"] for row in range(60)]
     lines = [[*row, "ab"[place % 7 % 2]] for place, row in enumerate(rows)]

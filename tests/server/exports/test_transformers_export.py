@@ -157,7 +157,7 @@ def test_timm_and_transformers_open_an_exported_timm_model(folder, timm_folder, 
     np.testing.assert_allclose(outputs.softmax(1), expected.probabilities, atol=0.02)
 
 
-def test_the_end_mark_and_the_generation_config_are_exported(tmp_path):
+def test_the_eos_token_and_the_generation_config_are_exported(tmp_path):
     """The tokenizer lacks the letter a, and makes its special token of it."""
     folder = save_language_models(tmp_path)
     tokenizer = word_tokenizer()

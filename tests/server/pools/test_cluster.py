@@ -257,7 +257,7 @@ def test_encrypted_connections_and_the_client_of_ray(tmp_path: Path, serial: Cal
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_the_client_of_ray_brings_the_token(tmp_path: Path) -> None:
+def test_the_ray_client_sends_the_token_without_ray_auth_mode(tmp_path: Path) -> None:
     """It is not told that the cluster requires one."""
     with machines() as cluster:
         cluster.start(1, "--ray-client-server-port=10001")

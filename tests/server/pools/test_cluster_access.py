@@ -31,7 +31,7 @@ def doors() -> Iterator[dict[str, str]]:
 
 
 @pytest.mark.parametrize("door", ["head", "client"])
-def test_token_that_is_missing_or_another_is_named(
+def test_a_missing_or_wrong_token_is_reported(
     door: str, doors: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     head = doors[door]
@@ -71,7 +71,7 @@ def test_a_port_of_another_service_of_ray_is_named(doors: dict[str, str], monkey
 
 
 @pytest.mark.extra
-def test_whoever_listens_but_is_no_cluster_is_named_within_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listener_that_is_not_ray_is_reported_within_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_door, "PROBE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()

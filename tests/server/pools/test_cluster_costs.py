@@ -87,7 +87,7 @@ def test_the_plan_counts_client_state():
     assert with_momentum - without == 2 * 12 * MODEL  # the old and the new rows of a round
 
 
-def test_what_cannot_fit_is_refused_and_what_spills_is_noted():
+def test_a_plan_that_exceeds_memory_is_refused_and_spilling_gets_a_note():
     assert "disk" not in check_needs(*plan_inputs("gossip"))
     assert "--object-store-memory" in check_needs(*plan_inputs("gossip", store_bytes=10 * MODEL))
     with pytest.raises(FedgenError, match=r"node 10\.0\.0\.0.* 6\.\d+ MB.* 5\.4 MB"):

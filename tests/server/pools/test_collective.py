@@ -217,7 +217,7 @@ FAULTS = {
         *(pytest.param(each, marks=pytest.mark.slow) for each in ("frozen", "lost node")),
     ],
 )
-def test_a_fault_leaves_the_result(fault, custom, tmp_path, monkeypatch):
+def test_a_fault_does_not_change_the_result(fault, custom, tmp_path, monkeypatch):
     name, number, runtime, reason = FAULTS[fault]
     if fault == "lost node":
         monkeypatch.setattr(ray_group, "is_reachable", lambda ray, node: False)
@@ -338,6 +338,6 @@ def test_a_cluster_with_tls_is_refused_unless_unencrypted_traffic_is_accepted(mo
         ({"training": {"method": "flower_app"}, "runtime": {}}, "run the app's server"),
     ],
 )
-def test_what_cannot_work_is_refused(tables, reason):
+def test_settings_incompatible_with_the_collective_transport_are_refused(tables, reason):
     with pytest.raises(SettingError, match=reason):
         check_combinations(Experiment(**tables).replace(runtime={"transport": "collective"}), stage=Stage.RUN)

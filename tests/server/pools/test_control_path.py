@@ -44,7 +44,7 @@ def test_plans_are_cut_by_cost_and_by_size():
 
 
 @pytest.mark.parametrize("changes", [[rule("median")], CASES["gossip"]], ids=["median", "gossip"])
-def test_a_block_that_fails_takes_no_other_block_of_its_plan_with_it(changes, tmp_path, monkeypatch):
+def test_a_failing_block_does_not_fail_the_other_blocks_of_its_plan(changes, tmp_path, monkeypatch):
     def computed(cluster, node, task, shared, item, keep, plain=SimulatedCluster._computed):
         blocks = {"train_group": lambda: item.members.values(), "train_on_worker": lambda: item[:1]}.get(
             task.__name__, list

@@ -145,7 +145,7 @@ def test_sums_in_float32_do_not_depend_on_the_nodes(nodes, serial, tmp_path, mon
         ([TICKS, DELTA, CHURN], 0.02, 16),
     ],
 )
-def test_the_bytes_of_a_round(changes, coordinator, node, tmp_path, monkeypatch):
+def test_the_traffic_of_a_round_stays_within_its_limits(changes, coordinator, node, tmp_path, monkeypatch):
     links = Links(simulate(monkeypatch))
     quiet = {"federation": {"rounds": 3, "evaluate_every": 3}}
     run(experiment([*changes, quiet], checkpoint_every=3), tmp_path / "run", observers=[links])

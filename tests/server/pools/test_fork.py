@@ -14,7 +14,7 @@ import torch
 from fedgen.server.pools.forks import can_fork, fork, how_ended
 
 
-def test_a_process_that_has_used_a_gpu_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_that_has_used_a_gpu_is_not_forked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threading, "enumerate", lambda: [threading.current_thread()])
     assert can_fork(1)
     assert not can_fork(2)
@@ -22,7 +22,7 @@ def test_a_process_that_has_used_a_gpu_is_not_copied(monkeypatch: pytest.MonkeyP
     assert not can_fork(1)
 
 
-def test_copies_end_before_the_first_process_where_memory_runs_out(tmp_path: Path) -> None:
+def test_forks_have_a_higher_oom_score_than_their_parent(tmp_path: Path) -> None:
     score = Path("/proc/self/oom_score_adj")
     own = int(score.read_text())
     assert how_ended(fork(lambda: os._exit(int(score.read_text()) - own))) == "exit code 100"
@@ -78,7 +78,9 @@ print(json.dumps([hashes[0] == hashes[1], sorted(kinds)]))
 
 @pytest.mark.extra
 @pytest.mark.parametrize(("model", "kind"), [("threaded:Net", "anew"), ("mlp", "copy")])
-def test_threads_of_an_own_module_begin_workers_anew(model: str, kind: str, tmp_path: Path) -> None:
+def test_workers_are_spawned_instead_of_forked_if_a_custom_module_has_threads(
+    model: str, kind: str, tmp_path: Path
+) -> None:
     """A copy would not have them."""
     (tmp_path / "threaded.py").write_text(THREADED)
     done = forked.python(RUNS.replace("sys.argv[1]", repr(model)), tmp_path)

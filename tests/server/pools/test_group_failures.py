@@ -210,7 +210,7 @@ def test_prints_and_warnings_reach_the_user_once(custom, tmp_path, capsys):
 @pytest.mark.ray
 @pytest.mark.extra
 @pytest.mark.filterwarnings("ignore:of ")
-def test_what_was_printed_before_an_error_is_shown(custom, tmp_path, capsys):
+def test_output_printed_before_an_error_is_shown(custom, tmp_path, capsys):
     with pytest.raises(RunFailed, match="on purpose"):
         run(collective(method("failing_parts:Talking", fails=True)), tmp_path / "run", **custom)
     assert capsys.readouterr().err.count("server in round 0") == 1

@@ -39,7 +39,7 @@ from fedgen.server.store.journal import read_lines
 
 @given(st.integers(0, 3 * LARGE), st.sampled_from([torch.uint8, torch.float32, torch.bfloat16, torch.int64]))
 @settings(max_examples=30, deadline=None)
-def test_a_record_arrives_as_it_was(size: int, dtype: torch.dtype) -> None:
+def test_a_message_round_trips_through_a_socket(size: int, dtype: torch.dtype) -> None:
     import socket
 
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -76,7 +76,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.extra
 @pytest.mark.parametrize("case", CASES)
-def test_workers_leave_the_hash(case: str, tmp_path: Path, copying: None) -> None:
+def test_worker_processes_give_the_serial_hash(case: str, tmp_path: Path, copying: None) -> None:
     chosen = experiment(**CASES[case])
     found = run(chosen, tmp_path / "processes")
     alone = run(chosen.replace(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
@@ -84,7 +84,7 @@ def test_workers_leave_the_hash(case: str, tmp_path: Path, copying: None) -> Non
 
 
 @pytest.mark.extra
-def test_workers_that_are_no_copies_leave_it_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spawned_workers_give_the_serial_hash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As where a user's module has threads of its own."""
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
     found = run(experiment(), tmp_path / "processes")
@@ -136,7 +136,7 @@ def workers_of(parent: int) -> list[int]:
     return [int(each) for each in Path(f"/proc/{parent}/task/{parent}/children").read_text().split() if alive(each)]
 
 
-def test_a_killed_worker_leaves_the_hash(tmp_path: Path, copying: None) -> None:
+def test_a_killed_worker_does_not_change_the_hash(tmp_path: Path, copying: None) -> None:
     found = run(experiment(), tmp_path / "processes", observers=[Killing()])
     alone = run(experiment(runtime={"backend": "serial", "workers": "auto"}), tmp_path / "serial")
     assert (found.state, found.sha256) == ("completed", alone.sha256)
@@ -150,14 +150,14 @@ def dies(federation: Federation, deadly: int, number: int) -> int:
     return number
 
 
-def test_a_block_that_ends_its_workers_fails_alone(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_block_that_kills_its_workers_fails_alone(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "DEATHS", 1)
-    with pool_of(2, experiment()) as (pool, told):
+    with pool_of(2, experiment()) as (pool, messages):
         zero, failed, *others = pool.map(dies, range(6), 1)
         assert (zero, others) == (0, [2, 3, 4, 5])
     assert isinstance(failed, BlockFailure)
     assert "2 workers died while they computed it" in failed.reason
-    assert ["exit code 7" in each for each in told] == [True, True]
+    assert ["exit code 7" in each for each in messages] == [True, True]
 
 
 def waits(federation: Federation, stuck: int, number: int) -> int:
@@ -170,10 +170,10 @@ def waits(federation: Federation, stuck: int, number: int) -> int:
     return number
 
 
-def test_who_is_silent_is_given_up_and_who_works_is_not(copying: None) -> None:
-    with pool_of(2, experiment(runtime={"block_timeout_s": 1.5})) as (pool, told):
+def test_an_idle_block_times_out_and_a_busy_one_does_not(copying: None) -> None:
+    with pool_of(2, experiment(runtime={"block_timeout_s": 1.5})) as (pool, messages):
         assert list(pool.map(waits, range(4), -1)) == [0, 1, 2, 3]
-        assert told == []
+        assert messages == []
         zero, failed, *others = pool.map(waits, range(4), 1)
     assert (zero, others) == (0, [2, 3])
     assert failed == BlockFailure("2 workers did nothing for runtime.block_timeout_s = 1.5")
@@ -209,7 +209,7 @@ def sums(federation: Federation, shared: None, item: tuple[RemoteRef[torch.Tenso
 
 
 @pytest.mark.parametrize("sparing", [False, True])
-def test_what_stays_with_a_worker_is_read_by_others(sparing: bool, copying: None) -> None:
+def test_results_kept_on_a_worker_can_be_read_by_other_processes(sparing: bool, copying: None) -> None:
     with pool_of(3, experiment(), sparing=sparing) as (pool, _):
         for size in (3, 100_000):
             held = tuple(pool.map(keeps, range(5), torch.ones(size), keep=1))
@@ -231,7 +231,9 @@ def test_small_blocks_stay_in_this_process(copying: None, monkeypatch: pytest.Mo
         assert len({*mixed[1:]} - {os.getpid()}) == 2
 
 
-def test_workers_begin_when_they_would_have_saved_their_start(copying: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_start_once_the_time_saved_would_cover_their_startup(
+    copying: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(process_pool.BlockCosts, "saved_s", lambda *costs: 0.3 * process_pool.START_S)
     with pool_of(2, experiment(), sparing=True) as (pool, _):
         here = [{*islice(pool.map(process, range(4), 0.0), 4)} == {os.getpid()} for _ in range(5)]

@@ -101,7 +101,7 @@ def test_steps_are_not_taken_if_they_would_leave_links_idle():
 
 
 @pytest.mark.parametrize("diverges", [False, True])
-def test_a_rank_that_fails_or_takes_another_step_ends_it_for_all_and_the_group_continues(diverges):
+def test_a_failing_or_diverging_rank_fails_the_step_for_all_and_the_group_continues(diverges):
     def step(link):
         if link.rank != 1:
             return link.swap("step", {1: torch.ones(1000)})

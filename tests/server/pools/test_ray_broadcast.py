@@ -41,7 +41,7 @@ def aggregated(broadcasts, update):
 
 
 @pytest.mark.parametrize(("changed", "sent"), [(0, False), (100, False), (SIZE // 2, True)])
-def test_a_worker_gets_the_bits_of_the_coordinator(changed, sent, store):
+def test_a_worker_receives_the_coordinators_model_bit_for_bit(changed, sent, store):
     generator = torch.Generator().manual_seed(0)
     model, update = torch.randn(2, SIZE, generator=generator).unbind()
     broadcasts = Broadcasts(store)

@@ -111,7 +111,7 @@ def kill_a_worker_after(folder: Path, rounds: int) -> None:
 
 @pytest.mark.extra
 @pytest.mark.ray
-def test_killed_worker_leaves_the_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_killed_worker_does_not_change_the_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     expected = run(experiment(40, runtime={"backend": "serial"}), tmp_path / "serial")
     killer = threading.Thread(target=kill_a_worker_after, args=(tmp_path / "ray", 2))
     killer.start()
@@ -231,14 +231,14 @@ def pid(federation: Federation, shared: None, number: int) -> int:
 @contextmanager
 def pool_of(workers: Any, chosen: Experiment, folder: Path | None = None) -> Iterator[tuple[RayPool, list[str]]]:
     """(a pool, what was told of it as "event: reason")."""
-    told: list[str] = []
+    messages: list[str] = []
     search_path = () if folder is None else (str(folder),)
     federation = Federation(chosen)
     pool = RayPool(
-        federation, workers, Interrupt(), search_path, lambda event, why, **details: told.append(f"{event}: {why}")
+        federation, workers, Interrupt(), search_path, lambda event, why, **details: messages.append(f"{event}: {why}")
     )
     try:
-        yield pool, told
+        yield pool, messages
     finally:
         pool.close()
 
@@ -253,10 +253,10 @@ def foreign(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_more_workers_than_cpus_go_on_with_those_that_start(foreign: None) -> None:
-    with pool_of(50, experiment(1)) as (pool, told):
+def test_more_workers_than_cpus_continue_with_those_that_start(foreign: None) -> None:
+    with pool_of(50, experiment(1)) as (pool, messages):
         assert len(set(pool.map(pid, range(20), None))) == 2
-    joined, fewer = told
+    joined, fewer = messages
     assert joined.startswith("joined: uses the Ray at ")
     assert re.search("2 of 50.*2 CPUs", fewer)
 
@@ -275,7 +275,7 @@ def test_auto_is_the_clusters_cpus(foreign: None, monkeypatch: pytest.MonkeyPatc
         assert hired == [2, 1, 1], "concurrent runs of a study divide the cluster"
 
 
-def test_places_are_counted_on_each_usable_node() -> None:
+def test_worker_slots_are_counted_on_each_usable_node() -> None:
     sizes = {"head": {"CPU": 1}, "odd": {"CPU": 3, "GPU": 4}, "large": {"CPU": 8, "GPU": 1}, "dead": {"CPU": 8}}
     nodes = [{"NodeID": name, "Alive": name != "dead", "Resources": has} for name, has in sizes.items()]
     ray: Any = SimpleNamespace(nodes=lambda: nodes)
@@ -286,7 +286,7 @@ def test_places_are_counted_on_each_usable_node() -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_workers_without_a_cpu_end_the_run_and_come_when_there_is_one(foreign: None) -> None:
+def test_workers_time_out_without_a_free_cpu_and_start_once_one_is_free(foreign: None) -> None:
     import ray
 
     holder = ray.remote(num_cpus=2)(RayWorker).remote()
@@ -322,14 +322,14 @@ def in_first_worker(folder: Path, deed: str, monkeypatch: pytest.MonkeyPatch, **
 @pytest.mark.exhaustive
 def test_worker_that_hangs_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_supervisor, "PATIENCE_S", 0.5)
-    with pool_of(2, in_first_worker(tmp_path, "time.sleep(3600)", monkeypatch), tmp_path) as (pool, told):
-        assert re.search("1 of 2.*slow to start", told[-1])
+    with pool_of(2, in_first_worker(tmp_path, "time.sleep(3600)", monkeypatch), tmp_path) as (pool, messages):
+        assert re.search("1 of 2.*slow to start", messages[-1])
         [hung] = [seat for seat in pool._slots if not seat.greeted]
         hung.since -= pool._worker_timeout_s
         deadline = time.monotonic() + 60
-        while not told[-1].startswith("workers: all") and time.monotonic() < deadline:
+        while not messages[-1].startswith("workers: all") and time.monotonic() < deadline:
             assert list(pool.map(pid, [0], None))
-    assert told[-1] == "workers: all 2 Ray workers run"
+    assert messages[-1] == "workers: all 2 Ray workers run"
 
 
 @pytest.mark.extra
@@ -347,11 +347,11 @@ def test_a_slow_start_and_a_file_that_no_machine_has_are_no_faults_of_a_node(
     monkeypatch.setattr(RayPool, "_greet", with_short_limit)
     monkeypatch.setattr("fedgen.server.pools.ray_pool.SUPERVISE_S", 0.1)
     reads = "[(time.sleep(0.1), __import__('fedgen').files.progress.count_sample()) for _ in range(60)]"
-    with pool_of(1, in_first_worker(tmp_path, reads, monkeypatch), tmp_path) as (pool, told):
+    with pool_of(1, in_first_worker(tmp_path, reads, monkeypatch), tmp_path) as (pool, messages):
         assert started == [pool._slots[0]] * 2, "one worker has named its node and then greeted"
         with pytest.raises(FileNotFoundError):
             list(pool.map(read_file, [str(tmp_path / "nowhere")], None))
-    assert not [line for line in told if line.startswith("node_avoided")]
+    assert not [line for line in messages if line.startswith("node_avoided")]
 
 
 def read_file(federation: Federation, shared: None, path: str) -> str:
@@ -393,7 +393,7 @@ def test_a_node_whose_workers_keep_dying_as_they_start_is_avoided(
         RayPool(Federation(in_first_worker(tmp_path, "os._exit(2)", monkeypatch)), 1, Interrupt(), (str(tmp_path),))
 
 
-def test_what_keeps_a_worker_from_starting_is_said_in_a_sentence(
+def test_a_worker_startup_error_is_reported_with_its_cause_and_fix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lacking = in_first_worker(tmp_path, "import not_there_at_all", monkeypatch)
@@ -404,7 +404,7 @@ def test_what_keeps_a_worker_from_starting_is_said_in_a_sentence(
 
 @pytest.mark.extra
 @pytest.mark.ray
-def test_every_rule_has_the_bits_of_local_rows_where_slices_stay_with_the_workers(tmp_path: Path) -> None:
+def test_every_rule_gives_the_same_bits_on_distributed_and_local_updates(tmp_path: Path) -> None:
     """One exchange of four blocks in many slices, then every registered rule over the same handles."""
     chosen = experiment(1, training={"block": 3}, aggregation={"rule": "median", "slice": 1024})
     federation = Federation(chosen.replace(federation={"cohort": 12}))

@@ -32,7 +32,7 @@ def test_the_store_fits_into_shared_memory(
     assert size >= 0.9 * min(0.3 * memory, shared) * GIB
 
 
-def test_too_little_shared_memory_is_left_to_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rays_default_store_is_used_if_shared_memory_is_too_small(monkeypatch: pytest.MonkeyPatch) -> None:
     """64 MB, as containers have by default: no store is so small."""
     import ray
 

@@ -62,7 +62,7 @@ def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyP
             spare.clear()
 
 
-def test_cleared_memory_goes_back_though_a_worker_has_mapped_it() -> None:
+def test_cleared_memory_is_released_even_if_a_worker_has_mapped_it() -> None:
     spare = Spare(common=True)
     kept, dropped = (spare.empty_like(ROWS).fill_(7) for _ in range(2))
     parcel = shared_memory.Window.of(dropped).message
@@ -93,7 +93,7 @@ def gossip(case: str, **runtime: Any) -> Any:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("case", GOSSIP)
-def test_peers_in_common_memory_end_as_in_one_process(case: str, tmp_path: Path) -> None:
+def test_gossip_in_shared_memory_gives_the_serial_result(case: str, tmp_path: Path) -> None:
     found = run(gossip(case), tmp_path / "processes")
     alone = run(gossip(case, backend="serial", workers="auto"), tmp_path / "serial")
     assert (found.state, found.sha256, found.metrics) == ("completed", alone.sha256, alone.metrics)
@@ -117,7 +117,7 @@ def test_three_arrays_of_all_models_serve_every_round(
 
 @pytest.mark.extra
 @pytest.mark.parametrize("write", [1, 6])
-def test_a_worker_that_dies_while_it_writes_leaves_the_hash(
+def test_a_worker_that_dies_while_writing_does_not_change_the_hash(
     write: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first writes of a worker are those of training, the seventh is that of a merge."""

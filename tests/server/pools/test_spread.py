@@ -36,7 +36,7 @@ def test_only_long_work_leaves_the_process() -> None:
         assert os.getpid() not in {*on_all_cores(where, [0.0] * 2, long=True)}
 
 
-def test_work_within_work_shares_the_cores() -> None:
+def test_nested_parallel_work_shares_the_cores() -> None:
     """Two parts on three cores have one each."""
 
     def inner(number: int) -> list[int]:
@@ -58,7 +58,7 @@ def test_an_error_of_the_work_is_raised() -> None:
         [*on_all_cores(fails, range(3), long=True)]
 
 
-def test_samples_are_judged_alike_on_any_number_of_cores() -> None:
+def test_sample_metrics_do_not_depend_on_the_number_of_cores() -> None:
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(60, 5, generator=generator), torch.arange(60) % 3
     judge = SampleEvaluator(classifiers=("knn", "logistic"))

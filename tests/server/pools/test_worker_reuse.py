@@ -48,7 +48,9 @@ def test_the_next_run_gets_the_workers_of_the_last(tmp_path: Path, monkeypatch: 
     assert not ray.is_initialized(), "nothing of it is left"
 
 
-def test_the_parts_of_a_study_are_the_study(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_parts_of_a_split_sweep_together_cover_the_study(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "study.toml"
     file.write_text(
         '[data]\nclients = 4\npartition = "iid"\n[model]\nname = "logistic"\n[federation]\nrounds = 1\n'

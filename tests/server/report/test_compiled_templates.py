@@ -61,7 +61,7 @@ def test_a_changed_template_is_compiled_again(
     assert rendered() == "3 clients"
 
 
-def test_nothing_is_kept_where_it_cannot_be(
+def test_templates_render_without_a_writable_cache(
     rendered: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.dont_write_bytecode", True)

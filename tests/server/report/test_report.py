@@ -231,7 +231,7 @@ def whole(line: dict[str, Any]) -> dict[str, Any]:
 
 def test_a_whole_run_is_reported_in_order(tmp_path: Path) -> None:
     page = report_of(make_run(tmp_path / "run"))
-    told = [
+    phrases = [
         "digits-dirichlet",
         "Completed",
         "test accuracy",
@@ -247,7 +247,7 @@ def test_a_whole_run_is_reported_in_order(tmp_path: Path) -> None:
         "Environment",
         "Reproduce",
     ]
-    places = [page.text.find(words) for words in told]
+    places = [page.text.find(words) for words in phrases]
     assert -1 not in places
     assert places == sorted(places)
     assert {path.stem for path in (tmp_path / "run/figures").iterdir()} == {
@@ -316,7 +316,7 @@ def test_nothing_is_loaded_from_elsewhere(tmp_path: Path) -> None:
     assert re.findall(r"url\((?!#)", page.source) == []
 
 
-def test_references_inside_the_page_meet_one_identifier_each(tmp_path: Path) -> None:
+def test_internal_references_resolve_to_unique_ids(tmp_path: Path) -> None:
     page = report_of(make_run(tmp_path / "run"))
     assert len(page.identifiers) == len(set(page.identifiers))
     wanted = {address[1:] for address in page.addresses if address.startswith("#")} | set(
@@ -325,7 +325,7 @@ def test_references_inside_the_page_meet_one_identifier_each(tmp_path: Path) -> 
     assert wanted <= set(page.identifiers)
 
 
-def test_figures_follow_the_page_and_stand_alone(tmp_path: Path) -> None:
+def test_inline_figures_use_the_page_theme_and_figure_files_are_standalone(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", clients=10)
     page = report_of(folder)
     pictures = "".join(re.findall(r"<svg.*?</svg>", page.source, flags=re.DOTALL))
@@ -338,7 +338,7 @@ def test_figures_follow_the_page_and_stand_alone(tmp_path: Path) -> None:
     assert "var(" not in (folder / "figures/partition.svg").read_text()
 
 
-def test_light_variables_are_the_colours_of_the_files() -> None:
+def test_the_light_theme_has_the_colours_of_the_figure_files() -> None:
     style = (TEMPLATES / "page.css").read_text().split("@media")[0]
     light = dict(re.findall(r"--(\w+): (#\w+)", style))
     # Muted text on a page needs a little more contrast than in a picture.
@@ -499,7 +499,7 @@ def test_clients_of_a_failed_block_are_among_the_refused(tmp_path: Path) -> None
     assert "3 block failed the worker died; block 1; clients 0, 5" in text
 
 
-def test_the_failure_of_a_run_is_an_event_and_no_refusal(tmp_path: Path) -> None:
+def test_a_run_failure_is_shown_as_an_event_and_not_as_a_rejection(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=0)
     append(folder / "events.jsonl", {"event": "failed", "reason": "disk full"})
     text = report_of(folder).text
@@ -507,7 +507,7 @@ def test_the_failure_of_a_run_is_an_event_and_no_refusal(tmp_path: Path) -> None
     assert "failed disk full" in text
 
 
-def test_the_command_to_run_again_has_what_the_command_line_set(tmp_path: Path) -> None:
+def test_the_rerun_command_uses_the_resolved_experiment(tmp_path: Path) -> None:
     assert f"fedgen run {tmp_path}/run/resolved.toml" in report_of(make_run(tmp_path / "run", rounds=0)).text
 
 
@@ -549,7 +549,7 @@ def test_a_resumed_round_that_was_written_twice_counts_once(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("clients", "classes"), [(1, 1), (30, 10), (31, 10), (400, 3), (401, 3), (300, 77), (10_000, 10)]
 )
-def test_who_holds_what_for_any_number_of_clients(tmp_path: Path, clients: int, classes: int) -> None:
+def test_the_partition_figure_stays_small_for_any_number_of_clients(tmp_path: Path, clients: int, classes: int) -> None:
     page = report_of(make_run(tmp_path / "run", rounds=2, clients=clients, classes=classes, attackers=1))
     assert f"{clients:,} client{'s' * (clients > 1)} with" in page.text
     assert (tmp_path / "run/figures/partition.svg").stat().st_size < 150_000
@@ -606,7 +606,7 @@ def test_texts_that_differ_in_numbers_become_one() -> None:
     )
 
 
-def test_a_report_needs_nothing_heavy(tmp_path: Path) -> None:
+def test_a_report_imports_no_heavy_library(tmp_path: Path) -> None:
     make_run(tmp_path / "run", rounds=2)
     code = (
         "import sys; from pathlib import Path; from fedgen.server.report.page import write_report;"
@@ -666,7 +666,7 @@ def test_no_record_event_or_result_breaks_the_report(
     assert "digits-dirichlet" in report_of(folder).text
 
 
-def test_what_every_peer_of_gossip_sends_and_how_old_it_is(tmp_path: Path) -> None:
+def test_a_gossip_report_shows_traffic_per_peer_and_staleness(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=3, clients=4)
     records = [
         {"round": number, "metrics": {"accuracy": 0.5}, "bytes": {"up": 4000 * sent, "down": 4000 * sent},
@@ -682,7 +682,7 @@ def test_what_every_peer_of_gossip_sends_and_how_old_it_is(tmp_path: Path) -> No
     assert (folder / "figures" / "staleness.svg").exists()
 
 
-def told(folder: Path, *records: dict[str, Any], **changes: Any) -> Page:
+def report_with_records(folder: Path, *records: dict[str, Any], **changes: Any) -> Page:
     """The report of a run whose log holds just these records, and whose result says no more than they do."""
     (folder / "metrics.jsonl").write_text(
         "".join(json.dumps(whole({"evaluated": True} | line)) + "\n" for line in records)
@@ -695,7 +695,7 @@ def test_the_headline_is_the_final_test_value_and_what_validation_chose(tmp_path
     folder = make_run(tmp_path / "run", rounds=3)
     values = enumerate(((0.9, 0.5), (0.6, 0.8), (0.7, 0.7)))
     records = [{"round": k, "metrics": {"accuracy": test, "validation_accuracy": held}} for k, (test, held) in values]
-    page = told(folder, *records)
+    page = report_with_records(folder, *records)
     assert "test accuracy 70.00 % rounds" in page.text
     assert not missing(page.text, "60.00 % in round 1", "by validation accuracy")
     assert "test accuracy 70.00 % 60.00 % in round 1 validation" in page.text, "the table tells the same"
@@ -703,12 +703,12 @@ def test_the_headline_is_the_final_test_value_and_what_validation_chose(tmp_path
     assert "90.00 %" not in page.text
 
 
-def test_a_metric_that_declares_no_way_has_no_best(tmp_path: Path) -> None:
+def test_a_metric_without_a_declared_direction_has_no_best_value(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=2)
     rewrite(folder / "environment.json", lower_is_better={"validation_x": False})
     values = ((0.25, 0.5), (0.125, 0.0625))
     records = [{"round": k, "metrics": {"validation_x": a, "validation_loss": b}} for k, (a, b) in enumerate(values)]
-    text = told(folder, *records).text
+    text = report_with_records(folder, *records).text
     assert "validation x 0.125 0.25 in round 0" in text
     assert re.search(r"validation loss 0\.0625 (?!0)", text)
 
@@ -717,7 +717,7 @@ def test_the_report_distinguishes_values_that_are_not_finite(tmp_path: Path) -> 
     folder = make_run(tmp_path / "run", rounds=2)
     early = {"round": 0, "metrics": {"accuracy": 0.5, "loss": "Infinity", "rare": 1.0, "train_loss": 0.5}}
     last = {"round": 1, "metrics": {"accuracy": 0.6, "loss": "NaN", "train_loss": None}}
-    text = told(folder, early, last, state="degraded").text
+    text = report_with_records(folder, early, last, state="degraded").text
     assert "test loss not finite (NaN)" in text
     assert "train loss undefined" in text
     assert "test rare not evaluated" in text
@@ -725,13 +725,13 @@ def test_the_report_distinguishes_values_that_are_not_finite(tmp_path: Path) -> 
     assert "a number was not finite" in text
 
 
-def test_a_curve_of_one_dot_is_a_number(tmp_path: Path) -> None:
+def test_a_curve_with_one_point_is_shown_as_a_number(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=0)
     (folder / "resolved.toml").write_text(RESOLVED.format(name="begun", clients=10, rounds=3))
     one = {"accuracy": 0.875, "validation_accuracy": 0.75, "loss": 0.5}
     record = {"round": -1, "metrics": one, "clients": {"admitted": 9}, "seconds": {"train": 2.0},
               "bytes": {"up": 1000, "down": 2500}, "aggregation": {"honest": 1.25, "residual": 0.5}}  # fmt: skip
-    page = told(folder, record)
+    page = report_with_records(folder, record)
     assert "Accuracy test 87.50 %, validation 75.00 % before training" in page.text
     assert "Loss test 0.5 before training" in page.text
     assert "All 9 updates were admitted." in page.text
@@ -740,25 +740,25 @@ def test_a_curve_of_one_dot_is_a_number(tmp_path: Path) -> None:
     assert {path.stem for path in (folder / "figures").iterdir()} == {"partition"}
 
 
-def test_a_run_without_rounds_has_no_training_before_which_its_numbers_lie(tmp_path: Path) -> None:
+def test_a_run_without_rounds_does_not_label_its_values_before_training(tmp_path: Path) -> None:
     spent = {"clients": {"admitted": 9}, "seconds": {"train": 2.0}}
     first = {"round": -2, "bytes": {"up": 1000, "down": 2500}, **spent}
     last = {"round": -1, "bytes": {"up": 3000, "down": 4000}, "metrics": {"quality": 0.875}, **spent}
-    page = told(make_run(tmp_path / "run", rounds=0), first, last)
+    page = report_with_records(make_run(tmp_path / "run", rounds=0), first, last)
     assert "Quality test 0.875 " in page.text
     assert "All 18 updates were admitted." in page.text
     assert "Bytes in each exchange up 1.0 kB, 3.0 kB; down 2.5 kB, 4.0 kB" in page.text
     assert "before" not in page.text
 
 
-def test_rounds_before_training_are_called_so(tmp_path: Path) -> None:
+def test_setup_rounds_are_labelled_before_training(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=3, attackers=0)
     append(folder / "events.jsonl", {"event": "retried", "round": -1, "reason": "x"},
            {"event": "rejected", "round": -1, "client": 1, "reason": "why"},
            {"event": "rejected", "round": 2, "client": 1, "reason": "why"})  # fmt: skip
     metrics = {"accuracy": 0.5, "validation_accuracy": 0.9}
     later = [{"round": k, "metrics": {"accuracy": 0.6, "validation_accuracy": 0.8}} for k in range(3)]
-    page = told(folder, {"round": -1, "metrics": metrics}, *later)
+    page = report_with_records(folder, {"round": -1, "metrics": metrics}, *later)
     assert "50.00 % before training, chosen by validation accuracy" in page.text
     assert "before training retried x" in page.text
     assert "why 2 1 before training to 2" in page.text
@@ -766,7 +766,7 @@ def test_rounds_before_training_are_called_so(tmp_path: Path) -> None:
     assert "round -1" not in page.text
 
 
-def test_a_broken_bound_is_reported_beside_the_state(tmp_path: Path) -> None:
+def test_exceeding_the_byzantine_bound_is_reported_beside_the_state(tmp_path: Path) -> None:
     folder = make_run(tmp_path / "run", rounds=3, attackers=0)
     (folder / "events.jsonl").write_text("")
     assert "Nothing out of the ordinary happened" in report_of(folder).text

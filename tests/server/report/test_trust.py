@@ -11,7 +11,7 @@ from fedgen import Experiment, run
 from fedgen.server.store.journal import read_lines
 
 
-def played(folder: Path, rule: str) -> Path:
+def run_with_rule(folder: Path, rule: str) -> Path:
     experiment = Experiment(
         data={"clients": 12},
         federation={"rounds": 2, "cohort": 1.0},
@@ -23,7 +23,7 @@ def played(folder: Path, rule: str) -> Path:
 
 
 def test_coefficients_by_client_and_their_means_by_honesty(tmp_path: Path) -> None:
-    folder = played(tmp_path, "krum")
+    folder = run_with_rule(tmp_path, "krum")
     first, second = (line for line in read_lines(folder / "events.jsonl") if line["event"] == "aggregated")
     assert sorted(second["clients"]) == list(range(12))
     chosen = dict(zip(second["clients"], second["coefficients"], strict=True))
@@ -40,8 +40,8 @@ def test_coefficients_by_client_and_their_means_by_honesty(tmp_path: Path) -> No
     assert "Trust of the rule" in (folder / "report.html").read_text()
 
 
-def test_values_of_the_rows_are_logged_where_the_rule_has_them(tmp_path: Path) -> None:
-    folder = played(tmp_path, "flag")
+def test_per_update_values_are_logged_if_the_rule_provides_them(tmp_path: Path) -> None:
+    folder = run_with_rule(tmp_path, "flag")
     events = [line for line in read_lines(folder / "events.jsonl") if line["event"] == "aggregated"]
     assert all(
         len(line["value"]) == 12 and 0 <= min(line["value"]) <= max(line["value"]) <= 1 + 1e-9 for line in events
@@ -49,9 +49,9 @@ def test_values_of_the_rows_are_logged_where_the_rule_has_them(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
-def test_rules_without_coefficients_trust_nobody_in_particular(rule: str, tmp_path: Path) -> None:
+def test_rules_without_coefficients_log_no_trust(rule: str, tmp_path: Path) -> None:
     """The workers have summed the mean; a median has no coefficients."""
-    folder = played(tmp_path, rule)
+    folder = run_with_rule(tmp_path, rule)
     assert not [line for line in read_lines(folder / "events.jsonl") if line["event"] == "aggregated"]
     assert not [
         line for line in read_lines(folder / "metrics.jsonl") if {"honest", "byzantine"} & set(line["aggregation"])

@@ -104,8 +104,8 @@ def test_metrics_that_some_clients_lack_say_how_many_were_evaluated(
     for client, held in enumerate(federation.client_tests):
         x, y, _ = federation.held_out_by(torch.tensor([client]))
         if len(held) and len(y.unique()) > 1:
-            said = model.forward(model.layout.view(loaded[0].state["model"]), x).argmax(1)
-            expected[client] = f1_score(y, said, average="macro")
+            predicted = model.forward(model.layout.view(loaded[0].state["model"]), x).argmax(1)
+            expected[client] = f1_score(y, predicted, average="macro")
     rows = rows_of(result)
     assert {int(row["client"]): float(row["f1"]) for row in rows if row["f1"]} == pytest.approx(expected)
     assert 0 < len(expected) < len(rows)

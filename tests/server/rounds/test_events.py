@@ -90,7 +90,7 @@ def test_stragglers_train_less_often(run_in: Callable[..., Result]) -> None:
     assert trained[slow].double().mean() == pytest.approx(120 / 30, abs=1)
 
 
-def test_old_letters_weigh_less() -> None:
+def test_stale_messages_get_lower_weights() -> None:
     """Of two neighbours, the message of one is three ticks older: (1 + 3)^-1 against 1."""
     federation = Federation(ticking(virtual_time={"age_decay": 1.0}))
     weights = federation.network.mixing.weights(federation.network.graph(0))
@@ -106,19 +106,19 @@ def test_every_peer_trains_at_its_own_pace_and_merges_once_all_neighbours_have_s
     run_in: Callable[..., Result],
 ) -> None:
     result = run_in(ticking(federation={"rounds": 200}))
-    played = records(result)
-    trained = sum(record["clients"]["admitted"] for record in played)
+    tick_records = records(result)
+    trained = sum(record["clients"]["admitted"] for record in tick_records)
     assert trained / PEERS == pytest.approx(200 / 10, rel=0.1)
-    assert all(record["clients"]["admitted"] == 0 for record in played[:8])
-    merged = [record for record in played if record["merged"]]
+    assert all(record["clients"]["admitted"] == 0 for record in tick_records[:8])
+    merged = [record for record in tick_records if record["merged"]]
     assert all(record["messages"] == 4 * record["merged"] for record in merged)
-    assert sum(record["merged"] for record in played) > 0.6 * trained
+    assert sum(record["merged"] for record in tick_records) > 0.6 * trained
     assert np.mean([record["staleness"] for record in merged]) < 12
     assert result.metrics["accuracy"] > 0
 
 
 @given(seed=st.integers(0, 10_000), ticks=st.integers(1, 12))
-def test_only_the_latest_letter_of_every_sender_waits(seed: int, ticks: int) -> None:
+def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ticks: int) -> None:
     generator = np.random.default_rng(seed)
     now = _tick_state(generator, deliveries=60, ticks=12)
     after = now.deliver(ticks, np.zeros(PEERS, dtype=bool))
@@ -134,7 +134,7 @@ def test_only_the_latest_letter_of_every_sender_waits(seed: int, ticks: int) -> 
 
 
 @given(seed=st.integers(0, 10_000))
-def test_read_letters_take_their_messages_with_them(seed: int) -> None:
+def test_removing_deliveries_frees_their_unreferenced_messages(seed: int) -> None:
     generator = np.random.default_rng(seed)
     now = _tick_state(generator, deliveries=30, ticks=5)
     read = generator.choice(30, 12, replace=False)
@@ -149,7 +149,7 @@ def test_read_letters_take_their_messages_with_them(seed: int) -> None:
     assert torch.equal(after.messages.models[after.latest[held]], now.messages.models[now.latest[held]])
 
 
-def test_letters_for_those_who_are_gone_are_lost() -> None:
+def test_messages_to_absent_peers_are_dropped() -> None:
     now = _tick_state(np.random.default_rng(0), deliveries=40, ticks=1)
     gone = np.arange(PEERS) < 6
     after = now.deliver(0, gone)
@@ -186,7 +186,7 @@ def test_entries_are_those_of_the_dense_matrix(seed: int) -> None:
 NETWORK = network_of(ticking()).matrix(0)
 
 
-def test_a_pull_is_answered_and_nobody_is_sent_anything_unasked(run_in: Callable[..., Result]) -> None:
+def test_peers_merge_in_pull_mode(run_in: Callable[..., Result]) -> None:
     """With one asker in a star, only the asker ever merges."""
     result = run_in(ticking("pull", federation={"rounds": 60}))
     assert sum(record["merged"] for record in records(result)) > PEERS

@@ -54,7 +54,9 @@ def test_late_messages_survive_a_stop(
 
 @pytest.mark.extra
 @pytest.mark.parametrize("clock", ["rounds", "events"])
-def test_late_is_not_lost(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_late_messages_are_merged_unlike_lost_ones(
+    clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
     federation = {"mode": "gossip", "rounds": 30}
     gossip = {**RING["gossip"], "clock": clock}
     merged = {
@@ -66,7 +68,9 @@ def test_late_is_not_lost(clock: str, tiny: Callable[..., Experiment], run_in: C
     assert merged["late"] > 1.2 * merged["loss"]
 
 
-def test_a_star_counts_them_apart(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_the_server_counts_late_and_lost_updates_separately(
+    tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
     training = {"method": "spsa", "steps": None}
     counts = {}
     for fault in ("loss", "late"):
@@ -80,7 +84,7 @@ def test_a_star_counts_them_apart(tiny: Callable[..., Experiment], run_in: Calla
 
 @pytest.mark.extra
 @pytest.mark.parametrize("clock", ["rounds", "events"])
-def test_peers_may_come_late(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     """Until then they neither train nor hear anybody."""
     gossip = {"topology": "complete", "clock": clock}
     sent = {

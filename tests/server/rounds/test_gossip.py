@@ -122,7 +122,7 @@ def with_rule(name: str) -> Federation:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", RULES)
-def test_every_rule_merges_as_the_reference_of_one_receiver_says(rule: str) -> None:
+def test_every_rule_merges_like_the_per_receiver_reference(rule: str) -> None:
     federation = with_rule(rule)
     own, sent = models(1, federation.method.layout.size)
     counts = torch.ones(PEERS, dtype=torch.float64)
@@ -259,7 +259,7 @@ def test_every_attack_changes_the_models_on_a_graph(
     assert hash_under(attack, rule, norm) != hash_under("none", rule, norm)
 
 
-def test_garbage_rejects_its_sender_and_nobody_else(run_in: Callable[..., Result]) -> None:
+def test_garbage_gets_only_its_sender_rejected(run_in: Callable[..., Result]) -> None:
     result = run_in(gossip(byzantine={"attack": "garbage", "clients": [2]}))
     assert result.state == "completed"
     events = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "rejected"]
@@ -323,7 +323,7 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 
 
 @given(seed=st.integers(0, 100), away=st.integers(1, 5), first=st.integers(0, 5))
-def test_who_leaves_is_away_for_so_long(seed: int, away: int, first: int) -> None:
+def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
     churn, streams = Churn(0.2, away, first, first + 8), Streams(seed)
     gone = np.array([churn.gone(streams, 40, round) for round in range(first + 8 + away)])
     assert not gone[:first].any()
@@ -334,7 +334,7 @@ def test_who_leaves_is_away_for_so_long(seed: int, away: int, first: int) -> Non
 
 
 @pytest.mark.extra
-def test_who_is_gone_keeps_its_model_and_who_returns_pulls_one(tmp_path: Path) -> None:
+def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path: Path) -> None:
     still = {"optimizer": {"name": "sgd", "lr": 1e-30}, "steps": 1}
     churning = {"churn": 0.1, "away": 3, "loss": 0.999999}
     experiment = gossip(training=still, federation={"rounds": 30}, faults=churning)
@@ -368,7 +368,7 @@ def test_defaults_depend_on_the_mode() -> None:
     assert peers.cohort_size == PEERS
 
 
-def test_agreed_peers_begin_alike() -> None:
+def test_seed_agreement_gives_all_peers_the_same_initial_model() -> None:
     from fedgen.server.rounds.gossip import Gossip
 
     own, agreed = (
@@ -417,7 +417,7 @@ def test_agreed_peers_begin_alike() -> None:
         ({"aggregation": {"rule": "fltrust"}}, "gossip has no server"),
     ],
 )
-def test_what_cannot_run_is_refused_before_anything_is_written(
+def test_invalid_gossip_settings_are_refused_before_anything_is_written(
     tables: dict[str, Any], words: str, tmp_path: Path
 ) -> None:
     with pytest.raises(SettingError, match=words):

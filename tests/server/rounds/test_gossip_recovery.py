@@ -79,7 +79,7 @@ def hashes(result: Result) -> tuple[str, str | None]:
 @pytest.mark.extra
 @pytest.mark.parametrize("phase", ["train", pytest.param("merge", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("clock", ["rounds", pytest.param("events", marks=pytest.mark.slow)])
-def test_a_worker_killed_inside_a_round_leaves_the_hash(
+def test_a_worker_killed_inside_a_round_does_not_change_the_hash(
     clock: str, phase: str, cluster: None, tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
     user_module(f"deadly_{clock}_{phase}", DEADLY.format(folder=str(tmp_path)))
@@ -103,7 +103,7 @@ def test_a_worker_killed_inside_a_round_leaves_the_hash(
 @pytest.mark.parametrize("clock", CLOCKS)
 @pytest.mark.slow
 @pytest.mark.short(workers=0, clock="rounds")
-def test_a_killed_driver_resumes_to_the_hash(clock: str, workers: int, tmp_path: Path) -> None:
+def test_a_killed_driver_resumes_to_the_same_hash(clock: str, workers: int, tmp_path: Path) -> None:
     """kill -9 between two checkpoints of a serial run, gone on with in this process or on two workers."""
     runtime: dict[str, Any] = {"backend": "serial"}
     if workers:

@@ -45,7 +45,7 @@ def test_nothing_is_reported_without_honest_rows_or_norms() -> None:
     assert still.deviation(torch.ones(3)) == {}
 
 
-def played(folder: Path, clients: int = 3, **aggregation: object) -> Result:
+def run_experiment(folder: Path, clients: int = 3, **aggregation: object) -> Result:
     experiment = Experiment(
         data={"clients": 12},
         federation={"rounds": 2, "cohort": 1.0},
@@ -58,8 +58,8 @@ def played(folder: Path, clients: int = 3, **aggregation: object) -> Result:
 
 def test_sums_of_blocks_give_the_same_result_as_rows(tmp_path: Path) -> None:
     """A trimmed mean that trims nothing is the mean, but sees rows."""
-    summed = played(tmp_path / "sums", rule="mean").records
-    seen = played(tmp_path / "rows", rule="trimmed_mean", f=0).records
+    summed = run_experiment(tmp_path / "sums", rule="mean").records
+    seen = run_experiment(tmp_path / "rows", rule="trimmed_mean", f=0).records
     for one, other in zip(summed, seen, strict=True):
         assert one.aggregation == pytest.approx(other.aggregation, abs=1e-5)
     before, after = (record.aggregation for record in summed)
@@ -69,7 +69,7 @@ def test_sums_of_blocks_give_the_same_result_as_rows(tmp_path: Path) -> None:
 
 
 def test_a_federation_without_byzantine_clients_is_not_compared(tmp_path: Path) -> None:
-    assert not any(record.aggregation for record in played(tmp_path / "run", clients=0, rule="median").records)
+    assert not any(record.aggregation for record in run_experiment(tmp_path / "run", clients=0, rule="median").records)
 
 
 def test_peers_that_merge_at_once_give_the_same_result_as_one_after_another(tmp_path: Path) -> None:
@@ -91,8 +91,8 @@ def test_peers_that_merge_at_once_give_the_same_result_as_one_after_another(tmp_
         assert ((one.aggregation[DISTANCE] or 0) > 0.05) == (one.round > 0)
 
 
-def test_report_and_comparison_show_it(tmp_path: Path) -> None:
-    result = played(tmp_path / "run", rule="median", f=3)
+def test_the_report_and_the_comparison_show_the_distance_to_the_honest_mean(tmp_path: Path) -> None:
+    result = run_experiment(tmp_path / "run", rule="median", f=3)
     (found,) = read_runs([result.folder])
     distances = [record.aggregation[DISTANCE] for record in result.records]
     assert found.metrics[DISTANCE] == pytest.approx(sum(filter(None, distances)) / 2)

@@ -45,7 +45,7 @@ def honest_source(federation: Federation, state: Tensors, round: int, peer: int)
     return int((state["model"] == taken).all(1).nonzero())
 
 
-def test_who_was_there_all_the_time_keeps_its_model() -> None:
+def test_only_returning_peers_pull_a_model() -> None:
     federation = leaving()
     round, back = some_return(federation)
     state = models(federation)
@@ -88,7 +88,7 @@ def test_an_answer_that_cannot_be_read_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("attack", ["ipm", "alie", "min_max"])
-def test_attacks_that_see_everybody_see_those_that_are_there(attack: str) -> None:
+def test_omniscient_attacks_send_a_finite_forged_model_to_a_returning_peer(attack: str) -> None:
     honest = leaving()
     round, (peer, *_) = some_return(honest)
     state = models(honest)

@@ -24,7 +24,7 @@ class Normed(nn.Sequential):
     ("method", "stays"),
     [("sgd", ()), ("ditto", ()), ("fedrep", ("4.",)), ("fedbn", ("2.",)), ("scaffold", ())],
 )
-def test_what_stays_with_a_client_is_no_traffic(
+def test_parameters_kept_on_the_client_do_not_count_as_traffic(
     method: str,
     stays: tuple[str, ...],
     tiny: Callable[..., Experiment],
@@ -45,7 +45,7 @@ def test_what_stays_with_a_client_is_no_traffic(
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("loss", [0.0, 0.4])
-def test_lost_messages_were_sent(
+def test_lost_messages_count_as_upload_traffic(
     clock: str, loss: float, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     """Twelve peers on a ring: each message goes to both neighbours."""

@@ -22,7 +22,7 @@ from fedgen.tracking.observer import Observer
 
 
 @pytest.mark.parametrize(("block", "cores", "why"), [(100, 2, "one block"), (1, 1, "there is one CPU core")])
-def test_workers_that_cannot_save_time_are_not_thought_of(
+def test_auto_chooses_serial_if_workers_cannot_save_time(
     block: int, cores: int, why: str, tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backend, "cores", lambda: cores)
@@ -31,7 +31,7 @@ def test_workers_that_cannot_save_time_are_not_thought_of(
     assert why in found.reason
 
 
-def test_several_blocks_and_cores_are_for_processes(
+def test_auto_chooses_processes_for_several_blocks_and_cores(
     tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Which begin once they are seen to save time."""
@@ -40,13 +40,13 @@ def test_several_blocks_and_cores_are_for_processes(
     assert found == Backend("processes", sparing=True)
 
 
-def test_cores_do_not_idle_without_a_word(tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_cores_are_reported(tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "cores", lambda: 8)
     found = backend_of(Federation(tiny(training={"block": 1}, runtime={"backend": "auto"})), {})
     assert not missing(found.reason, "4 of 8 CPU cores")
 
 
-def test_blocks_are_counted_by_the_clock_of_the_run(tiny: Callable[..., Experiment]) -> None:
+def test_blocks_per_round_depend_on_the_mode_and_the_gossip_clock(tiny: Callable[..., Experiment]) -> None:
     """All peers in rounds; in virtual time, those whose training of ten ticks ends in one."""
     training = {"block": 1}
     gossip = [{"federation": {"mode": "gossip"}}, {"federation": {"mode": "gossip"}, "gossip": {"clock": "events"}}]
@@ -64,7 +64,7 @@ def test_blocks_are_counted_by_the_clock_of_the_run(tiny: Callable[..., Experime
         ({}, {}, ""),
     ],
 )
-def test_who_names_a_ray_gets_it(
+def test_auto_chooses_ray_if_an_address_is_given(
     runtime: dict[str, Any], variables: dict[str, str], asked: str, tiny: Callable[..., Experiment]
 ) -> None:
     found = backend_of(Federation(tiny(runtime={"backend": "auto", **runtime})), variables)
@@ -76,7 +76,7 @@ def test_who_names_a_ray_gets_it(
 
 
 @pytest.mark.parametrize("name", ["serial", "processes", "ray"])
-def test_who_names_a_backend_gets_it(name: str, tiny: Callable[..., Experiment]) -> None:
+def test_an_explicit_backend_is_used(name: str, tiny: Callable[..., Experiment]) -> None:
     federation = Federation(tiny(runtime={"backend": name, "workers": 2}))
     assert backend_of(federation, {"RAY_ADDRESS": "x"}) == backend.Backend(name)  # type: ignore[arg-type]
 
@@ -95,7 +95,7 @@ class Listening(Observer):
 REASON = "serial, as a round is one block, which one worker would train alone"
 
 
-def said(folder: Path) -> list[str]:
+def backend_reasons(folder: Path) -> list[str]:
     return [event["reason"] for event in read_lines(folder / "events.jsonl") if event["event"] == "backend"]
 
 
@@ -107,12 +107,12 @@ def test_view_and_log_say_what_was_decided(
     result = run(tiny(runtime={"backend": "auto"}), tmp_path / "run", observers=[view])
     assert result.state == "completed"
     assert view.told == [], "nobody asks this of a short run"
-    assert said(result.folder) == [REASON]
+    assert backend_reasons(result.folder) == [REASON]
     assert event_rows(run_record.RunFolder.read(result.folder)) == [], "nothing out of the ordinary"
 
 
 def test_an_explicit_choice_gets_no_note(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
-    assert said(run_in(tiny()).folder) == []
+    assert backend_reasons(run_in(tiny()).folder) == []
 
 
 def test_resume_decides_again(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,9 +124,9 @@ def test_resume_decides_again(tiny: Callable[..., Experiment], tmp_path: Path, m
     resume(folder, rounds=3, overrides={"runtime.backend": "serial"})
     assert 'backend = "serial"' in (folder / "resolved.toml").read_text()
     resumed = resume(folder, rounds=4, overrides={"runtime.backend": "auto"})
-    assert said(folder) == [REASON, REASON]
+    assert backend_reasons(folder) == [REASON, REASON]
     resume(folder)
-    assert said(folder) == [REASON, REASON]
+    assert backend_reasons(folder) == [REASON, REASON]
     assert resumed.sha256 == run(experiment.replace(federation={"rounds": 4}), tmp_path / "whole").sha256
 
 

@@ -20,7 +20,7 @@ MAJORITY = "no better than always predicting the majority class"
 SLOW = {"optimizer": {"lr": 1e-6}}
 
 
-def test_the_last_line_and_the_report_say_it_until_the_run_has_learned(tiny, run_in):
+def test_the_last_line_and_the_report_warn_until_the_run_beats_the_baseline(tiny, run_in):
     short = {"training": {"optimizer": {"lr": 0.05}}, "federation": {"rounds": 1}, "experiment": {"seed": 0}}
     result = run_in(tiny(**short, tracking={"report": True}))
     assert result.state == "completed"
@@ -75,7 +75,7 @@ def test_a_regression_is_compared_with_a_constant(lr, has_learned, tiny, run_in,
     ],
 )
 @pytest.mark.parametrize("classes", [2, 3])
-def test_the_best_constant_prediction_fails_and_a_good_one_holds(kind, shape, names, classes):
+def test_the_best_constant_prediction_fails_the_baseline_check_and_a_good_one_passes(kind, shape, names, classes):
     generator = torch.Generator().manual_seed(0)
     classes, values = (3, 2) if kind == "labels" else (classes, classes)
     y = (values * torch.rand(60, *shape, generator=generator) ** 2).long()

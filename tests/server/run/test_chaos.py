@@ -30,13 +30,15 @@ def test_the_older_of_two_workers_dies_and_one_is_left() -> None:
         younger.wait()
 
 
-def test_seconds_are_read() -> None:
+def test_the_kill_interval_is_parsed_in_seconds() -> None:
     assert Chaos.of("kill-worker=2s").every_s == 2
     assert Chaos.of("kill-worker=.5s").every_s == 0.5
 
 
 @pytest.mark.parametrize("text", ["kill-worker", "kill-worker=2", "kill-worker=0s", "kill-driver=2s"])
-def test_anything_else_is_refused_before_the_run(text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_chaos_option_is_refused_before_the_run(
+    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "experiment.toml").touch()
     assert main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "run"), "--chaos", text]) == 2
     assert not missing(capsys.readouterr().err, f"--chaos '{text}'", "kill-worker=2s")

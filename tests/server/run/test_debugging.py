@@ -209,7 +209,7 @@ def test_debug_mode_keeps_the_scalars_of_compute_loss(custom, tmp_path):
     assert sys.modules["debugged"].calls[0] == (16, True, True)
 
 
-def test_debug_mode_is_refused_where_it_cannot_hold(custom, tmp_path, capsys):
+def test_debug_mode_is_refused_with_incompatible_options(custom, tmp_path, capsys):
     with pytest.raises(SettingError, match=r"--debug.*privacy\.unit"):
         run(custom(privacy={"unit": "sample", "epsilon": 1.0}), tmp_path / "run", debug=True)
     assert main(["run", "e.toml", "--debug", "--address", "local"]) == 2

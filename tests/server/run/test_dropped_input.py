@@ -37,14 +37,14 @@ def test_a_command_that_is_submitted_again_resumes_only_the_same_experiment(file
 
     assert again(*first, "--set", "federation.rounds=2")[0] == 0
     assert fedgen.Result.open("run").rounds == 2
-    code, said = again(*first[:2], "--set", "training.optimizer.lr=0.7")
-    assert (code, "training.optimizer.lr = 0.7 differs" in said) == (2, True)
+    code, output = again(*first[:2], "--set", "training.optimizer.lr=0.7")
+    assert (code, "training.optimizer.lr = 0.7 differs" in output) == (2, True)
     assert "--set of training.optimizer.lr still holds" in again(*first[:2])[1]
     Path(file).write_text(f"# a comment\n{FILE}")
     assert again(*first)[0] == 0
     Path(file).write_text(FILE.replace("logistic", "mlp"))
-    code, said = again(*first)
-    assert (code, "own.toml differs in [model]" in said) == (2, True)
+    code, output = again(*first)
+    assert (code, "own.toml differs in [model]" in output) == (2, True)
 
 
 class Counting(BaseAttack):
@@ -66,7 +66,7 @@ def test_an_attack_on_single_blocks_cannot_return_a_memory(tables, tiny, run_in)
         run_in(experiment)
 
 
-def test_a_stored_run_keeps_its_reading_of_a_graph_file(tiny, run_in, tmp_path):
+def test_a_stored_run_parses_its_graph_file_as_before(tiny, run_in, tmp_path):
     (path := tmp_path / "graph.txt").write_text("0 1 2\n1 2 3\n2 3 0\n3 0 1\n")
     topology = {"name": "file", "path": str(path), "format": "edges"}
     result = run_in(
@@ -79,7 +79,7 @@ def test_a_stored_run_keeps_its_reading_of_a_graph_file(tiny, run_in, tmp_path):
     assert fedgen.resume(result.folder, rounds=2).records[-1].messages == 8
 
 
-def test_judge_names_arguments_that_do_not_apply():
+def test_evaluate_samples_warns_of_arguments_that_do_not_apply():
     table = {"a": [1, 2, 3] * 9, "b": ["x", "y", "y"] * 9}
     with pytest.warns(UserWarning, match="standardise cannot be used with tables"):
         fedgen.evaluate_samples(table, table, standardise=True)

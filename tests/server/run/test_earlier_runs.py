@@ -70,7 +70,7 @@ def test_the_same_split_and_other_samples_get_no_note(messages, tmp_path):
     assert messages(dataset=images(tmp_path / "others.npz", X * np.float32(0.999))) == ""
 
 
-def test_another_seed_validates_on_its_training_samples(messages, tiny, data):
+def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages, tiny, data):
     earlier, now = (Federation(tiny(data=data, experiment={"seed": seed})) for seed in (3, 4))
     shared = len({*earlier.training.tolist()} & {*now.validation.tolist()})
     assert f"trained on {shared} of this run's 16 validation samples" in messages(seed=4)
@@ -185,7 +185,7 @@ def test_a_stress_test_of_a_run_keeps_its_split_and_its_weights(tiny, data, run_
         assert initial["validation_loss"] == pytest.approx(earlier.metrics["validation_loss"])
 
 
-def test_a_split_seed_fixes_the_division_and_nothing_else(tiny):
+def test_a_split_seed_fixes_the_data_split_and_nothing_else(tiny):
     def build(seed, split_seed=None):
         data = {"partition": "dirichlet", "client_test": 0.2, "feature_skew": "noise", "split_seed": split_seed}
         return Federation(tiny(experiment={"seed": seed}, data=data))
@@ -200,7 +200,7 @@ def test_a_split_seed_fixes_the_division_and_nothing_else(tiny):
     assert kept.experiment.identity != other.experiment.identity
 
 
-def test_an_unconditional_generator_hands_out_no_classes(tiny, data, run_in, tmp_path, capsys):
+def test_an_unconditional_generator_gives_only_unlabelled_samples(tiny, data, run_in, tmp_path, capsys):
     model = GAN | {"networks": {"name": "mlp", "hidden": [4]}, "objective": "unconditional"}
     result = run_in(tiny(data=data, model=model, training=FEDSYN))
     assert "training ignores the labels" in (result.folder / "events.jsonl").read_text()

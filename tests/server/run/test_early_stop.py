@@ -64,7 +64,7 @@ def contents(folder: Path) -> dict[str, object]:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_killed_run_ends_early_like_one_that_nothing_happened_to(
+def test_an_interrupted_run_stops_early_like_an_uninterrupted_one(
     loop: str, patient: Callable[..., Experiment], tmp_path: Path
 ) -> None:
     whole = run(patient(loop), tmp_path / "whole")
@@ -91,7 +91,9 @@ def test_the_file_of_the_best_round_holds_its_model(patient: Callable[..., Exper
     assert result.best.metrics["accuracy"] != result.metrics["accuracy"]
 
 
-def test_more_rounds_do_not_wake_a_run_that_ended_early(patient: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_more_rounds_do_not_restart_a_run_that_stopped_early(
+    patient: Callable[..., Experiment], tmp_path: Path
+) -> None:
     """A run that was planned longer would have ended in the same round."""
     first = run(patient("star"), tmp_path / "run")
     again = resume(tmp_path / "run", rounds=100)
@@ -101,7 +103,9 @@ def test_more_rounds_do_not_wake_a_run_that_ended_early(patient: Callable[..., E
     assert not missing(notes[-1], "--rounds", "ended early")
 
 
-def test_a_run_made_longer_ends_like_one_planned_so(patient: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_an_extended_run_stops_like_one_that_began_with_all_rounds(
+    patient: Callable[..., Experiment], tmp_path: Path
+) -> None:
     """The last round of the shorter plan is evaluated out of turn and must not count."""
     whole = run(patient("star", evaluate_every=3), tmp_path / "whole")
     run(patient("star", evaluate_every=3, rounds=5), tmp_path / "run")
@@ -121,12 +125,12 @@ def test_without_validation_samples_no_round_is_best(tiny: Callable[..., Experim
 
 
 @pytest.mark.parametrize("on", ["accuracy", "loss", "backdoor_rate", "worst_accuracy"])
-def test_no_run_is_stopped_by_test_samples(on: str) -> None:
+def test_early_stopping_on_a_test_metric_is_refused(on: str) -> None:
     with pytest.raises(SettingError, match=rf'federation.stop.on = "{on}" is measured on test samples, .* reporting'):
         Experiment(federation={"stop": {"on": on}})
 
 
-def test_stopping_belongs_to_the_identity() -> None:
+def test_early_stopping_changes_the_experiment_identity() -> None:
     assert Experiment(federation={"stop": {"on": "train_loss"}}).identity != Experiment().identity
 
 
@@ -169,7 +173,7 @@ def test_patience_counts_rounds_without_a_gain(
         ({"data": {"clients": 10}, "training": {"steps": 5, "batch_size": 8}, "federation": {"cohort": 1.0}}, 5),
     ],
 )
-def test_evaluations_are_as_seldom_as_they_are_cheap(tables: dict[str, Any], every: int) -> None:
+def test_the_automatic_evaluation_interval_follows_the_cost_of_evaluation(tables: dict[str, Any], every: int) -> None:
     """Digits have 360 test samples, and about 1,300 for training."""
     federation = {"evaluate_every": "auto", **tables.get("federation", {})}
     chosen = Federation(Experiment(**{**tables, "federation": federation}))

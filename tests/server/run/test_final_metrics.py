@@ -167,7 +167,7 @@ def test_final_metrics_are_never_stale() -> None:
     assert final_metrics(records[2:]) == {}
 
 
-def test_the_log_keeps_what_json_cannot() -> None:
+def test_the_log_stores_nan_and_infinity_as_strings() -> None:
     assert strict({"a": [math.nan, (-math.inf, 1.5)], "b": None}) == {"a": ["NaN", ["-Infinity", 1.5]], "b": None}
 
 
@@ -207,7 +207,7 @@ def test_a_metric_declares_which_way_is_better(
     assert "worst_silent" not in result.metrics
 
 
-def test_every_builtin_loss_and_metric_declares_its_way(tiny: Any) -> None:
+def test_every_builtin_loss_and_metric_declares_its_direction(tiny: Any) -> None:
     from fedgen import registry
 
     for kind in ("loss", "metric"):
@@ -216,7 +216,9 @@ def test_every_builtin_loss_and_metric_declares_its_way(tiny: Any) -> None:
 
 
 @pytest.mark.parametrize("clock", ["rounds", "events"])
-def test_a_bound_broken_in_an_inbox_is_an_event(clock: str, tiny: Any, run_in: Callable[..., Result]) -> None:
+def test_exceeding_the_byzantine_bound_in_an_inbox_is_an_event(
+    clock: str, tiny: Any, run_in: Callable[..., Result]
+) -> None:
     """Every peer receives from both Byzantine peers, and the rule tolerates one."""
     tables: Tables = {
         "federation": {"mode": "gossip", "rounds": 6},
@@ -227,7 +229,7 @@ def test_a_bound_broken_in_an_inbox_is_an_event(clock: str, tiny: Any, run_in: C
     honest = run_in(tiny(**tables, byzantine={"clients": [0], "attack": "sign_flip"}), "honest")
     assert events(honest, "bound_broken") == []
     broken = run_in(tiny(**tables, byzantine={"clients": [0, 2], "attack": "sign_flip"}), "broken")
-    told = events(broken, "bound_broken")
-    assert told
-    assert told[0]["byzantine"] == 2
-    assert not missing(told[0]["reason"], "10 honest peers", "aggregation.f = 1", "up to 2")
+    violations = events(broken, "bound_broken")
+    assert violations
+    assert violations[0]["byzantine"] == 2
+    assert not missing(violations[0]["reason"], "10 honest peers", "aggregation.f = 1", "up to 2")

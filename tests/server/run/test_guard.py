@@ -27,7 +27,7 @@ if lost := guard.run_guarded():
 """
 
 
-def played(actions: str) -> tuple[int, str]:
+def run_actions(actions: str) -> tuple[int, str]:
     """(exit code, output) of a guarded process that does this."""
     command = [sys.executable, "-c", PROGRAM.format(actions=actions)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -46,7 +46,7 @@ def played(actions: str) -> tuple[int, str]:
     ids=["ended", "ended by Ray when all was written", "refused", "killed before there was a run"],
 )
 def test_exit_codes_are_those_of_the_command(actions: str, code: int) -> None:
-    assert played(actions) == (code, "")
+    assert run_actions(actions) == (code, "")
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_exit_codes_are_those_of_the_command(actions: str, code: int) -> None:
     ],
 )
 def test_a_lost_run_is_named_with_what_ended_it(action: str, reason: str) -> None:
-    code, output = played(f"guard.begin(Path('a run')); {action}")
+    code, output = run_actions(f"guard.begin(Path('a run')); {action}")
     assert code == 1
     assert output.startswith(f"a run {reason}")
 
@@ -76,7 +76,7 @@ def test_the_process_of_a_run_ends_with_its_guard() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_whose_process_is_killed_can_be_resumed_to_its_hash(tmp_path: Path) -> None:
+def test_a_killed_run_resumes_to_the_same_hash(tmp_path: Path) -> None:
     file, folder = tmp_path / "experiment.toml", tmp_path / "a run"
     file.write_text('[data]\nclients = 20\n[model]\nname = "logistic"\n[federation]\nrounds = 100000\n')
     words = [sys.executable, "-m", "fedgen.server", "run", str(file), "--out", str(folder), "--json"]

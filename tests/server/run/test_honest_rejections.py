@@ -46,7 +46,7 @@ def test_a_run_without_admitted_updates_ends_early(run_in, federation, tables, r
     assert all(words in result.message for words in ("all updates were rejected", "finite"))
 
 
-def test_a_resume_counts_on(run_in):
+def test_the_count_of_rounds_without_admitted_updates_survives_a_resume(run_in):
     assert resume(run_in(broken({"rounds": 3})).folder, rounds=20).rounds == 5
 
 

@@ -290,7 +290,7 @@ def test_signal_ends_cleanly(tmp_path: Path, send: Callable[[int, int], None], n
     assert_continues(tmp_path / "run", last["rounds"])
 
 
-def test_killed_driver_leaves_the_hash(tmp_path: Path) -> None:
+def test_killed_driver_resumes_to_the_same_hash(tmp_path: Path) -> None:
     process = start_command(tmp_path / "run", **{"runtime.checkpoint_every": 7})
     wait_for_rounds(tmp_path / "run", 20, process)
     os.kill(process.pid, signal.SIGKILL)
@@ -298,20 +298,20 @@ def test_killed_driver_leaves_the_hash(tmp_path: Path) -> None:
     assert_continues(tmp_path / "run", len(read_lines(tmp_path / "run" / "metrics.jsonl")))
 
 
-def assert_continues(folder: Path, played: int) -> None:
+def assert_continues(folder: Path, rounds_done: int) -> None:
     """The interrupted run, played to a few rounds more, equals one that was never interrupted."""
     resolved = folder / "resolved.toml"  # nobody waits for 100,000 rounds
-    resolved.write_text(resolved.read_text().replace("rounds = 100000", f"rounds = {played + 5}"))
+    resolved.write_text(resolved.read_text().replace("rounds = 100000", f"rounds = {rounds_done + 5}"))
     interrupted = resume(folder, overrides={"tracking.report": False})
     whole = Experiment(
-        data={"clients": 20}, model={"name": "logistic"}, federation={"rounds": played + 5},
+        data={"clients": 20}, model={"name": "logistic"}, federation={"rounds": rounds_done + 5},
         runtime={"backend": "serial"}, tracking={"report": False},
     )  # fmt: skip
     assert interrupted.sha256 == run(whole, folder.parent / "whole").sha256
-    assert len(read_lines(folder / "metrics.jsonl")) == played + 5
+    assert len(read_lines(folder / "metrics.jsonl")) == rounds_done + 5
 
 
-def test_runs_of_one_moment_have_folders_of_their_own(
+def test_runs_started_at_the_same_time_get_separate_folders(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody named them, and their names hold the time in seconds: two threads get two folders."""

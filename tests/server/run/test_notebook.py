@@ -135,7 +135,7 @@ assert run(experiment, "run").state == "completed"
 """
 
 
-def test_what_a_script_defines_itself_is_used_and_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_components_defined_in_a_script_are_used_and_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its source is a module, without what the parts do not use; a resume elsewhere says where it is."""
     main = ModuleType("__main__")
     main.__file__ = str(tmp_path / "script.py")
@@ -159,7 +159,7 @@ def test_what_a_script_defines_itself_is_used_and_recorded(tmp_path: Path, monke
         resume(tmp_path / "run")
 
 
-def test_cells_that_are_no_module_are_left_out_and_the_last_definition_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cells_that_do_not_compile_are_left_out_and_the_last_definition_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     cells = [
         "await load()",
         "two words",
@@ -279,7 +279,7 @@ for seed in range(3):
 
 @pytest.mark.notebook
 @pytest.mark.filterwarnings("ignore")
-def test_a_notebook_defines_its_own_parts_and_can_be_interrupted(tmp_path: Path) -> None:
+def test_a_notebook_defines_custom_components_and_can_be_interrupted(tmp_path: Path) -> None:
     nbformat = pytest.importorskip("nbformat", reason="needs nbclient and ipykernel: pip install 'fedgen[notebook]'")
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell.strip()) for cell in CELLS])
     cells = executed(notebook, tmp_path).cells

@@ -62,10 +62,10 @@ def test_a_file_that_resume_needs_is_named_with_the_fix(
         path.write_bytes(damaged[damage])
     before = {each.name: each.read_bytes() for each in stopped.iterdir() if each.is_file() and each.name != ".lock"}
     assert main(["resume", str(stopped)]) == 2
-    said = capsys.readouterr()
-    assert str(path) in said.err or (part == "resolved.toml" and damage == "gone" and str(stopped) in said.err)
-    assert "Traceback" not in said.err + said.out
-    assert "fedgen run" in said.err or part == "resolved.toml"
+    output = capsys.readouterr()
+    assert str(path) in output.err or (part == "resolved.toml" and damage == "gone" and str(stopped) in output.err)
+    assert "Traceback" not in output.err + output.out
+    assert "fedgen run" in output.err or part == "resolved.toml"
     after = {each.name: each.read_bytes() for each in stopped.iterdir() if each.is_file() and each.name != ".lock"}
     assert after == before, "nothing was lost by asking"
     path.write_bytes(whole)
@@ -73,7 +73,7 @@ def test_a_file_that_resume_needs_is_named_with_the_fix(
 
 
 @pytest.mark.parametrize("key", ["identity", "data", "search_path", "code"])
-def test_an_environment_that_lacks_something_says_what(key: str, stopped: Path) -> None:
+def test_a_missing_key_of_the_environment_file_is_named(key: str, stopped: Path) -> None:
     path = stopped / "environment.json"
     environment = json.loads(path.read_text())
     del environment[key]
@@ -83,7 +83,7 @@ def test_an_environment_that_lacks_something_says_what(key: str, stopped: Path) 
 
 
 @pytest.mark.parametrize("damage", [None, b"{", b"[]"])
-def test_who_holds_what_is_written_again(damage: bytes | None, stopped: Path) -> None:
+def test_a_missing_or_damaged_partition_file_is_rewritten(damage: bytes | None, stopped: Path) -> None:
     """It follows from experiment and data, whose hashes are compared: no reason not to go on."""
     path = stopped / "partition.json"
     whole = path.read_bytes()
@@ -157,13 +157,13 @@ def test_a_last_file_that_cannot_be_written_fails_the_run(
         patched.setattr(os, "replace", refusing(os.replace))
         patched.setattr(Path, "replace", refusing(Path.replace))
         assert main(["run", str(path), "--out", str(tmp_path / "run"), "--json"]) == 1
-    said = capsys.readouterr()
-    last = json.loads(said.out.splitlines()[-1])
+    output = capsys.readouterr()
+    last = json.loads(output.out.splitlines()[-1])
     assert (last["state"], last["rounds"]) == ("failed", 2)
     assert str(tmp_path / "run") in last["message"]
     assert os.strerror(reason) in last["message"]
-    assert "Traceback" not in said.err
-    assert "a bug" not in said.err
+    assert "Traceback" not in output.err
+    assert "a bug" not in output.err
     if name != "result.json":
         assert json.loads((tmp_path / "run" / "result.json").read_text())["state"] == "failed"
     assert resume(tmp_path / "run", overrides={"tracking.report": False}).state == "completed"
@@ -209,7 +209,7 @@ def own_net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user_module: Callab
     return user_module("own_net", NET)
 
 
-def test_changed_source_of_the_users_own_is_refused_and_accepted(
+def test_changed_custom_code_is_refused_without_accept_code(
     own_net: Path, tiny: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     experiment = tiny(model={"name": "own_net:Net"}, federation={"rounds": 4})
@@ -220,9 +220,9 @@ def test_changed_source_of_the_users_own_is_refused_and_accepted(
     third.write_text("ALL = (16,)  # the same, but who knows\n")
     command = ["resume", str(tmp_path / "run")]
     assert main(command) == 2
-    said = capsys.readouterr().err
-    assert f"{third}: changed since this run began" in said
-    assert "--accept-code" in said
+    message = capsys.readouterr().err
+    assert f"{third}: changed since this run began" in message
+    assert "--accept-code" in message
     assert main([*command, "--accept-code"]) == 0
     [event] = [each for each in read_lines(tmp_path / "run" / "events.jsonl") if each["event"] == "code_changed"]
     assert event["files"] == [str(third)]
@@ -236,7 +236,7 @@ def test_source_that_is_gone_is_named(own_net: Path, tiny: Any, tmp_path: Path) 
         resume(tmp_path / "run")
 
 
-def test_what_is_installed_is_not_the_users_own(tiny: Any) -> None:
+def test_installed_modules_do_not_count_as_custom_code(tiny: Any) -> None:
     from fedgen.basics.own_code import is_user_code
     from fedgen.server.store.own_sources import sources
 
@@ -247,7 +247,7 @@ def test_what_is_installed_is_not_the_users_own(tiny: Any) -> None:
 
 
 @pytest.mark.extra
-def test_standard_output_on_a_full_disk_is_no_defect(tiny: Any, tmp_path: Path) -> None:
+def test_standard_output_on_a_full_disk_does_not_fail_the_run(tiny: Any, tmp_path: Path) -> None:
     path = tmp_path / "experiment.toml"
     path.write_text(dump(tiny()))
     command = [sys.executable, "-m", "fedgen.server", "run", str(path), "--out", str(tmp_path / "run")]
@@ -256,13 +256,13 @@ def test_standard_output_on_a_full_disk_is_no_defect(tiny: Any, tmp_path: Path) 
     assert done.returncode == 0, "who watches a run does not end it"
     assert "No space left on device" in done.stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["state"] == "completed"
-    told = [event for event in read_lines(tmp_path / "run" / "events.jsonl") if event["event"] == "observer_dropped"]
-    assert [event["observer"] for event in told] == ["fedgen.server.screen.run_view:PlainView"]
+    dropped = [event for event in read_lines(tmp_path / "run" / "events.jsonl") if event["event"] == "observer_dropped"]
+    assert [event["observer"] for event in dropped] == ["fedgen.server.screen.run_view:PlainView"]
     assert "Traceback" not in done.stderr
     assert "a bug" not in done.stderr
 
 
-def test_a_module_that_is_not_found_is_no_damage(
+def test_a_missing_module_is_not_reported_as_a_damaged_run(
     tiny: Callable[..., Experiment], tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
     file = user_module("my_rule", "def middle(updates, f):\n    return updates.median(0).values\n")

@@ -48,7 +48,7 @@ def flushes() -> bool:
     return bool(np.float32(1e-40) * np.float32(1.0) == 0)
 
 
-def test_process_is_afterwards_what_it_was(tmp_path: Path) -> None:
+def test_a_run_restores_the_settings_of_its_process(tmp_path: Path) -> None:
     threads = torch.get_num_threads()
     try:
         torch.set_num_threads(3)
@@ -111,7 +111,7 @@ AROUND: dict[str, Callable[[], AbstractContextManager[object]]] = {
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("around", AROUND)
-def test_what_the_caller_has_set_in_torch_changes_no_bit(around: str, tmp_path: Path) -> None:
+def test_the_callers_torch_settings_do_not_change_the_hash(around: str, tmp_path: Path) -> None:
     expected = run(small(), tmp_path / "plain")
     with AROUND[around]():
         before = modes()
@@ -119,7 +119,7 @@ def test_what_the_caller_has_set_in_torch_changes_no_bit(around: str, tmp_path: 
         assert modes() == before
 
 
-def test_libraries_are_given_back_by_the_last_of_two_runs() -> None:
+def test_blas_threads_are_restored_by_the_last_of_two_overlapping_runs() -> None:
     with threadpool_limits(2, user_api="blas") as limits:
         libraries = limits._controller.lib_controllers
         first, second = process_kept(), process_kept()
@@ -153,7 +153,7 @@ assert not any(federation() for federation in begun)
 
 
 @pytest.mark.slow
-def test_the_first_run_of_a_process_gives_back_its_memory(tmp_path: Path) -> None:
+def test_the_first_run_of_a_process_frees_its_memory(tmp_path: Path) -> None:
     """At once: on a GPU, the next run needs it before Python collects garbage."""
     done = subprocess.run([sys.executable, "-c", MEMORY, str(tmp_path / "run")], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -183,7 +183,7 @@ print(result.sha256)
 
 
 @pytest.mark.slow
-def test_ray_imported_before_and_settings_of_others_do_not_matter(tmp_path: Path) -> None:
+def test_an_earlier_ray_import_and_foreign_ray_variables_do_not_change_the_hash(tmp_path: Path) -> None:
     """As in a notebook: an event loop runs.  Addresses and tokens that others have set are of other clusters."""
     others = {"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "of-another-cluster", "RAY_ADDRESS": "127.0.0.1:9"}
     done = subprocess.run(
@@ -248,7 +248,7 @@ def losing(times: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some rounds lose their work when they have almost ended."""
     whole, left = StarLoop.run_round, [times]
 
-    def play(self: StarLoop, session: Any, evaluate: bool) -> RoundRecord:
+    def run_or_lose_round(self: StarLoop, session: Any, evaluate: bool) -> RoundRecord:
         if session.run_state.round == 1 and left[0]:
             left[0] -= 1
             session.journal.event("rejected", 1, client=0, reason="of a try that does not count")
@@ -256,7 +256,7 @@ def losing(times: int, monkeypatch: pytest.MonkeyPatch) -> None:
             raise WorkLost("what a worker had computed was lost with its machine")
         return whole(self, session, evaluate)
 
-    monkeypatch.setattr(StarLoop, "run_round", play)
+    monkeypatch.setattr(StarLoop, "run_round", run_or_lose_round)
 
 
 def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,8 +265,8 @@ def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: py
     result = run(small(), tmp_path / "run")
     assert (result.state, result.sha256) == ("completed", expected.sha256)
     events = read_lines(tmp_path / "run" / "events.jsonl")
-    told = [event["reason"] for event in events if event["event"] == "retried"]
-    assert ["round 1 is re-run" in each for each in told] == [True] * REPLAYS
+    reasons = [event["reason"] for event in events if event["event"] == "retried"]
+    assert ["round 1 is re-run" in each for each in reasons] == [True] * REPLAYS
     assert not any(event.get("reason") == "of a try that does not count" for event in events)
     losing(REPLAYS + 1, monkeypatch)
     with pytest.raises(RunFailed, match=r"lost.*`fedgen resume "):
@@ -274,7 +274,7 @@ def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.extra
-def test_own_modules_reach_a_process_that_has_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_modules_reach_a_process_that_lacks_their_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Modules, packages, what they import later, and before other versions of the same name that lie elsewhere."""
     here, stale = tmp_path / "here", tmp_path / "stale"
     (here / "own_package").mkdir(parents=True)

@@ -176,13 +176,15 @@ def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatc
 
 
 def test_ggeur_names_the_classes_that_every_client_withholds(on_images):
-    def said(y, **ggeur):
+    def notes_for(y, **ggeur):
         training = {"wrappers": [{"name": "ggeur", **ggeur}]}
         return " ".join(notes(Federation(on_images([30, 30], y=y, model={"name": "logistic"}, training=training))))
 
     rare = np.repeat([0, 1], [74, 6])
-    assert "for 1 of 2 classes ('1'); they are withheld" in said(rare)
-    assert "withheld" not in said(rare, minimum_count=2) + said(np.arange(80) % 2) + said(rare, epsilon=1.0, clip=1.0)
+    assert "for 1 of 2 classes ('1'); they are withheld" in notes_for(rare)
+    assert "withheld" not in notes_for(rare, minimum_count=2) + notes_for(np.arange(80) % 2) + notes_for(
+        rare, epsilon=1.0, clip=1.0
+    )
 
 
 def test_ggeur_counts_duplicates_once(on_images):

@@ -175,7 +175,7 @@ def test_every_trainer_is_exported(
 
 
 @pytest.mark.extra
-def test_own_networks_are_named_and_executed_only_on_request(
+def test_custom_networks_are_named_and_executed_only_on_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "own_pair.py").write_text(OWN)
@@ -196,7 +196,7 @@ def test_own_networks_are_named_and_executed_only_on_request(
 
 
 @pytest.mark.extra
-def test_own_objectives_are_never_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_export_loads_without_its_custom_objective(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own_losses.py").write_text("from fedgen.generative.objectives.adc import Adc as Mine")
     monkeypatch.syspath_prepend(tmp_path)
     run(experiment(model={"name": "gan", "objective": "own_losses:Mine", "latent": 8}), tmp_path / "run")
@@ -258,7 +258,7 @@ def test_damage_is_named(damage: Callable[[Path], object], words: str, exported:
 
 
 @pytest.mark.extra
-def test_the_command_loses_no_file_and_says_how_to_sample(
+def test_the_command_overwrites_no_file_and_says_how_to_sample(
     star: Path, exported: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = (exported / "card.json").read_bytes()
@@ -269,11 +269,11 @@ def test_the_command_loses_no_file_and_says_how_to_sample(
     assert "is a file; name a folder" in capsys.readouterr().err
     folder = exported.parent / "new/my folder"
     assert main(["export", str(star), "--out", str(folder)]) == 0
-    said = capsys.readouterr().out
-    assert "Privacy: none" in said
+    output = capsys.readouterr().out
+    assert "Privacy: none" in output
     assert (folder / "card.json").read_bytes() == before
     monkeypatch.chdir(exported.parent)
-    assert main(shlex.split(said[said.index("fedgen sample") :])[1:]) == 0
+    assert main(shlex.split(output[output.index("fedgen sample") :])[1:]) == 0
 
 
 @pytest.mark.extra_cases

@@ -175,7 +175,7 @@ def test_samples_are_in_the_units_of_the_data(played: Played, table: Path, tmp_p
     np.testing.assert_array_equal(exported.sample(200, seed=3).x, x)
 
 
-def test_samples_in_own_units_are_evaluated_as_the_run_does() -> None:
+def test_samples_in_original_units_are_evaluated_like_standardised_ones() -> None:
     random = np.random.default_rng(1)
     y = np.arange(300) % 2
     x = random.normal(0, 0.5, (300, 2)) + 2 * y[:, None] - 1
@@ -252,5 +252,5 @@ def test_a_custom_method_writes_the_model_that_it_evaluates(
     saved = load_file(result.folder / "model.safetensors")
     (weight,) = (value for value in saved.values() if value.dim() == 2)
     (bias,) = (value for value in saved.values() if value.dim() == 1)
-    told = (dataset.test_x.flatten(1) @ weight.T + bias).argmax(1)
-    assert result.metrics["accuracy"] == pytest.approx(float((told == dataset.test_y).double().mean()))
+    predicted = (dataset.test_x.flatten(1) @ weight.T + bias).argmax(1)
+    assert result.metrics["accuracy"] == pytest.approx(float((predicted == dataset.test_y).double().mean()))

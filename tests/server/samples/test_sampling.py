@@ -103,7 +103,7 @@ def test_balanced_counts_differ_by_one_at_most_and_labels_are_guaranteed(n: int,
     np.testing.assert_allclose(x[:, 0, 0, 0], y / 10, rtol=1e-6)
 
 
-def test_labels_are_like_the_data() -> None:
+def test_default_labels_follow_the_label_distribution_of_the_data() -> None:
     y = asked_labels(None, 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c"))
     assert (torch.bincount(y, minlength=3) / 4000 - torch.tensor([0.25, 0.75, 0])).abs().max() < 0.03
     assert torch.equal(y, asked_labels("like-data", 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c")))
@@ -126,13 +126,13 @@ def test_a_label_is_asked_for_by_its_name(label: Any) -> None:
     assert asked_labels(label, 1, 0, torch.ones(4), ("9", "3", "7", "5")).tolist() == [1]
 
 
-def test_no_number_of_a_class_is_taken_for_a_name() -> None:
+def test_a_class_index_is_not_accepted_in_place_of_a_numeric_class_name() -> None:
     for label in (0, "0", [0], np.array([0])):
         with pytest.raises(SettingError, match=r"label .*0.* is not known: choose from 1, 2, 3$"):
             asked_labels(label, 1, 0, torch.ones(3), ("1", "2", "3"))
 
 
-def test_yes_and_no_are_names() -> None:
+def test_boolean_labels_match_class_names() -> None:
     assert asked_labels(True, 1, 0, torch.ones(2), ("False", "True")).tolist() == [1]
     assert asked_labels("TRUE", 1, 0, torch.ones(2), ("True", "False")).tolist() == [0]
 
@@ -167,7 +167,7 @@ def test_numbers_that_are_refused(n: Any, seed: int, words: str) -> None:
         echo().sample(n, seed=seed)
 
 
-def test_the_greatest_seed_draws() -> None:
+def test_the_largest_seed_is_accepted() -> None:
     assert len(echo().sample(3, seed=2**63 - 1).x) == 3
 
 
@@ -204,7 +204,7 @@ def test_a_run_gives_the_same_samples_for_the_same_seed(star: Path) -> None:
     assert (first.x >= 0).all() and (first.x <= 1).all()  # noqa: PT018
 
 
-def test_samples_are_those_of_the_running_mean_in_the_newest_checkpoint(star: Path) -> None:
+def test_samples_come_from_the_ema_generator_in_the_newest_checkpoint(star: Path) -> None:
     source = generators_of_run(star)
     loaded = load_newest(star)
     assert loaded is not None
@@ -227,7 +227,7 @@ class Views(nn.Module):
         return self.grow(z.reshape(-1, 2, 2, 2)).view(len(z), -1).reshape(-1, 3, 3, 3)
 
 
-def test_kernels_are_stored_again_only_where_the_module_allows_it() -> None:
+def test_kernels_use_channels_last_only_if_the_module_allows_it() -> None:
     module = Views()
     plain = module(torch.zeros(1, 8), torch.zeros(1))
     sampler = Sampler(module, [dict(module.state_dict())], OutputForm(8, (3, 3, 3), "linear"))
@@ -281,9 +281,9 @@ def test_an_unfinished_run_is_sampled_by_its_newest_checkpoint(star: Path, tmp_p
 
 def test_files(star: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sample", str(star), "--n", "25", "--label", "3", "--out", str(tmp_path / "x.npz")]) == 0
-    said = capsys.readouterr().out
-    assert not missing(said, "25 samples", "servergen after 2 rounds", "(3: 25)")
-    assert "may reveal training data" in said
+    output = capsys.readouterr().out
+    assert not missing(output, "25 samples", "servergen after 2 rounds", "(3: 25)")
+    assert "may reveal training data" in output
     with np.load(tmp_path / "x.npz", allow_pickle=False) as arrays:
         expected = fedgen.sample(star, 25, 3)
         np.testing.assert_array_equal(arrays["x"], expected.x)
@@ -303,7 +303,7 @@ def test_a_class_may_be_called_balanced(tmp_path: Path, monkeypatch: pytest.Monk
         assert arrays["y"].tolist() == [0] * 5
 
 
-def test_no_file_is_lost(star: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_existing_file_is_not_overwritten(star: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     target = tmp_path / "x.npz"
     target.write_text("precious")
     assert "exists already; name another file" in refused(capsys, "sample", star, "--n", "5", "--out", target)
@@ -364,7 +364,7 @@ def test_folders_without_a_generator(star: Path, tmp_path: Path) -> None:
         fedgen.sample(tmp_path / "new", 1)
 
 
-def test_own_code_that_has_changed_is_refused(star: Path, tmp_path: Path) -> None:
+def test_changed_custom_code_is_refused(star: Path, tmp_path: Path) -> None:
     own = tmp_path / "own_parts.py"
     own.write_text("")
     for name in ("resolved.toml", "environment.json"):

@@ -93,7 +93,7 @@ def test_samples_are_those_of_fedgen(form: str, exported: Callable[[str], Path])
 @pytest.mark.slow
 @pytest.mark.short(form="star")
 @pytest.mark.parametrize("form", ["star", "gossip", "chosen and varied"])
-def test_the_lines_of_the_card_draw_without_fedgen(form: str, exported: Callable[[str], Path]) -> None:
+def test_the_code_in_the_model_card_samples_without_fedgen(form: str, exported: Callable[[str], Path]) -> None:
     folder = exported(form)
     done = forked.python(ELSEWHERE + "".join(blocks_of(folder)), folder)
     assert done.returncode == 0, done.stderr
@@ -145,7 +145,7 @@ def test_pixels_are_those_of_the_images(exported: Callable[[str], Path]) -> None
 @pytest.mark.slow
 @pytest.mark.short(objective="acgan")
 @pytest.mark.parametrize("objective", ["acgan", "projection", "unconditional"])
-def test_juries_of_every_objective_are_programs(objective: str, tmp_path: Path) -> None:
+def test_sample_filters_of_every_objective_work_without_fedgen(objective: str, tmp_path: Path) -> None:
     settings = experiment(CHOSEN, model={"objective": objective})
     folder = fedgen.export(run(settings, tmp_path / "run").folder, tmp_path / "exported")
     np.testing.assert_allclose(load(folder).sample(30)[0], fedgen.sample(folder, 30).x, atol=1e-5)
@@ -168,15 +168,15 @@ def test_unknown_classes_are_named(exported: Callable[[str], Path]) -> None:
 def test_the_card_has_data_settings_metrics_and_hashes(exported: Callable[[str], Path]) -> None:
     folder = exported("chosen and varied")
     card = json.loads((folder / "card.json").read_text())
-    said = (folder / "README.md").read_text()
+    readme = (folder / "README.md").read_text()
     assert card["metrics"]["tstr_knn_accuracy"] > 0
-    assert card["data"]["sha256"] in said
+    assert card["data"]["sha256"] in readme
     assert {path.name for path in folder.iterdir()} == {*card["files"], "card.json", "README.md"}
     for name, each in card["files"].items():
         assert hashlib.sha256((folder / name).read_bytes()).hexdigest() == each["sha256"]
-        assert each["sha256"] in said
-    assert "networks = mlp (hidden = [16], spectral = True)" in said.replace("\\[", "[")
-    assert "keeps the 40 % of the samples" in said
+        assert each["sha256"] in readme
+    assert "networks = mlp (hidden = [16], spectral = True)" in readme.replace("\\[", "[")
+    assert "keeps the 40 % of the samples" in readme
 
 
 def test_rows_are_drawn_through_fedgen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ class Pair:
 
 
 @pytest.mark.extra
-def test_networks_that_torch_cannot_follow_are_drawn_from_through_fedgen(tmp_path: Path) -> None:
+def test_untraceable_networks_are_sampled_through_fedgen(tmp_path: Path) -> None:
     settings = experiment("servergen", model={"networks": f"{__name__}:Pair"})
     folder = fedgen.export(run(settings, tmp_path / "run").folder, tmp_path / "exported")
     (lines,) = blocks_of(folder)

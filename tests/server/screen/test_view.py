@@ -156,13 +156,13 @@ def test_a_log_says_how_far_a_long_round_is() -> None:
         clock.now += 10.0
         view.on_clients_done(client, 10)
     view.round(record(0))
-    told = out.getvalue().splitlines()
-    assert ", about 5 min 00 s, " in told[0]
-    assert told[1:4] == [
+    lines = out.getvalue().splitlines()
+    assert ", about 5 min 00 s, " in lines[0]
+    assert lines[1:4] == [
         f"0/3 rounds, {done}/10 clients | {left} left"
         for done, left in ((3, "4 min 30 s"), (6, "4 min 00 s"), (9, "3 min 30 s"))
     ]
-    assert told[4].startswith("1/3 rounds | ")
+    assert lines[4].startswith("1/3 rounds | ")
 
 
 def test_a_round_that_outlasts_its_estimate_is_not_shown_as_about_to_end() -> None:
@@ -241,14 +241,14 @@ def test_a_resumed_run_counts_from_its_first_round() -> None:
     assert view.tally.total["admitted"] == 9
 
 
-def test_what_is_to_be_copied_is_not_broken_into_lines() -> None:
+def test_the_resume_command_is_not_wrapped() -> None:
     view, _ = live(40)
     message = "`fedgen resume 'runs/a long name-20260102-030405'` continues"
     view.end(ended(state="stopped", message=message, report=Path("r.html")))
     assert "`fedgen resume 'runs/a long name-20260102-030405'` continues (report: r.html)\n" in text_of(view)
 
 
-def test_the_terminal_is_given_back_at_the_end_and_after_an_exception() -> None:
+def test_the_terminal_is_restored_at_the_end_and_after_an_exception() -> None:
     hide, show = "\x1b[?25l", "\x1b[?25h"
     view, _ = live(80)
     stdout = sys.stdout
@@ -307,7 +307,7 @@ def test_plain_lines_come_at_most_once_a_second_but_first_and_last_always() -> N
     assert stream.getvalue().endswith("completed after 100 rounds in 1 min 01 s (folder: runs/x)\n")
 
 
-def test_who_is_lost_is_named_in_the_line_in_which_it_is() -> None:
+def test_a_lost_client_is_named_in_the_line_of_its_round() -> None:
     """Also where lines are left out, as they come fast."""
     view, clock, stream = plain(rounds=100)
     panel, _ = live(80)
@@ -330,8 +330,8 @@ def test_the_last_line_names_the_report_else_the_folder() -> None:
     view.end(ended(report=Path("runs/x/report.html")))
     assert stream.getvalue().splitlines()[-1] == "✓ completed after 2 rounds in 1 min 01 s (report: runs/x/report.html)"
     view.end(ended(state="stopped", message="go on with X"))
-    said = stream.getvalue().splitlines()[-1]
-    assert said == "■ stopped after 2 rounds in 1 min 01 s: go on with X (folder: runs/x)"
+    last_line = stream.getvalue().splitlines()[-1]
+    assert last_line == "■ stopped after 2 rounds in 1 min 01 s: go on with X (folder: runs/x)"
 
 
 def test_the_last_round_before_a_stop_is_printed() -> None:
@@ -440,7 +440,7 @@ def test_the_leading_metric_is_accuracy_on_the_test_set_where_there_is_one() -> 
 
 
 @pytest.mark.parametrize(("lower", "at"), [(True, 1), (False, 0), (None, None)])
-def test_validation_chooses_the_way_its_metric_declares(lower: bool | None, at: int | None) -> None:
+def test_the_best_round_follows_the_direction_of_the_validation_metric(lower: bool | None, at: int | None) -> None:
     """Whatever it is called; one that declares nothing chooses nothing, and no test value chooses at all."""
     tally = Tally(Clock())
     ways = {} if lower is None else {"validation_error_free": lower, "error_free": lower}
@@ -462,7 +462,7 @@ def test_without_a_validation_set_nothing_is_chosen() -> None:
     assert "90" not in line
 
 
-def test_what_is_no_number_is_a_word() -> None:
+def test_non_finite_and_undefined_metrics_are_shown_in_words() -> None:
     view, _, _ = plain(rounds=9)
     for value, words in ((math.nan, "not finite (NaN)"), (-math.inf, "not finite (-Infinity)"), (None, "undefined")):
         view.round(record(1, metrics={"accuracy": value}))
@@ -470,7 +470,7 @@ def test_what_is_no_number_is_a_word() -> None:
     assert "accuracy not finite (NaN)" in end_line(ended(state="degraded", metrics={"accuracy": math.nan}))
 
 
-def test_an_exchange_before_training_is_called_so() -> None:
+def test_a_setup_exchange_is_labelled_before_training() -> None:
     view, _, stream = plain(rounds=9, first_round=-1)
     view.round(record(-1, metrics={"accuracy": 0.5, "validation_accuracy": 0.5}))
     assert stream.getvalue().splitlines()[0] == "digits: 9 rounds, folder runs/x"
@@ -491,7 +491,7 @@ def test_a_run_without_rounds_counts_its_exchanges() -> None:
 
 
 @pytest.mark.parametrize(("mode", "word"), [("star", "clients"), ("gossip", "peers")])
-def test_who_takes_part_is_called_by_the_mode(mode: str, word: str) -> None:
+def test_participants_are_called_clients_or_peers_depending_on_the_mode(mode: str, word: str) -> None:
     view, _ = live(80, mode=mode)
     view.round(record(0))
     lines = shown(view, 80)

@@ -62,7 +62,9 @@ def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 @pytest.mark.extra_cases
-def test_a_run_has_the_hashes_that_it_has_in_memory(whole: tuple[str, Result], in_files: None, tmp_path: Path) -> None:
+def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
+    whole: tuple[str, Result], in_files: None, tmp_path: Path
+) -> None:
     mode, expected = whole
     result = run(Experiment(**tables(mode)), tmp_path / "run")
     assert hashes(result) == hashes(expected)
@@ -86,14 +88,14 @@ def test_a_run_moves_to_files_and_its_folder_to_another_place(
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 @pytest.mark.slow
 @pytest.mark.short(mode="star")
-def test_a_killed_run_resumes_to_the_hash(mode: str, in_files: None, tmp_path: Path) -> None:
+def test_a_killed_run_resumes_to_the_same_hash(mode: str, in_files: None, tmp_path: Path) -> None:
     rounds = killed_run(tables(mode), tmp_path / "killed", after=9, more=3, before=IN_FILES)
     resumed = resume(tmp_path / "killed")
     assert hashes(resumed) == hashes(run(Experiment(**tables(mode, rounds)), tmp_path / "whole"))
 
 
 @pytest.mark.extra_cases
-def test_a_damaged_row_costs_the_checkpoints_that_need_it(
+def test_damaged_client_state_invalidates_the_checkpoints_that_need_it(
     whole: tuple[str, Result], in_files: None, tmp_path: Path
 ) -> None:
     mode, expected = whole

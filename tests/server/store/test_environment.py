@@ -17,7 +17,7 @@ def git(folder: Path, *words: str) -> str:
     return done.stdout.strip()
 
 
-def test_it_has_the_commit_and_whether_files_differ(tmp_path: Path) -> None:
+def test_checkout_returns_the_commit_and_the_dirty_flag(tmp_path: Path) -> None:
     assert checkout(tmp_path) is None
     git(tmp_path, "init")
     git(tmp_path, "commit", "--allow-empty", "-m", "First")
@@ -29,5 +29,5 @@ def test_it_has_the_commit_and_whether_files_differ(tmp_path: Path) -> None:
     assert checkout(tmp_path / "inside") is None
 
 
-def test_it_is_asked_of_the_folder_that_holds_fedgen() -> None:
+def test_the_checkout_is_looked_up_in_the_repository_root() -> None:
     assert HOME.parent == ROOT

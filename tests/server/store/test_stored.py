@@ -53,8 +53,8 @@ def test_a_stored_run_resumes_as_it_would_have_done(name: str, tmp_path: Path) -
         for key, value in model.items():
             torch.testing.assert_close(value, expected[key], rtol=1e-4, atol=1e-5)
     assert json.loads((folder / "environment.json").read_text())["format"] == FORMAT
-    told = [str(event.get("reason")) for event in read_lines(folder / "events.jsonl")]
-    assert not [reason for reason in told if " is now " in reason], "nobody wrote old keys"
+    reasons = [str(event.get("reason")) for event in read_lines(folder / "events.jsonl")]
+    assert not [reason for reason in reasons if " is now " in reason], "nobody wrote old keys"
     assert resume(folder, rounds=rounds + 1).rounds == rounds + 1
 
 
@@ -64,8 +64,8 @@ def test_a_stored_run_can_be_read_and_reported(name: str, tmp_path: Path, capsys
     folder = copied(name, tmp_path)
     before = contents(folder)
     result = Result.open(folder)
-    played = [record.round for record in result.records if record.round >= 0]
-    assert (result.state, result.rounds) == ("stopped" if "killed" in name else "completed", len(played))
+    training_rounds = [record.round for record in result.records if record.round >= 0]
+    assert (result.state, result.rounds) == ("stopped" if "killed" in name else "completed", len(training_rounds))
     assert all(len(values) == len(result.records) for values in result.history.values())
     assert main(["compare", str(folder)]) == 0
     assert "accuracy" in capsys.readouterr().out
@@ -88,7 +88,9 @@ def test_a_stored_run_can_be_read_and_reported(name: str, tmp_path: Path, capsys
         ({"training": {"method": "spsa"}}, "2fbfe701c3974255a4e172e75954c6d245636629c92edeab0e521f26a302be50"),
     ],
 )
-def test_new_keys_leave_the_identity_of_stored_experiments(tables: dict[str, dict[str, object]], identity: str) -> None:
+def test_new_keys_do_not_change_the_identity_of_stored_experiments(
+    tables: dict[str, dict[str, object]], identity: str
+) -> None:
     """As commit c6ccffd computes it."""
     assert Experiment(**tables).identity == identity
 
@@ -105,7 +107,7 @@ class Mended(Source):
         return Dataset("mended", x, y, x[:4], y[:4], classes=("a", "b"))
 
 
-def test_a_run_resumes_with_the_reading_that_it_began_with(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """A run without a record of its reading is older than the newer one."""
     data = {"dataset": {"name": f"{__name__}:Mended", "reading": 1}, "clients": 2, "partition": "iid"}
     experiment = tiny(data=data, federation={"cohort": 2, "rounds": 2})
@@ -164,7 +166,7 @@ def test_a_later_format_is_refused_by_name(command: str, tmp_path: Path, capsys:
         Result.open(folder)
 
 
-def test_so_are_later_checkpoints_and_studies(tmp_path: Path) -> None:
+def test_later_formats_of_checkpoints_and_studies_are_refused(tmp_path: Path) -> None:
     folder = copied("c6ccffd/star", tmp_path)
     [path] = (folder / "checkpoints").glob("*.safetensors")
     with safe_open(path, "pt") as file:
@@ -180,7 +182,7 @@ def test_so_are_later_checkpoints_and_studies(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("own", ["gossip", "ticks", "ggeur"])
-def test_runs_of_all_formats_are_compared_by_what_differs(own: str, tmp_path: Path) -> None:
+def test_the_same_experiment_in_different_stored_formats_counts_as_one_run(own: str, tmp_path: Path) -> None:
     """The same experiment, played by each state, is one run without settings of its own."""
     folders = [copied(f"{commit}/{own}", tmp_path / commit) for commit in FORMATS]
     settings = load_experiment(folders[1] / "resolved.toml")
@@ -192,7 +194,7 @@ def test_runs_of_all_formats_are_compared_by_what_differs(own: str, tmp_path: Pa
     assert len(one.repeats) == 2
 
 
-def test_a_study_does_not_mix_readings(tmp_path: Path) -> None:
+def test_a_study_does_not_mix_data_reader_versions(tmp_path: Path) -> None:
     runs = tmp_path / "study" / "runs"
     runs.mkdir(parents=True)
     copied("c6ccffd/pictures", tmp_path).rename(runs / "first")
@@ -210,7 +212,7 @@ def test_reports_show_what_an_earlier_format_kept_of_generated_samples(tmp_path:
     assert "augmentation.json cannot be understood" in (folder / "report.html").read_text()
 
 
-def test_what_a_stored_run_trained_can_be_drawn_and_replayed(tmp_path: Path) -> None:
+def test_stored_runs_can_be_sampled_and_replayed(tmp_path: Path) -> None:
     x, y = sample(copied("c6ccffd/gan", tmp_path), 6)
     assert (x.shape, y.shape) == ((6, 4), (6,))
     folder = copied("c6ccffd/spsa", tmp_path)

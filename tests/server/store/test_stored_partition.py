@@ -35,7 +35,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("case", CASES)
-def test_a_run_repeats_another_one_by_its_shards(case: str, tmp_path: Path) -> None:
+def test_a_stored_partition_reproduces_its_run(case: str, tmp_path: Path) -> None:
     common: dict[str, Any] = {
         "data": {"clients": 8}, "model": {"name": "logistic"}, "training": {"steps": 2},
         "federation": {"rounds": 2, "cohort": 1.0}, "tracking": {"report": False},

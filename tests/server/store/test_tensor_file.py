@@ -21,7 +21,7 @@ def read(path):
 
 
 @given(st.dictionaries(st.text('aäb/#"', min_size=1, max_size=4), FORMS, max_size=5))
-def test_the_library_reads_what_was_written(forms):
+def test_safetensors_reads_what_was_written(forms):
     generator = torch.Generator().manual_seed(0)
     tensors = {name: torch.randint(9, shape, generator=generator).to(dtype) for name, (dtype, shape) in forms.items()}
     streamed = {
@@ -36,7 +36,7 @@ def test_the_library_reads_what_was_written(forms):
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_dtype_has_the_name_that_the_library_knows(dtype, tmp_path):
+def test_every_dtype_has_the_name_that_safetensors_expects(dtype, tmp_path):
     save_tensors(tmp_path / "file", {"zeros": torch.zeros(3, dtype=dtype)}, {})
     assert read(tmp_path / "file")[0]["zeros"].dtype == dtype
 

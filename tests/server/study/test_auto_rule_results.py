@@ -17,7 +17,7 @@ def result(tiny, tmp_path_factory):
     return fedgen.run(experiment, tmp_path_factory.mktemp("auto") / "run")
 
 
-def test_a_run_and_its_report_say_it_also_after_a_resume(result):
+def test_a_run_and_its_report_describe_the_auto_rule_also_after_a_resume(result):
     resumed = fedgen.resume(result.folder, rounds=2)
     assert resumed.auto_rule == result.auto_rule == fedgen.Result.open(result.folder).auto_rule
     assert not missing(result.auto_rule, *MEANING)
@@ -26,14 +26,14 @@ def test_a_run_and_its_report_say_it_also_after_a_resume(result):
 
 
 @pytest.mark.extra
-def test_an_export_says_it(result, tmp_path):
+def test_an_export_describes_the_auto_rule(result, tmp_path):
     fedgen.export(result.folder, tmp_path / "model")
     assert json.loads((tmp_path / "model" / "card.json").read_text())["training"]["auto_rule"] == result.auto_rule
     assert not missing((tmp_path / "model" / "README.md").read_text(), *MEANING)
 
 
 @pytest.mark.extra
-def test_every_table_of_a_sweep_says_it_for_each_version(tiny, tmp_path):
+def test_every_table_of_a_sweep_describes_each_version_of_the_auto_rule(tiny, tmp_path):
     rules = ["mean", "auto", {"name": "auto", "version": 2}]
     study = fedgen.sweep(tiny(federation=EVERYONE), grid={"aggregation.rule": rules}, out=tmp_path, runs_at_once=1)
     names = ("table.txt", "table.md", "table.csv", "runs.csv", "paper.tex", "compare.html")
@@ -42,7 +42,7 @@ def test_every_table_of_a_sweep_says_it_for_each_version(tiny, tmp_path):
 
 
 @pytest.mark.extra
-def test_a_stress_test_says_it(tiny, tmp_path):
+def test_a_stress_test_describes_the_auto_rule(tiny, tmp_path):
     result = fedgen.stress(tiny(federation=EVERYONE), rules=["auto"], attacks=["none"], out=tmp_path, runs_at_once=1)
     for text in (str(result), *((tmp_path / name).read_text() for name in ("stress.html", "stress.json", "paper.tex"))):
         assert not missing(text, *MEANING)

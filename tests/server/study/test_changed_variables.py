@@ -80,7 +80,7 @@ def test_a_changed_variable_is_named(loop, monkeypatch, change, name):
     assert after.unknown == []
 
 
-def test_what_cannot_be_hashed_is_listed(loop):
+def test_variables_that_cannot_be_hashed_are_listed(loop):
     unknown = variables_read_by({"opaque": loop.opaque}).unknown
     assert unknown == ["opaque calls open", "study_loop.LOCK holds a lock"]
 

@@ -82,13 +82,13 @@ def test_tables_have_the_last_rounds_of_chosen_runs(
         (run,) = [run for run in after.runs if run.folder == row.runs[0].folder]
         assert row.estimates["accuracy"].mean == run.points["accuracy"][4][1]
     assert table.choice is not None
-    told = table.choice.sentences[0]
-    assert "0.0001, 0.1, 0.2 by validation accuracy" in told
-    assert told.endswith(", after 2 of 5 rounds.")
-    assert told in (after.folder / "compare.html").read_text()
+    sentence = table.choice.sentences[0]
+    assert "0.0001, 0.1, 0.2 by validation accuracy" in sentence
+    assert sentence.endswith(", after 2 of 5 rounds.")
+    assert sentence in (after.folder / "compare.html").read_text()
     capsys.readouterr()
     assert main(["compare", str(after.folder)]) == 0
-    assert told in capsys.readouterr().err
+    assert sentence in capsys.readouterr().err
     with (after.folder / "runs.csv").open(newline="") as file:
         found = [(line["chosen"], line["federation.rounds"]) for line in csv.DictReader(file)]
     assert sorted(found) == [("no", "2")] * 4 + [("yes", "5")] * 2
@@ -119,7 +119,9 @@ def test_a_chosen_run_that_was_stopped_stays_chosen(grown: tuple[Study, Study], 
 
 
 @pytest.mark.extra
-def test_the_table_is_that_of_the_command(grown: tuple[Study, Study], tmp_path: Path) -> None:
+def test_the_table_shows_the_rounds_that_the_current_command_asks_for(
+    grown: tuple[Study, Study], tmp_path: Path
+) -> None:
     """Also of one without more rounds, after one that had them; and in a new folder."""
     before, after = grown
     new = study(tmp_path / "new", rounds=5)

@@ -24,14 +24,14 @@ def test_a_study_says_where_f_is_too_low(
     attacked = Experiment(**SMALL | {"byzantine": {"attack": "sign_flip", "clients": 2}})
     grid = {"aggregation.rule": ["mean", "median"], "aggregation.f": [0, 2]}
     study = sweep(attacked, out=tmp_path / "study", grid=grid)
-    told = "In 1 of 4 rows (median, f 0) more clients were Byzantine than aggregation.f, up to 2 where f = 0"
-    assert told in str(study)
+    sentence = "In 1 of 4 rows (median, f 0) more clients were Byzantine than aggregation.f, up to 2 where f = 0"
+    assert sentence in str(study)
     for name in ("compare.html", "table.md", "table.txt"):
-        assert told in (study.folder / name).read_text(), name
-    assert (study.folder / "paper.tex").read_text().startswith(f"% {told}")
+        assert sentence in (study.folder / name).read_text(), name
+    assert (study.folder / "paper.tex").read_text().startswith(f"% {sentence}")
     capsys.readouterr()
     assert main(["compare", str(study.folder)]) == 0
-    assert told in capsys.readouterr().err
+    assert sentence in capsys.readouterr().err
 
 
 def test_the_sentence_names_some_rows_and_how_often() -> None:

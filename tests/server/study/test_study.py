@@ -63,8 +63,8 @@ def test_settings_can_be_zipped_conditional_or_skipped() -> None:
         when={"case": {"byzantine.clients": 0}, "set": {"byzantine.attack": "none"}},
         skip={"byzantine": {"clients": 2, "attack": ["alie"]}},
     )
-    told = [(point["byzantine.attack"], point["byzantine.clients"], point["aggregation.f"]) for point in found]
-    assert told == [("none", 0, 0), ("sign_flip", 1, 1), ("sign_flip", 2, 2), ("alie", 1, 1)]
+    settings = [(point["byzantine.attack"], point["byzantine.clients"], point["aggregation.f"]) for point in found]
+    assert settings == [("none", 0, 0), ("sign_flip", 1, 1), ("sign_flip", 2, 2), ("alie", 1, 1)]
 
 
 @given(st.integers(1, 12), st.integers(0, 3), st.booleans())
@@ -131,11 +131,11 @@ def test_an_error_of_many_runs_is_reported_once() -> None:
     table = {"seeds": 2, "grid": {"training.optimizer.lr": [-1, 0.1], "aggregation.f": [0, 5], "aggregation.ruel": [1]}}
     with pytest.raises(SettingError) as refused:
         plan_runs(SMALL, parse_sweep(table, "file"), "file")
-    told = str(refused.value).splitlines()
-    assert [told[0].startswith("file: "), len(told), len({*told})] == [True, 2, 2]
-    [everywhere] = [line for line in told if "did you mean 'rule'" in line]
+    lines = str(refused.value).splitlines()
+    assert [lines[0].startswith("file: "), len(lines), len({*lines})] == [True, 2, 2]
+    [everywhere] = [line for line in lines if "did you mean 'rule'" in line]
     assert "in runs" not in everywhere
-    [somewhere] = [line for line in told if "greater than 0" in line]
+    [somewhere] = [line for line in lines if "greater than 0" in line]
     assert somewhere.endswith("(in runs such as lr=-1, f=0, ruel=1, seed=0)")
 
 
@@ -293,7 +293,7 @@ def test_engines_are_compared(tmp_path: Path) -> None:
 
 
 @pytest.mark.extra
-def test_runs_of_other_code_or_data_are_in_no_table(tmp_path: Path) -> None:
+def test_a_study_refuses_changed_code_or_data(tmp_path: Path) -> None:
     code, rows = tmp_path / "studied_rule.py", tmp_path / "rows.csv"
     code.write_text("def middle(updates, f):\n    return updates.median(0).values\n")
     rows.write_text("age,ill\n" + "\n".join(f"{age},{'yes' if age > 50 else 'no'}" for age in range(20, 80)))
@@ -331,7 +331,7 @@ def test_a_failed_run_is_reported_and_stops_no_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_study_ends_in_the_table_of_an_undisturbed_one(tmp_path: Path) -> None:
+def test_a_killed_study_resumes_to_the_table_of_an_uninterrupted_one(tmp_path: Path) -> None:
     text = (
         "[data]\nclients = 6\n[training]\nsteps = 1\n[federation]\nrounds = 300\ncohort = 6\n"
         '[sweep]\nseeds = 2\n[sweep.grid]\naggregation.rule = ["mean", "median"]\n'

@@ -50,7 +50,7 @@ def test_figures_and_the_paper_table_show_only_the_leading_metric(study: Study) 
     assert study.table().metrics == ("accuracy",)
 
 
-def test_compare_shows_them_unless_a_metric_is_asked_for(
+def test_compare_shows_the_worst_clients_unless_a_metric_is_requested(
     study: Study, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["compare", str(study.folder), "--out", str(tmp_path / "all")]) == 0

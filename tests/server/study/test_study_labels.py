@@ -68,7 +68,7 @@ def test_tables_figures_and_pages_use_the_labels(study: Study, capsys: pytest.Ca
     assert capsys.readouterr().out.count("none at all") == 4
 
 
-def test_files_for_programs_have_keys_and_values(study: Study) -> None:
+def test_csv_files_have_raw_keys_and_values_instead_of_labels(study: Study) -> None:
     for name in ("table.csv", "runs.csv"):
         with (study.folder / name).open(encoding="utf-8", newline="") as file:
             first, *_ = csv.DictReader(file)
@@ -125,7 +125,7 @@ def labels(text: str) -> Any:
     return table.labels
 
 
-def test_a_file_writes_them_in_one_table() -> None:
+def test_labels_are_parsed_from_one_toml_table() -> None:
     assert labels('training.optimizer.lr = "step size"') == {"training.optimizer.lr": "step size"}
     both = {"lr": "step size", "lr.values.0.1": "large"}
     assert labels('lr = { name = "step size", values = { 0.1 = "large" } }') == both

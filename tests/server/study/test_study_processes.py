@@ -56,8 +56,8 @@ ours.close()
 @pytest.mark.extra
 def test_a_study_runs_in_forks_and_its_runs_have_the_hash_that_they_have_alone(tmp_path: Path) -> None:
     done = forked.python(STUDY, tmp_path)
-    said = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
-    assert said == {"kinds": ["Fork", "Fork", "Popen"], "state": "completed", "found": True}
+    output = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
+    assert output == {"kinds": ["Fork", "Fork", "Popen"], "state": "completed", "found": True}
 
 
 def test_a_fork_holds_no_files_of_its_parent(tmp_path: Path) -> None:
@@ -88,8 +88,8 @@ print(json.dumps({"late": sorted(late)[:9], "drawn": len([*(study.folder / "figu
 
 def test_plotting_libraries_are_loaded_while_the_runs_execute(tmp_path: Path) -> None:
     done = forked.python(WRITING, tmp_path)
-    said = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
-    assert said == {"late": [], "drawn": 1}
+    output = json.loads(done.stdout.splitlines()[-1]) if done.stdout else done.stderr
+    assert output == {"late": [], "drawn": 1}
 
 
 SHARES = """

@@ -41,10 +41,10 @@ def chosen(runs: list[Run]) -> tuple[set[float], str]:
 def test_choices_compare_the_same_seeds() -> None:
     """One lucky seed does not win: seed 2 alone is better with the other learning rate."""
     runs = [run_of(0.1, seed, value) for seed, value in enumerate((0.3, 0.4, 0.9))] + [run_of(0.2, 2, 0.8)]
-    found, told = chosen(runs)
+    found, notes = chosen(runs)
     assert found == {0.1}
-    assert "Learning rate chosen from 0.1, 0.2 by validation accuracy" in told
-    assert not missing(told, "seed 2 alone", "learning rate 0.2", "seeds 0 and 1")
+    assert "Learning rate chosen from 0.1, 0.2 by validation accuracy" in notes
+    assert not missing(notes, "seed 2 alone", "learning rate 0.2", "seeds 0 and 1")
 
 
 def test_a_component_that_is_selected_everywhere_is_shown() -> None:
@@ -86,24 +86,24 @@ def test_a_run_keeps_the_earlier_names_of_its_attributes() -> None:
 def test_a_failed_seed_is_left_out_and_reported() -> None:
     failed = run_of(0.3, 1, None, "failed")
     runs = [run_of(0.1, seed, 0.6) for seed in range(3)] + [run_of(0.3, 0, 0.9), failed, run_of(0.3, 2, 0.8)]
-    found, told = chosen(runs)
+    found, notes = chosen(runs)
     assert found == {0.3}
-    assert not missing(told, "seeds 0 and 2 alone", "learning rate 0.3", "lacks seed 1")
+    assert not missing(notes, "seeds 0 and 2 alone", "learning rate 0.3", "lacks seed 1")
 
 
 def test_a_setting_without_any_result_is_reported_and_not_selected() -> None:
     runs = [run_of(0.1, seed, 0.2) for seed in range(2)] + [run_of(0.3, seed, None, "refused") for seed in range(2)]
-    found, told = chosen(runs)
+    found, notes = chosen(runs)
     assert found == {0.1}
-    assert not missing(told, "Learning rate 0.3 was left out", "validation accuracy", "2 refused")
+    assert not missing(notes, "Learning rate 0.3 was left out", "validation accuracy", "2 refused")
     assert chosen([*runs[2:], run_of(0.3, 0, 0.5, method="other")])[0] == {0.3}, "its rows say that it was refused"
 
 
 def test_a_diverged_run_is_reported_and_counts_as_the_worst() -> None:
     diverged = replace(run_of(0.3, 1, None), broken=frozenset({"validation_accuracy"}))
-    found, told = chosen([run_of(0.1, 0, 0.5), run_of(0.1, 1, 0.5), run_of(0.3, 0, 0.9), diverged])
+    found, notes = chosen([run_of(0.1, 0, 0.5), run_of(0.1, 1, 0.5), run_of(0.3, 0, 0.9), diverged])
     assert found == {0.1}
-    assert not missing(told, "Learning rate 0.3", "worst", "not finite")
+    assert not missing(notes, "Learning rate 0.3", "worst", "not finite")
 
 
 def test_every_table_says_what_was_chosen_from_what_and_which_runs_are_missing(tmp_path: Path) -> None:
@@ -185,9 +185,9 @@ def test_refused_runs_are_rows_of_their_study(
     assert "needs at least 7 updates" in study.page.read_text()
     capsys.readouterr()
     assert main(["compare", str(study.folder / RUNS)]) == 0
-    said = capsys.readouterr()
-    assert said.out.splitlines()[-1].split() == ["Multi-Krum", "2", "-", "0", "2", "refused"]
-    assert not missing(said.err, "2 refused", "aggregation.rule = 'multi_krum'", "at least 7")
+    output = capsys.readouterr()
+    assert output.out.splitlines()[-1].split() == ["Multi-Krum", "2", "-", "0", "2", "refused"]
+    assert not missing(output.err, "2 refused", "aggregation.rule = 'multi_krum'", "at least 7")
     kept = sweep(Experiment(**SMALL), out=study.folder, grid={"aggregation.f": [0]}, seeds=1)
     assert (kept.state, len(kept.planned)) == ("completed", 8), "the exit code is of the runs that are asked for"
     assert set(kept.index.refused) == set(study.index.refused)

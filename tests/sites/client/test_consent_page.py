@@ -47,14 +47,14 @@ def test_the_page_states_the_noise_and_its_privacy_cost(site: Site, tmp_path: Pa
     assert words["How often"].startswith("100 times")
 
 
-def test_it_names_what_has_changed_since_the_last_one(site: Site) -> None:
+def test_the_page_names_the_changes_since_the_last_accepted_experiment(site: Site) -> None:
     assert "first experiment" in explained(site, **PRIVATE)["What is new"]
     offer = sites.offer_to(sites.NAMES, **PRIVATE)
     site.states.accept(offer.digest)
     assert "first experiment" in explained(site, **PRIVATE)["What is new"], "it is the one that was accepted"
     longer = {**PRIVATE, "federation": {"rounds": 6}}
-    said = explained(site, **longer)["What is new"]
-    assert not missing(said, offer.digest[:16], "federation.rounds is 6 (was 5)")
+    changes = explained(site, **longer)["What is new"]
+    assert not missing(changes, offer.digest[:16], "federation.rounds is 6 (was 5)")
 
 
 def test_the_page_describes_each_kind_of_training(tmp_path: Path, site: Site) -> None:
@@ -80,8 +80,8 @@ def visits(path: Path, ages: range) -> dict[str, str]:
 def test_a_check_shows_the_numbers_of_this_site(tmp_path: Path) -> None:
     visits(tmp_path / "basel.csv", range(30, 70))
     offer = sites.offer_to(sites.NAMES, visits(tmp_path / "test.csv", range(20, 91)))
-    said = "\n".join(try_offer(sites.site(tmp_path, "basel", data="basel.csv"), offer).sentences)
-    assert "30 to 69" in said
+    output = "\n".join(try_offer(sites.site(tmp_path, "basel", data="basel.csv"), offer).sentences)
+    assert "30 to 69" in output
 
 
 def test_a_question_is_not_described_as_training(tmp_path: Path) -> None:

@@ -132,7 +132,7 @@ def test_sites_with_different_experiments_cannot_be_summed(tmp_path: Path) -> No
 
 @pytest.mark.extra
 @pytest.mark.parametrize("second_run", "ab")
-def test_a_round_has_one_input(second_run: str, tmp_path: Path) -> None:
+def test_a_site_refuses_a_second_different_input_for_a_round(second_run: str, tmp_path: Path) -> None:
     """With another state of one site, two sums would differ by its update; it is never asked to open them."""
     offer = offer_of(tmp_path, privacy=SECURE, training={"method": "scaffold", "steps": 1})
     hospitals = network(tmp_path)
@@ -149,7 +149,7 @@ def test_a_round_has_one_input(second_run: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.extra
-def test_new_noise_is_another_input(tmp_path: Path) -> None:
+def test_new_noise_counts_as_a_different_input(tmp_path: Path) -> None:
     offer = offer_of(tmp_path, **{**DP_SGD, "privacy": {**DP_SGD["privacy"], **SECURE}})
     hospitals = network(tmp_path)
     Sum([Run(site, offer, "a", keys=True) for site in hospitals], 0)
@@ -475,7 +475,7 @@ def test_a_narrow_range_isolates_no_row(ages: Any, pulses: Any, ask: str, tmp_pa
 
 
 @pytest.mark.parametrize("noise", [{"epsilon": 1e9}, {"epsilon": 1.0, "delta": 0.99}])
-def test_weak_noise_does_not_replace_the_smallest_group(noise: dict[str, float], tmp_path: Path) -> None:
+def test_weak_noise_does_not_waive_the_minimum_group_size(noise: dict[str, float], tmp_path: Path) -> None:
     offer = offer_of(tmp_path, **once("question", **noise))
     assert "would not hide a group of one" in refusal(offered(hospital(tmp_path, patients(40)), offer))
 
@@ -539,8 +539,10 @@ def test_a_check_downloads_no_model(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_a_version_mismatch_names_both_versions(joined: Any, tmp_path: Path) -> None:
     site = hospital(tmp_path, patients(40))
-    said = refusal(site.answer(b"", {"client": 0, "format": PROTOCOL + 1, "fedgen": "9.0.0"}))
-    assert said.startswith(f"the server has fedgen 9.0.0 (protocol {PROTOCOL + 1}), and basel has fedgen {__version__}")
+    message = refusal(site.answer(b"", {"client": 0, "format": PROTOCOL + 1, "fedgen": "9.0.0"}))
+    assert message.startswith(
+        f"the server has fedgen 9.0.0 (protocol {PROTOCOL + 1}), and basel has fedgen {__version__}"
+    )
     transport = joined(sites.MemoryTransport(dict.fromkeys(sites.NAMES, site)))
     transport.answered = lambda name, request: Answer({"format": 2, "fedgen": "0.1.0", "samples": 40, "tested": 0})
     with pytest.raises(

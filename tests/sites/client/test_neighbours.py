@@ -401,7 +401,9 @@ def check_episodes(outlier: Patient, limited: bool, drawn: list[Any]) -> None:
 @example(INFANT, True, [("a", "marginals", LENIENT, "a division by zero", EVERY_ROUND)])
 @example(INFANT, False, [("a", "ggeur alone", SCHEMA, "narrower", [])])
 @given(OUTLIERS, st.booleans(), st.lists(EPISODES, min_size=1, max_size=3))
-def test_whatever_differs_between_neighbours_was_charged(outlier: Patient, limited: bool, drawn: list[Any]) -> None:
+def test_every_difference_between_neighbouring_datasets_is_charged(
+    outlier: Patient, limited: bool, drawn: list[Any]
+) -> None:
     check_episodes(outlier, limited, drawn)
 
 
@@ -409,5 +411,7 @@ def test_whatever_differs_between_neighbours_was_charged(outlier: Patient, limit
 @settings(max_examples=600, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
 @given(OUTLIERS, st.booleans(), st.lists(EPISODES, min_size=1, max_size=3))
 @pytest.mark.exhaustive
-def test_whatever_differs_was_charged_in_many_more_cases(outlier: Patient, limited: bool, drawn: list[Any]) -> None:
+def test_every_difference_between_neighbouring_datasets_is_charged_in_more_cases(
+    outlier: Patient, limited: bool, drawn: list[Any]
+) -> None:
     check_episodes(outlier, limited, drawn)

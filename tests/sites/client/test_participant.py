@@ -64,9 +64,9 @@ def asked(offer: Offer) -> bytes:
 
 
 def test_a_site_reports_only_its_number_of_samples(site: Callable[..., Site]) -> None:
-    told = site().answer(asked(digits()), {"client": 0}).reply
-    assert told.keys() == {"format", "fedgen", "torch", "samples", "tested"}
-    assert (told["samples"], told["tested"]) == (9, 0)
+    response = site().answer(asked(digits()), {"client": 0}).reply
+    assert response.keys() == {"format", "fedgen", "torch", "samples", "tested"}
+    assert (response["samples"], response["tested"]) == (9, 0)
     assert site(tell=["label_counts"]).answer(asked(digits()), {"client": 0}).reply["held"] == [1] * 9 + [0]
 
 
@@ -95,8 +95,8 @@ def test_a_site_imports_nothing_that_a_server_names(key: str, site: Callable[...
     section, _, name = key.partition(".")
     value = '["trap:Trap"]' if name == "metrics" else '"trap:Trap"'
     text = f"[{section}]\n{name} = {value}\n"
-    told = site().answer(asked(replace(digits(), experiment=text)), {"client": 0}).reply
-    assert "custom code, trap:Trap" in told["refused"]
+    response = site().answer(asked(replace(digits(), experiment=text)), {"client": 0}).reply
+    assert "custom code, trap:Trap" in response["refused"]
     assert not (tmp_path / "sprung").exists()
 
 
@@ -164,8 +164,8 @@ def test_a_site_answers_any_request(tmp_path_factory: pytest.TempPathFactory, bo
     path = sites.write(folder / "basel.toml", 'data = "none.csv"\n')
     there = Site(SiteFile.read(path), say=lambda sentence: None)
     for request in (body, bundle({"kind": "train", "round": 0}, {}), bundle({"kind": "offer", "offer": own}, {})):
-        told = there.answer(request, own).reply
-        assert told.keys() <= {"refused", "failed", "unknown"}
+        response = there.answer(request, own).reply
+        assert response.keys() <= {"refused", "failed", "unknown"}
 
 
 @given(st.binary(max_size=300))
@@ -211,7 +211,7 @@ SERVER = {
 
 
 @pytest.mark.parametrize(("tables", "named"), SERVER.values(), ids=SERVER)
-def test_what_only_a_simulation_can_do_is_refused_by_name(tables: Any, named: str) -> None:
+def test_simulation_only_settings_are_refused_by_name(tables: Any, named: str) -> None:
     with pytest.raises(SettingError, match=named):
         for_sites(Experiment(**tables), SitesFile(Path("sites.toml"), keys()))
 
@@ -233,15 +233,15 @@ def test_a_site_sends_no_more_than_the_experiment_asks_for(site: Callable[..., S
     method = joined.federation.method
     own = {"client": 0, "charter": agreed}
 
-    def told(round: int) -> Any:
+    def reply_to_round(round: int) -> Any:
         return there.answer(
             training_request(ExchangeInputs(round, method.broadcast(method.initial_state(0), round))), own
         ).reply
 
-    assert "metrics" in told(0)
-    assert not missing(told(2)["refused"], "round 2 ", "2 rounds")
-    assert not missing(told(-1)["refused"], "round -1 ", "2 rounds")
-    assert "metrics" in told(1)
+    assert "metrics" in reply_to_round(0)
+    assert not missing(reply_to_round(2)["refused"], "round 2 ", "2 rounds")
+    assert not missing(reply_to_round(-1)["refused"], "round -1 ", "2 rounds")
+    assert "metrics" in reply_to_round(1)
 
 
 def test_noise_that_the_site_adds_gives_a_guarantee(site: Callable[..., Site]) -> None:
@@ -290,12 +290,12 @@ def test_a_participant_checks_its_data_without_a_network(tmp_path: Path) -> None
     there = sites.site(tmp_path, "basel", data="basel.csv")
     assert "The first experiment" in " ".join(check(there))
     there.states.store_offer(offer)
-    said = " ".join(check(there))
-    assert f"{len(rows):,} training samples, 0 held out for evaluation." in said
-    assert re.search("column 'age': .* is it in another unit?", said)
-    assert "it would send" in said
-    assert re.search("column +read as +values +empty +becomes", said)
-    assert re.search(r"ward +category +kidney \d+ %", said)
+    output = " ".join(check(there))
+    assert f"{len(rows):,} training samples, 0 held out for evaluation." in output
+    assert re.search("column 'age': .* is it in another unit?", output)
+    assert "it would send" in output
+    assert re.search("column +read as +values +empty +becomes", output)
+    assert re.search(r"ward +category +kidney \d+ %", output)
 
 
 @pytest.mark.parametrize(
@@ -322,12 +322,12 @@ def test_units_are_compared_with_a_schema_too(outside: str, factor: float, words
     others = [f"{factor * (20 + row)},Herz,{('no', 'yes')[row // 2 % 2]}" for row in range(40)]
     sites.write(tmp_path / "basel.csv", "\n".join(["age,ward,sick", *others]))
     there.states.store_offer(offer_of(asked, own_samples(asked, file)))
-    said = " ".join(check(there))
-    assert re.search(words, said)
-    assert not missing(said, "'ward'", "40 of 40", "'other'", "'Herz' is 'day'")
+    output = " ".join(check(there))
+    assert re.search(words, output)
+    assert not missing(output, "'ward'", "40 of 40", "'other'", "'Herz' is 'day'")
 
 
-def test_what_joining_needs_is_checked_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_site_check_also_checks_the_certificate_and_the_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = str(tmp_path / "basel.toml")
     assert main(["site", "init", file]) == 0
     sites.write(tmp_path / "data.csv", "x,y\n1,2\n")
@@ -351,8 +351,8 @@ def test_a_target_epsilon_keeps_losses_at_the_site(site: Callable[..., Site]) ->
     method = joined.federation.method
     state = method.initial_state(0)
     own = {"client": 0, "charter": agreed}
-    told = there.answer(training_request(ExchangeInputs(0, method.broadcast(state, 0))), own).reply
-    assert told["metrics"] == {}
+    response = there.answer(training_request(ExchangeInputs(0, method.broadcast(state, 0))), own).reply
+    assert response["metrics"] == {}
     assert (
         "would break the privacy guarantee"
         in there.answer(evaluation_request(Measuring(1, state)), own).reply["refused"]
@@ -375,7 +375,7 @@ def test_a_gpu_takes_an_engine_that_can_use_it(site: Callable[..., Site], monkey
     assert on_site_device(experiment, site().file.keys.model_copy(update={"device": "auto"})).training.engine == "auto"
 
 
-def test_samples_that_the_server_lacks_are_named_as_its_file_has_them(tmp_path: Path) -> None:
+def test_missing_server_samples_are_named_by_their_key_in_the_sites_file(tmp_path: Path) -> None:
     file = SitesFile(tmp_path / "sites.toml", keys(test={"name": "table", "path": "tests.csv", "label": "y"}))
     with pytest.raises(SettingError) as refused:
         own_samples(for_sites(Experiment(), file), file)

@@ -125,8 +125,8 @@ def test_nothing_without_noise_is_sent_under_an_epsilon(site: Callable[..., Site
     """Labels, losses and exact metrics are answers, too."""
     there = site({"epsilon": 1.0, "tell": ["label_counts"]})
     offer = private(2)
-    told = there.answer(bundle({"kind": "offer", "offer": offer.record()}, {}), {"client": 0}).reply
-    assert told.keys() == {"format", "fedgen", "torch", "samples", "tested"}
+    response = there.answer(bundle({"kind": "offer", "offer": offer.record()}, {}), {"client": 0}).reply
+    assert response.keys() == {"format", "fedgen", "torch", "samples", "tested"}
     assert Asking(there, offer).train().reply["metrics"] == {}
     plain = offer_to(NAMES, data={"client_test": 0.2})
     assert "does not guarantee a sample-level" in refused(Asking(there, plain).site.answer(asked(plain), {"client": 0}))
@@ -152,9 +152,9 @@ def test_without_noise_the_number_of_answers_is_limited(site: Callable[..., Site
     there = site()
     for run, most in zip("abcdef", (12, 12, 12, 12, 12, 0), strict=True):
         server = Asking(there, offer, run)
-        told = [server.train(0, ord(run) + place / 100).reply for place in range(most + 1)]
-        assert ["token" in each for each in told] == [True] * most + [False]
-        assert not missing(told[-1]["refused"], "requests to 'train'", "experiment with 1")
+        replies = [server.train(0, ord(run) + place / 100).reply for place in range(most + 1)]
+        assert ["token" in each for each in replies] == [True] * most + [False]
+        assert not missing(replies[-1]["refused"], "requests to 'train'", "experiment with 1")
     assert "token" in server.train(0, ord("a")).reply  # which it has answered in another run
     there.states.accept(offer.digest[:16])
     assert "token" in server.train().reply
@@ -191,8 +191,8 @@ def test_rounds_outside_the_sites_cohorts_are_refused(site: Callable[..., Site])
     server = Asking(site(), offer_to(NAMES, federation={"rounds": 9, "cohort": 1}, training={"steps": 1}))
     mine = [round for round in range(9) if 0 in torch.cat(server.federation.cohort(round, False))]
     assert 0 < len(mine) < 9
-    told = [server.train(round).reply for round in range(9)]
-    assert [round for round in range(9) if "token" in told[round]] == mine
+    replies = [server.train(round).reply for round in range(9)]
+    assert [round for round in range(9) if "token" in replies[round]] == mine
 
 
 def test_the_model_is_evaluated_as_often_as_the_experiment_says(site: Callable[..., Site]) -> None:
@@ -200,8 +200,8 @@ def test_the_model_is_evaluated_as_often_as_the_experiment_says(site: Callable[.
     offer = offer_to(NAMES, federation=often, data={"client_test": 0.2}, training={"steps": 1})
     server = Asking(site(), offer, samples=24, tested=(6, 6, 6))
     state = server.federation.method.initial_state(0)
-    told = [server.site.answer(evaluation_request(Measuring(round, state)), server.own).reply for round in range(7)]
-    assert [round for round in range(7) if not told[round]] == [2, 4, 5]
+    replies = [server.site.answer(evaluation_request(Measuring(round, state)), server.own).reply for round in range(7)]
+    assert [round for round in range(7) if not replies[round]] == [2, 4, 5]
 
 
 NUMBERS: dict[str, tuple[dict[str, Any], str]] = {
@@ -228,7 +228,7 @@ def test_numbers_from_the_server_are_validated(
 @pytest.mark.parametrize(
     "run", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
 )
-def test_a_run_is_named_by_a_random_number(run: str, site: Callable[..., Site], tmp_path: Path) -> None:
+def test_a_malformed_run_id_is_refused(run: str, site: Callable[..., Site], tmp_path: Path) -> None:
     server = Asking(site(), offer_to(NAMES))
     record = {**server.manifest.record(), "run": run}
     before = {*tmp_path.parent.rglob("*")}
@@ -292,7 +292,7 @@ OFFERS: dict[str, tuple[Callable[[Offer], Offer], str]] = {
 
 
 @pytest.mark.parametrize(("change", "reason"), OFFERS.values(), ids=OFFERS)
-def test_an_experiment_names_nothing_of_the_site(
+def test_invalid_offers_and_those_that_name_files_or_code_of_the_site_are_refused(
     change: Callable[[Offer], Offer], reason: str, site: Callable[..., Site], tmp_path: Path
 ) -> None:
     (tmp_path / "trap.py").write_text("raise SystemExit")
@@ -325,7 +325,7 @@ def test_label_counts_that_the_site_did_not_report_are_refused(site: Callable[..
     assert "has not reported" in refused(Asking(there, offer_to(NAMES), held=((4,) * 10,) * 3).join())
 
 
-def test_how_many_rows_lack_a_value_is_exact(site: Callable[..., Site], tmp_path: Path) -> None:
+def test_private_marginals_refuse_to_drop_rows_with_missing_values(site: Callable[..., Site], tmp_path: Path) -> None:
     """The server says which cells count as empty, and would learn how many there are of any."""
     table = {
         "name": "table",

@@ -75,7 +75,7 @@ def test_simulation_settings_are_accepted_only_at_their_defaults() -> None:
 
 
 @pytest.mark.parametrize("name", ["training.proximal", "optimizer sgd", "optimizer sgd.momentum", "federation.stop.on"])
-def test_what_the_table_lacks_is_refused_by_name(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unclassified_setting_is_refused_by_name(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site, offer = hospital(tmp_path, patients(40)), offer_of(tmp_path)
     assert "samples" in offered(site, offer).reply
     monkeypatch.setattr(policy, "TABLE", {key: row for key, row in TABLE.items() if key != name})

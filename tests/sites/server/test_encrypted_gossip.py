@@ -130,9 +130,9 @@ def test_a_changed_message_is_rejected_by_its_receivers(joined: Any, tmp_path: P
 
     transport.answered = answered
     played(asked, tmp_path, sites.sites_file(tmp_path))
-    told = events(tmp_path / "sites", "rejected")
-    assert {each["client"] for each in told} == {1}
-    assert "authentication failed" in told[0]["reason"]
+    rejections = events(tmp_path / "sites", "rejected")
+    assert {each["client"] for each in rejections} == {1}
+    assert "authentication failed" in rejections[0]["reason"]
 
 
 def test_a_lost_peer_affects_only_its_neighbours(joined: Any, tmp_path: Path) -> None:

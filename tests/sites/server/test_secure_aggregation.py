@@ -373,7 +373,7 @@ REFUSED: dict[str, tuple[dict[str, dict[str, Any]], str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_needs_single_updates_is_refused(case: str) -> None:
+def test_features_that_need_individual_updates_are_refused(case: str) -> None:
     tables, why = REFUSED[case]
     with pytest.raises(SettingError, match=why):
         Federation(experiment(**{**SECURE, **tables}))

@@ -99,8 +99,8 @@ def test_an_answer_that_comes_twice_counts_once(joined: Joining, tmp_path: Path)
 
 def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_path: Path) -> None:
     transport = joined(sites.shared_out(experiment(), tmp_path))
-    told = {"format": 0, "fedgen": "0.0.1", "torch": torch.__version__, "samples": 9, "tested": 0}
-    transport.sites["bern"].answer = lambda common, own: Answer(told)  # type: ignore[method-assign]
+    response = {"format": 0, "fedgen": "0.0.1", "torch": torch.__version__, "samples": 9, "tested": 0}
+    transport.sites["bern"].answer = lambda common, own: Answer(response)  # type: ignore[method-assign]
     with pytest.raises(FedgenError, match=r"bern.*0\.0\.1 \(protocol 0\).*server"):
         played(experiment(), tmp_path, sites.sites_file(tmp_path))
 
@@ -263,9 +263,9 @@ def test_a_lost_participant_costs_its_update_and_no_round(
     lost(joined(sites.shared_out(asked, tmp_path)), "bern", answers)
     found = played(asked, tmp_path, sites.sites_file(tmp_path))
     assert [record.clients.admitted for record in found.records][-1] == 2
-    told = events(tmp_path / "sites", event)
-    assert {(each["client"], each["name"]) for each in told} == {(1, "bern")}
-    assert reason in told[0]["reason"]
+    logged = events(tmp_path / "sites", event)
+    assert {(each["client"], each["name"]) for each in logged} == {(1, "bern")}
+    assert reason in logged[0]["reason"]
 
 
 def test_an_answer_of_another_round_or_client_is_rejected(joined: Joining, tmp_path: Path) -> None:
@@ -357,9 +357,9 @@ def test_every_site_evaluates_the_model_on_its_own_samples(joined: Joining, tmp_
 
 def test_a_row_of_another_length_is_rejected(joined: Joining, tmp_path: Path) -> None:
     asked = experiment()
-    told = {"token": None, "metrics": {}, "noisy_steps": 0}
+    response = {"token": None, "metrics": {}, "noisy_steps": 0}
     row = encode(torch.zeros(3), 1.0, Layout({"w": (3,)}), 1, 1)
-    lost(joined(sites.shared_out(asked, tmp_path)), "bern", lambda _: Answer(told, row))
+    lost(joined(sites.shared_out(asked, tmp_path)), "bern", lambda _: Answer(response, row))
     played(asked, tmp_path, sites.sites_file(tmp_path))
     assert "message has no tensor" in events(tmp_path / "sites", "rejected")[0]["reason"]
 
@@ -514,14 +514,14 @@ SIMULATED: dict[str, dict[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("key", SIMULATED)
-def test_what_only_a_simulation_can_do_is_refused_without_a_detour(key: str, tmp_path: Path) -> None:
+def test_simulation_only_settings_are_refused_with_advice_to_remove_them(key: str, tmp_path: Path) -> None:
     tables = {**SIMULATED[key], "runtime": {"sites": str(sites.sites_file(tmp_path))}}
     with pytest.raises(SettingError) as caught:
         experiment(**tables)
-    said = str(caught.value)
-    assert f"{key} = " in said
-    assert " no effect outside simulations; leave " in said
-    assert said.endswith(f"{key} out with --sites")
+    message = str(caught.value)
+    assert f"{key} = " in message
+    assert " no effect outside simulations; leave " in message
+    assert message.endswith(f"{key} out with --sites")
 
 
 def test_a_simulated_run_with_faults_resumes_without_sites(tmp_path: Path) -> None:
@@ -537,11 +537,11 @@ def plan(asked):
 def test_a_note_on_workers_names_nothing_that_was_not_set(tmp_path: Path) -> None:
     given = {"workers": 2, "block_timeout_s": 5.0, "sites": str(sites.sites_file(tmp_path))}
     asked, made = plan(experiment(runtime={"backend": "auto", **given}))
-    told = "\n".join(CrossSilo().notes(made(asked)))
-    assert "runtime.workers = 2" in told
-    assert not missing(told, "with --sites", "leave workers")
-    assert "answer_timeout_s" in told
-    assert "runtime.backend" not in told
+    output = "\n".join(CrossSilo().notes(made(asked)))
+    assert "runtime.workers = 2" in output
+    assert not missing(output, "with --sites", "leave workers")
+    assert "answer_timeout_s" in output
+    assert "runtime.backend" not in output
 
 
 def test_a_note_says_that_ray_is_not_used(tmp_path: Path) -> None:
@@ -574,7 +574,7 @@ def test_the_table_of_the_server_has_no_training_samples(joined: Joining, tmp_pa
 def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: Path) -> None:
     private = experiment(training={"method": {"name": "marginals", "noise": "each"}, "steps": None})
     place = r'test = \{ name = "table", path = "\.\.\.", schema = "\.\.\." \} in the file of --sites'
-    for file, said in (
+    for file, pattern in (
         (
             wards(tmp_path / "table"),
             rf"the schema of 'ward', 'days' and 'outcome' was inferred from the data.* name it as {place}",
@@ -584,7 +584,7 @@ def test_the_error_of_marginals_says_where_sites_declare_their_schema(tmp_path: 
             r'the data set is not one; set test = \{ name = "table", path = "\.\.\." \} in the file of',
         ),
     ):
-        with pytest.raises(SettingError, match=said) as caught:
+        with pytest.raises(SettingError, match=pattern) as caught:
             plan(private.replace(runtime={"sites": str(file)}))
         assert "data.dataset" not in str(caught.value)
 
@@ -597,29 +597,29 @@ def test_a_resumed_run_says_which_sites_it_waits_for(
     joined(sites.shared_out(experiment(), tmp_path))
     played(experiment(federation={"min_clients": 3}), tmp_path, sites.sites_file(tmp_path))
     transport = joined(MemoryTransport({name: sites.site(tmp_path, name) for name in sites.NAMES}))
-    usual, said = transport.ask, []
+    usual, statuses = transport.ask, []
 
     def ask(requests: Any, timeout_s: float, check: Callable[[], None], slow: Any = ()) -> Any:
-        transport.away = {"chur"} if "waiting" not in "".join(said) else set()
+        transport.away = {"chur"} if "waiting" not in "".join(statuses) else set()
         for answer in usual(requests, timeout_s, check, slow):
             check()
             yield answer
 
     class Watching(Observer):
         def doing(self, what: str) -> None:
-            said.append(what)
+            statuses.append(what)
             if what:
                 transport.away = set()
 
     transport.ask = ask  # type: ignore[method-assign]
     resume(tmp_path / "sites", rounds=4, observers=[Watching()])
-    told = [what for what in said if what]
-    assert told[0] == "waiting for chur: not connected"
-    assert told[1].startswith("waiting for basel, bern, chur")
-    assert said[-1] == ""
+    messages = [what for what in statuses if what]
+    assert messages[0] == "waiting for chur: not connected"
+    assert messages[1].startswith("waiting for basel, bern, chur")
+    assert statuses[-1] == ""
 
 
-def test_a_check_knows_no_numbers_of_samples_to_refuse(tmp_path: Path) -> None:
+def test_a_check_does_not_refuse_batch_norm_while_sample_counts_are_unknown(tmp_path: Path) -> None:
     normed = experiment(model={"norm": "batch"}, runtime={"sites": str(sites.sites_file(tmp_path))})
     asked, made = plan(normed)
     assert made(asked).learner.model.smallest_batch == 2

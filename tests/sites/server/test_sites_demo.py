@@ -39,8 +39,8 @@ def test_the_demo_overwrites_nothing(tmp_path: Path) -> None:
 @pytest.mark.participants
 def test_the_demo_runs_to_its_end(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     demo.run_demo(tmp_path / "study", TEMPLATES / PATIENTS)
-    said = capfd.readouterr().out
-    assert "completed after 10 rounds" in said
+    output = capfd.readouterr().out
+    assert "completed after 10 rounds" in output
     for name in demo.NAMES:
         card = json.loads((tmp_path / "study" / name / "model/card.json").read_text())
         assert card["metrics"]["own_accuracy"] > 0.5

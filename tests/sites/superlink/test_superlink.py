@@ -46,7 +46,7 @@ def test_three_sites_reach_the_model_of_the_simulation(studies: list[Study], tmp
 @pytest.mark.slow
 @pytest.mark.participants
 @pytest.mark.exhaustive
-def test_every_method_has_one_hash(studies: list[Study], tmp_path: Path) -> None:
+def test_every_method_has_the_hash_of_its_simulation(studies: list[Study], tmp_path: Path) -> None:
     """In a simulation, with participants in memory (tests/sites/server/test_sites.py) and on a SuperLink."""
     study = Study(tmp_path, simulated(), NAMES)
     studies.append(study)
