@@ -171,7 +171,7 @@ def column(*values: float) -> Tensor:
     return torch.tensor(values, dtype=torch.float64)
 
 
-def test_every_reason() -> None:
+def test_admission_gives_a_reason_for_each_invalid_norm_or_weight() -> None:
     admission = admit(
         column(1, nan, inf, 10.5, 10, 1, 1, 1, 1, 1, 0),
         column(1, 1, 1, 1, 1, nan, 0, -3, 1e9, 1.1e9, inf),
@@ -191,24 +191,24 @@ def test_every_reason() -> None:
 
 
 @pytest.mark.parametrize("limit", [0.35, 1e6, 0.1 + 0.2])
-def test_a_norm_just_above_the_limit_is_told_apart_from_it(limit: float) -> None:
+def test_the_reason_prints_a_norm_just_above_the_limit_as_larger_than_the_limit(limit: float) -> None:
     for norm in (nextafter(limit, inf), limit * (1 + 1e-9), limit * 1.001, limit * 2):
         words = admit(column(norm), column(1), limit).reasons[0].split()
         assert float(words[1]) > float(words[-1]), words
 
 
-def test_without_a_limit_every_finite_length_passes() -> None:
+def test_without_a_limit_every_finite_norm_is_admitted() -> None:
     assert admit(column(1e300, inf, 0), column(1, 1, 1), inf).mask.tolist() == [True, False, True]
 
 
-def test_nobody_is_admitted_of_nobody() -> None:
+def test_admission_of_no_updates_is_empty() -> None:
     admission = admit(column(), column(), 1.0)
     assert admission.mask.shape == (0,)
     assert admission.reasons == {}
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_what_floats_carry(dtype: torch.dtype) -> None:
+def test_sending_as_floats_keeps_nan_and_infinity(dtype: torch.dtype) -> None:
     rows = torch.tensor([[0.5, nan, inf, -1e30]], dtype=torch.float64)
     sent = as_sent(rows, dtype)
     assert sent.dtype == dtype
@@ -223,7 +223,7 @@ def test_what_floats_carry(dtype: torch.dtype) -> None:
     assert sent[0].isinf().tolist() == [False, False, True, False]
 
 
-def test_what_integers_carry() -> None:
+def test_sending_as_integers_rounds_and_clamps() -> None:
     """Rounded half to even, clamped to -128 .. 127; NaN is 0."""
     rows = torch.tensor([[0.4, 0.5, 1.5, -1.6, 127.6, 1e30, -1e30, nan, inf, -inf]])
     sent = as_sent(rows, torch.int8)
@@ -264,7 +264,7 @@ def test_a_proper_update_passes() -> None:
     ],
     ids=["columns", "rows", "dtype", "weights", "shape of weights", "dtype of weights"],
 )
-def test_a_method_that_breaks_its_promise_is_named(rows: Tensor, weights: Tensor, message: str) -> None:
+def test_a_method_that_returns_a_malformed_update_is_named(rows: Tensor, weights: Tensor, message: str) -> None:
     with pytest.raises(FedgenError, match=f"training.method: client_update returned {message}"):
         check_update(Update(rows, weights), EXPECTS, 2)
 
@@ -296,7 +296,7 @@ FORGED = [
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(("lie", "reason"), FORGED, ids=str)
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
-def test_garbage_costs_the_liar_and_nobody_else(
+def test_an_invalid_update_rejects_only_its_sender(
     lie: dict[str, float], reason: str, summed: bool, parts: None, tiny: Callable[..., Experiment]
 ) -> None:
     attack = {"attack": {"name": "rubbish", **lie}, "clients": [2, 9]}
@@ -338,7 +338,7 @@ REASONS = {
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", GARBAGE, ids=lambda attack: attack["kind"])
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
-def test_every_kind_of_garbage_is_turned_away_with_its_reason(
+def test_every_kind_of_garbage_is_rejected_with_its_reason(
     attack: dict[str, Any], summed: bool, parts: None, tiny: Callable[..., Experiment]
 ) -> None:
     report, rows = one_block(tiny(byzantine={"attack": attack, "clients": [2, 9]}), summed=summed)
@@ -383,7 +383,7 @@ def test_no_rule_sees_any_garbage(
 
 @pytest.mark.parametrize("attack", ["rubbish", "rubbish_from_all"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
-def test_a_round_of_garbage_and_honest_rows_counts(
+def test_a_round_with_garbage_and_honest_updates_is_not_skipped(
     attack: str, rule: str, parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     result = run_in(
@@ -425,12 +425,12 @@ def test_a_run_whose_training_diverges_says_what_to_do(
     training = {"optimizer": {"name": "sgd", "lr": lr}, "steps": 8, "engine": "sequential"}
     result = run_in(tiny(training=training))
     assert result.state == "degraded"
-    for said in (result.message, read_lines(result.folder / "events.jsonl")[-1]["reason"]):
-        assert reason in said
-        assert "lower training.optimizer.lr or set training.clip_norm" in said
+    for message in (result.message, read_lines(result.folder / "events.jsonl")[-1]["reason"]):
+        assert reason in message
+        assert "lower training.optimizer.lr or set training.clip_norm" in message
 
 
-def test_who_is_redrawn_to_lie_is_logged_every_round(
+def test_resampled_attackers_are_logged_every_round(
     parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     """Three of six clients lie in each round, all six take part: the three named are those rejected."""
@@ -503,7 +503,7 @@ def test_a_skipped_round_keeps_no_client_state(parts: None, tiny: Callable[..., 
 
 
 @pytest.mark.extra
-def test_an_exception_costs_its_client_and_nobody_else(fragile: Callable[..., Experiment]) -> None:
+def test_an_exception_fails_only_its_own_client(fragile: Callable[..., Experiment]) -> None:
     experiment = fragile()
     federation = Federation(experiment)
     unlucky = owner(federation, 7)
@@ -524,7 +524,7 @@ def test_where_every_client_of_a_block_fails_its_report_is_empty(fragile: Callab
     assert rows.shape == (0, 8)
 
 
-def test_a_defect_of_a_method_is_no_clients_fault(tiny: Callable[..., Experiment]) -> None:
+def test_a_defect_of_a_method_is_not_blamed_on_clients(tiny: Callable[..., Experiment]) -> None:
     """An update of the wrong shape is a FedgenError, which ends the run instead of rejecting everyone."""
     federation = Federation(tiny())
 

@@ -37,7 +37,7 @@ def test_f_is_the_largest_that_the_rows_allow(f: int, rows: int, rejected: int, 
     assert bool(found.lowered) == (found.met and found.f < f)
 
 
-def test_an_honest_row_that_is_rejected_costs_no_robustness() -> None:
+def test_rejecting_an_honest_update_does_not_reduce_robustness() -> None:
     """Nine rows are left, two of them Byzantine: two are trimmed on each side, as scipy does it."""
     data = torch.cat([torch.randn(7, 3, generator=torch.Generator().manual_seed(0)), torch.full((2, 3), 50.0)])
     rows = LocalRows(torch.cat([data, torch.full((1, 3), torch.nan)]))
@@ -63,7 +63,7 @@ def hospitals(tiny: Callable[..., Experiment], mode: str, f: int, rejected: list
     ("f", "rejected", "lowered"),
     [(2, [0], None), (3, [0, 1, 2], None), (4, [0, 1, 2], 3)],
 )
-def test_a_bound_that_had_to_be_lowered_is_an_event(
+def test_lowering_f_is_logged_as_an_event(
     mode: str,
     f: int,
     rejected: list[int],
@@ -72,10 +72,10 @@ def test_a_bound_that_had_to_be_lowered_is_an_event(
     run_in: Callable[..., Result],
 ) -> None:
     result = run_in(hospitals(tiny, mode, f, rejected, 11 if mode == "star" else 12))
-    told = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "bound_lowered"]
-    assert [event["f"] for event in told] == ([] if lowered is None else [lowered])
+    events = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "bound_lowered"]
+    assert [event["f"] for event in events] == ([] if lowered is None else [lowered])
     if lowered is not None:
-        assert f"aggregation.f = {f}, and with" in told[0]["reason"]
+        assert f"aggregation.f = {f}, and with" in events[0]["reason"]
     assert result.state == "completed"
 
 

@@ -34,7 +34,9 @@ def experiment(rule: Any = "auto", **tables: Any) -> Experiment:
         ({"training": {"wrappers": [MOMENTUM]}}, ["worker_momentum"], 3),
     ],
 )
-def test_auto_becomes_voices_with_what_fits_the_experiment(tables: Any, wrappers: list[str], f: int) -> None:
+def test_auto_resolves_to_voices_with_settings_that_fit_the_experiment(
+    tables: Any, wrappers: list[str], f: int
+) -> None:
     resolved = Federation(experiment(**tables)).experiment
     assert resolved.aggregation.rule.name == "voices"
     assert [wrapper.name for wrapper in resolved.training.wrappers] == wrappers
@@ -56,7 +58,7 @@ def test_auto_keeps_parameters_and_the_momentum_that_is_given() -> None:
         (1, {}, {"group": 2, "strict": True}, 0.9),
     ],
 )
-def test_a_run_with_auto_is_the_run_with_what_it_stands_for(
+def test_a_run_with_auto_equals_the_run_with_its_explicit_settings(
     version: int, voices: Any, history: Any, beta: float, tmp_path: Path
 ) -> None:
     written = experiment(
@@ -76,7 +78,7 @@ def test_without_history_voices_keeps_its_radius() -> None:
 @pytest.mark.parametrize(
     ("training", "spares"), [({"steps": 2}, False), ({"method": "scaffold"}, True), ({"wrappers": ["ggeur"]}, True)]
 )
-def test_only_plain_changes_after_epochs_are_rescaled(training: Any, spares: bool) -> None:
+def test_auto_rescales_only_plain_updates_after_whole_epochs(training: Any, spares: bool) -> None:
     parameters = apply_defence(experiment(training=training)).aggregation.rule.params
     assert (parameters["spare_aligned"], parameters["rescale"]) == (spares, False)
 
@@ -131,21 +133,21 @@ def test_a_stored_study_continues_only_with_its_rule(key: str, earlier: Any, cur
 
 
 def test_one_line_before_the_run_says_what_auto_is() -> None:
-    told = [note for note in notes(Federation(experiment())) if "auto" in note]
-    (note,) = told
+    auto_notes = [note for note in notes(Federation(experiment())) if "auto" in note]
+    (note,) = auto_notes
     assert not missing(
         note, "aggregation.rule", "version 3", "'voices'", "'history'", "f = 3", "worker_momentum", "backdoors"
     )
 
 
 @pytest.mark.parametrize("f", [0, 2])
-def test_a_mean_under_attack_keeps_its_result_and_hears_of_auto(f: int) -> None:
+def test_the_mean_under_attack_is_kept_and_a_note_suggests_auto(f: int) -> None:
     attacked = Federation(experiment("mean", aggregation={"f": f}, byzantine={"attack": "sign_flip", "clients": 2}))
     assert attacked.experiment.aggregation.rule.name == "mean"
     assert [note for note in notes(attacked) if 'set aggregation.rule = "auto"' in note]
 
 
-def test_nobody_hears_of_auto_where_nobody_lies() -> None:
+def test_auto_is_not_suggested_without_attackers() -> None:
     assert not [note for note in notes(Federation(experiment("mean"))) if "auto" in note]
 
 

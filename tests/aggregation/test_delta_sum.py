@@ -83,7 +83,7 @@ def test_peers_merge_as_the_reference_of_one_receiver_says(rule: str, wrappers: 
                 torch.testing.assert_close(merged, by_hand, rtol=1e-4, atol=1e-5)
 
 
-def test_many_inboxes_at_once_are_each_alone() -> None:
+def test_batched_merging_equals_merging_each_inbox_alone() -> None:
     """With inboxes of all sizes; one without a message keeps its model."""
     layout = Layout({"weight": (2, 3), "bias": (2,)})
     own = torch.randn(4, 16, generator=torch.Generator().manual_seed(1))
@@ -111,7 +111,7 @@ def test_running_statistics_are_averaged() -> None:
     assert not torch.allclose(result[:4], sent.mean(0)[:4] - own[0, :4])
 
 
-def test_a_round_sums_what_its_training_changed(run_in: Callable[..., Result]) -> None:
+def test_a_round_sums_the_deltas_of_local_training(run_in: Callable[..., Result]) -> None:
     federation = Federation(summing())
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
     everyone, layout = torch.arange(PEERS), federation.method.layout

@@ -51,7 +51,7 @@ def test_attackers_are_excluded(attack, size):
     assert result.coefficients.tolist() == pytest.approx([0.0] * F + [1 / (N - F)] * (N - F))
 
 
-def test_without_anomalies_it_is_the_inner_rule():
+def test_without_anomalies_history_equals_the_inner_rule():
     generator = torch.Generator().manual_seed(1)
     own = 5 * torch.randn(N, 600, generator=generator)
     updates = [own + torch.randn(N, 600, generator=generator) for _ in range(12)]
@@ -72,7 +72,7 @@ def sharing_a_goal(clients):
 @pytest.mark.parametrize(
     ("clients", "settings", "excluded"), [(2, {}, []), (3, {}, [0, 1, 2]), (2, {"group": 2}, [0, 1])]
 )
-def test_a_shared_goal_is_anomalous_from_three_clients(clients, settings, excluded):
+def test_a_shared_direction_is_anomalous_from_three_clients_on(clients, settings, excluded):
     result = last_result(History(inner=Mean(), **settings), sharing_a_goal(clients), f=3)
     assert (result.coefficients == 0).nonzero().flatten().tolist() == excluded
 
@@ -112,7 +112,7 @@ def test_two_clients_with_similar_innovations_are_no_copies():
         assert (result.coefficients[:F] == 0).sum() == excluded
 
 
-def test_a_wrapper_around_it_keeps_its_memory():
+def test_history_keeps_its_memory_inside_another_wrapper():
     result = last_result(AdaptiveClipping(inner=History(inner=Mean())), rounds(ATTACKS["copies"]))
     assert result.coefficients[:F].tolist() == [0.0] * F
 

@@ -136,7 +136,7 @@ class Counted:
         return found
 
 
-def test_near_ties_are_told_apart_without_all_distances(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_near_ties_are_resolved_without_computing_all_distances(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scores that differ by 1e-5 are open after the first pass; the second tells them from the common neighbours."""
     draw = np.random.default_rng(0)
     data = draw.standard_normal((12, 3_000)).astype(np.float32)
@@ -152,7 +152,7 @@ def test_near_ties_are_told_apart_without_all_distances(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 3e38])
-def test_what_float32_cannot_multiply_is_left_to_float64(value: float) -> None:
+def test_values_that_float32_cannot_multiply_fall_back_to_float64(value: float) -> None:
     rows = rows_of("apart", 7, 100, 0)
     rows[3, 70] = value
     assert best_rows(LocalRows(rows, slice=64), 2, 1) is None

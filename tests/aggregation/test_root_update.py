@@ -20,7 +20,7 @@ def trusting(tiny: Tiny, **tables: dict[str, Any]) -> Experiment:
     return tiny(**{"aggregation": {"rule": rule, "f": 1, "slice": 64}, "training": {"steps": 3}} | tables)
 
 
-def test_root_samples_are_held_back_and_validate_nothing(tiny: Tiny) -> None:
+def test_root_samples_are_held_out_and_not_used_for_validation(tiny: Tiny) -> None:
     federation, plain = Federation(trusting(tiny)), Federation(tiny())
     assert federation.root is not None
     assert len(federation.root) == 40
@@ -37,13 +37,13 @@ def test_a_rule_without_root_data_leaves_everything_as_it_was(federation: Federa
 
 
 @pytest.mark.extra
-def test_most_clients_may_lie_where_the_server_trusts_itself(tiny: Tiny, run_in: Callable[..., Result]) -> None:
+def test_fltrust_withstands_a_byzantine_majority(tiny: Tiny, run_in: Callable[..., Result]) -> None:
     lying = {"attack": {"name": "sign_flip", "scale": 10.0}, "clients": 7}
     chosen = trusting(tiny, federation={"rounds": 30, "cohort": 1.0}, byzantine=lying)
     assert run_in(chosen.replace(aggregation={"f": 7}), "root").metrics["accuracy"] > 0.7
     assert run_in(chosen.replace(aggregation={"rule": "median"}), "median").metrics["accuracy"] < 0.2
 
 
-def test_too_few_held_back_samples_are_refused(tiny: Tiny) -> None:
+def test_too_few_held_out_samples_are_refused(tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=r"root_samples = 40 .* data.validation = 0.01 holds out 14"):
         Federation(trusting(tiny, data={"validation": 0.01}))

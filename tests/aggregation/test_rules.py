@@ -292,7 +292,7 @@ def rows_of(n: int, d: int, seed: int, attackers: int = 0) -> Array:
 @pytest.mark.parametrize("name", REFERENCES)
 @given(st.integers(0, 2), st.integers(0, 4), st.integers(5, 40), st.integers(0, 999))
 @settings(max_examples=10)
-def test_rules_are_their_references(name: str, f: int, spare: int, d: int, seed: int) -> None:
+def test_rules_match_their_reference_implementations(name: str, f: int, spare: int, d: int, seed: int) -> None:
     rule = registry.build("rule", name, {})
     n = max(rule.minimum(f), 2) + spare
     rows = rows_of(n, d, seed, attackers=f)
@@ -347,7 +347,7 @@ def test_flag_with_pairs_is_the_singular_value_form(n: int, d: int, weight: floa
 
 
 @given(st.integers(1, 20), st.data())
-def test_networks_sort_every_order_of_zeros_and_ones(n: int, data: st.DataObject) -> None:
+def test_sorting_networks_sort_any_sequence_of_zeros_and_ones(n: int, data: st.DataObject) -> None:
     """A network that sorts zeros and ones sorts everything (the 0-1 principle); here, random ones of them."""
     first = data.draw(st.integers(0, n - 1))
     wanted = range(first, data.draw(st.integers(first + 1, n)))
@@ -361,7 +361,7 @@ def test_networks_sort_every_order_of_zeros_and_ones(n: int, data: st.DataObject
     assert [wires[wire] for wire in wanted] == sorted(values)[wanted.start : wanted.stop]
 
 
-def test_networks_sort_all_orders_of_eight() -> None:
+def test_the_sorting_network_of_eight_sorts_all_binary_inputs() -> None:
     bits = np.arange(256)[:, None] >> np.arange(8) & 1
     wires = list(bits.T)
     for low, high, *_ in network(8, range(8)):
@@ -373,7 +373,7 @@ def test_networks_sort_all_orders_of_eight() -> None:
 
 
 @pytest.mark.parametrize(("wrapper", "told"), [("nnm", False), ("bucketing", False), ("arc", True)])
-def test_values_are_told_of_rows_that_somebody_sent(wrapper: str, told: bool) -> None:
+def test_per_row_values_are_reported_only_for_updates_that_clients_sent(wrapper: str, told: bool) -> None:
     assert ("value" in aggregate(rows_of(9, 12, 0), "flag", f=1, wrappers=[wrapper]).diagnostics.by_row) == told
 
 
@@ -410,7 +410,7 @@ def test_dnc_leaves_rows_out_in_steps(f: int, steps: int, seed: int) -> None:
     np.testing.assert_allclose(aggregate(rows, "dnc", f=f, steps=steps).aggregate, dnc(rows, f, steps), atol=1e-9)
 
 
-def test_liars_that_pull_apart_do_not_hide_from_dnc() -> None:
+def test_attackers_in_different_directions_do_not_evade_dnc() -> None:
     """In one step, as published, only the farthest of three is seen for sure: ten draws of large noise show it."""
     farthest = {1: 0.0, 3: 0.0}
     for seed in range(10):
@@ -436,7 +436,7 @@ def test_minimum_diameter_is_exact(n: int, f: int, seed: int) -> None:
     assert diameter(kept) == pytest.approx(best)
 
 
-def test_centred_clipping_goes_on_from_the_last_aggregate() -> None:
+def test_centred_clipping_starts_from_the_last_aggregate() -> None:
     """From 0 with radius 2: rows 1, 3 and -9 pull 1, 2 and -2, so v = 1/3; then 2/3, 2 and -2, so v = 5/9."""
     rule = CentredClipping(centre="last", radius=2.0)
     rows = np.array([[1.0], [3.0], [-9.0]])
@@ -447,7 +447,7 @@ def test_centred_clipping_goes_on_from_the_last_aggregate() -> None:
     assert float(twice.aggregate) == pytest.approx(5 / 9)
 
 
-def test_static_and_adaptive_clipping_shorten_rows() -> None:
+def test_static_and_adaptive_clipping_bound_the_norms() -> None:
     """Lengths 1, 2, 4, 9, f = 1: k = floor(2 * 3 / 4) = 1, so the longest becomes 4; a radius 2 makes 1, 2, 2, 2."""
     rows = np.array([[1.0], [2.0], [4.0], [9.0]])
     assert float(aggregate(rows, "mean", f=1, wrappers=["arc"]).aggregate) == pytest.approx(11 / 4)
@@ -514,12 +514,12 @@ def test_unknown_names_and_arguments_are_refused(call: dict[str, Any], message: 
 
 
 @pytest.mark.parametrize("weights", [[1.0, 2.0], [0.0] * 5, [1.0, 1.0, 1.0, 1.0, -1.0], [np.nan] * 5])
-def test_weights_that_are_none_are_refused(weights: list[float]) -> None:
+def test_invalid_weights_are_refused(weights: list[float]) -> None:
     with pytest.raises(ValueError, match=r"weights must be 5 numbers"):
         aggregate(np.ones((5, 4)), weights=weights)
 
 
-def test_a_share_of_a_liar_is_refused() -> None:
+def test_a_fractional_f_is_refused() -> None:
     with pytest.raises(ValueError, match=r"f = 2.5"):
         aggregate(np.ones((9, 4)), "flag", f=2.5)  # type: ignore[arg-type]
 
@@ -541,7 +541,7 @@ def test_views_read_only_arrays_and_rows_with_gradients_are_taken() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.parametrize("name", REFERENCES)
-def test_rows_on_a_gpu_have_the_result_of_rows_at_home(name: str) -> None:
+def test_rules_give_the_same_result_on_gpu_and_cpu(name: str) -> None:
     rows = torch.from_numpy(rows_of(11, 40, 0)).float()
     rule, root = registry.build("rule", name, {}), rows.mean(0)
     there = rule(rows.cuda(), f=1, root=root.cuda()).aggregate
@@ -551,7 +551,7 @@ def test_rows_on_a_gpu_have_the_result_of_rows_at_home(name: str) -> None:
 
 @pytest.mark.parametrize("name", REFERENCES)
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_a_row_that_is_not_finite_is_refused_by_its_number(name: str, value: float) -> None:
+def test_a_non_finite_row_is_refused_with_its_index(name: str, value: float) -> None:
     """ByzFL's Krum returns it, and its median, geometric median and MeaMed are NaN in every column.
 
     Order statistics may leave out an infinite value, as any other.
@@ -569,13 +569,13 @@ def test_a_row_that_is_not_finite_is_refused_by_its_number(name: str, value: flo
 @pytest.mark.parametrize(
     ("root", "message"), [(None, "root must be the server's own"), (np.ones(3), r"\[20\] numbers")]
 )
-def test_a_rule_that_trusts_its_own_update_says_what_it_lacks(root: Array | None, message: str) -> None:
+def test_fltrust_refuses_a_missing_or_invalid_root_update(root: Array | None, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         aggregate(rows_of(5, 20, 0), "fltrust", f=1, root=root)
 
 
 @pytest.mark.parametrize("root", [np.zeros(20), np.full(20, np.nan), -np.ones(20)])
-def test_nobody_is_trusted_where_the_own_update_tells_nothing(root: Array) -> None:
+def test_fltrust_returns_zero_if_no_update_aligns_with_the_root_update(root: Array) -> None:
     assert not aggregate(np.abs(rows_of(5, 20, 0)), "fltrust", f=1, root=root).aggregate.any()
 
 
@@ -604,7 +604,7 @@ def test_no_attack_moves_voices_beyond_their_bound(f: int, spare: int, d: int, s
     assert moved <= (4 * (1 - share) / (1 - 2 * share) * distances.mean() + distances.max()) * (1 + 1e-6) + 1e-9
 
 
-def test_a_larger_radius_gives_voices_more_of_an_unusual_client() -> None:
+def test_a_larger_radius_gives_an_unusual_client_more_weight_in_voices() -> None:
     rows = np.random.default_rng(0).normal(size=(15, 200))
     rows[0] *= 2
     usual, wide = (registry.build("rule", "voices", {"radius": radius})(rows, f=3) for radius in (1.0, 2.0))
@@ -613,7 +613,7 @@ def test_a_larger_radius_gives_voices_more_of_an_unusual_client() -> None:
 
 
 @pytest.mark.parametrize(("hidden", "f", "of_median"), [(0.0, 3, 0.75), (0.4, 3, 0.75), (0.0, 6, 0.3), (0.2, 6, 0.5)])
-def test_attackers_who_agree_move_voices_less_than_the_geometric_median(
+def test_colluding_attackers_move_voices_less_than_the_geometric_median(
     hidden: float, f: int, of_median: float
 ) -> None:
     generator = np.random.default_rng(0)
@@ -635,7 +635,7 @@ def test_krums_choice_does_not_change_with_a_common_offset(n: int) -> None:
         assert torch.equal(Krum()(rows + offset, f=4).coefficients, Krum()(rows, f=4).coefficients)  # type: ignore[arg-type]
 
 
-def test_multi_krum_does_not_believe_in_reported_weights() -> None:
+def test_multi_krum_ignores_reported_weights() -> None:
     """In Flower, one accepted Byzantine client that reports 1e12 samples owns the model."""
     rows, weights = rows_of(9, 20, 5), np.ones(9)
     weights[3] = 1e12
@@ -660,7 +660,7 @@ def test_smea_beyond_its_subsets_is_near_the_exact_one() -> None:
     assert torch.equal(exact, greedy), "three rows five times as long are the ones to leave out"
 
 
-def test_flag_in_the_papers_form_follows_a_long_liar_and_in_unit_form_does_not() -> None:
+def test_a_huge_update_dominates_flag_in_paper_form_but_not_in_unit_form() -> None:
     rows = rows_of(9, 20, 8)
     rows[0] *= 1e6
     honest = np.linalg.norm(rows[1:], axis=1).max()

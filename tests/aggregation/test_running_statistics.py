@@ -56,7 +56,7 @@ def rule(request: pytest.FixtureRequest, federation: Federation) -> Rule:
     return registry.build("rule_wrapper", wrapper[0], {}, inner=built) if wrapper else built  # type: ignore[no-any-return]
 
 
-def test_a_rule_decides_by_parameters_and_keeps_statistics_among_those_sent(rule: Rule) -> None:
+def test_statistics_do_not_affect_aggregated_parameters_and_stay_within_the_range_sent(rule: Rule) -> None:
     n = rule.minimum(1) + 3
     rows, others, weights = rows_of(n), rows_of(n), torch.ones(n, dtype=torch.float64)
     others[:, LAYOUT.statistics_slice] = 50 * torch.rand(n, 8, generator=torch.Generator().manual_seed(3))
@@ -100,7 +100,7 @@ def test_statistics_in_slices_at_the_workers_give_the_bits_of_local_rows(
     assert fingerprint(here) == fingerprint(there)
 
 
-def test_negative_coefficients_count_as_nothing() -> None:
+def test_negative_coefficients_count_as_zero() -> None:
     values = torch.tensor([[1.0, 2.0], [3.0, 6.0], [100.0, -100.0]])
     assert merge_statistics(values, torch.tensor([1.0, 3.0, -0.5])).tolist() == [2.5, 5.0]
     assert merge_statistics(values, torch.tensor([-1.0, 0.0, -2.0])).tolist() == [0.0, 0.0]
@@ -122,7 +122,7 @@ SOUND = [0.0, 0.0, 0.0, 0.0, 1.0, 1.0, 1.0, 1.0]
         (64, 2e6, "statistic running_var is 2e+06, beyond 1e+06 (aggregation.statistics_limit)"),
     ],
 )
-def test_statistics_are_judged_by_themselves(place: int, value: float, reason: str) -> None:
+def test_statistics_are_validated_separately_from_parameters(place: int, value: float, reason: str) -> None:
     """As the module would hold them, not as differences; the length of a row is of the rest."""
     reference = torch.zeros(LAYOUT.size)
     reference[LAYOUT.statistics_slice] = torch.tensor(SOUND)
@@ -133,7 +133,7 @@ def test_statistics_are_judged_by_themselves(place: int, value: float, reason: s
     assert admission.reasons == {1: reason}
 
 
-def test_statistics_within_their_limit_are_no_part_of_the_length() -> None:
+def test_statistics_within_their_limit_do_not_count_towards_the_norm() -> None:
     rows = torch.zeros(1, LAYOUT.size)
     rows[0, LAYOUT.statistics_slice] = 900.0
     assert admission_of(
@@ -141,7 +141,7 @@ def test_statistics_within_their_limit_are_no_part_of_the_length() -> None:
     ).mask.all()
 
 
-def test_what_rounding_leaves_below_zero_is_a_variance_still() -> None:
+def test_a_variance_just_below_zero_from_rounding_is_admitted() -> None:
     reference = torch.zeros(LAYOUT.size)
     rows = torch.zeros(1, LAYOUT.size)
     rows[0, 66] = -1e-7
@@ -254,7 +254,7 @@ def test_batch_norm_learns_under_server_momentum_and_adam(
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_worker_momentum_is_of_parameters(mode: str, run_in: Callable[..., Result]) -> None:
+def test_worker_momentum_applies_only_to_parameters(mode: str, run_in: Callable[..., Result]) -> None:
     """Statistics are sent as they were measured. The first round is the same for both: a mean of one update."""
     tables: dict[str, dict[str, Any]] = {"federation": {"mode": mode, "rounds": 2}}
     if mode == "gossip":
@@ -270,7 +270,7 @@ def test_worker_momentum_is_of_parameters(mode: str, run_in: Callable[..., Resul
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("name", ["mean", "median", "krum", "flag", "fltrust", "monna"])
 @pytest.mark.parametrize("scale", [100.0, -100.0, 1e20])
-def test_an_attack_on_statistics_alone_is_turned_away_or_bounded(
+def test_an_attack_on_statistics_alone_is_rejected_or_bounded(
     name: str, scale: float, run_in: Callable[..., Result]
 ) -> None:
     """Whatever the rule: the model stays finite, variances stay above 0, and what is refused is refused by name."""
@@ -290,7 +290,7 @@ def test_an_attack_on_statistics_alone_is_turned_away_or_bounded(
 
 
 @pytest.mark.parametrize(("rule", "scale"), [("mean", -100.0), ("median", 1e20), ("krum", -100.0)])
-def test_in_gossip_too(rule: str, scale: float, run_in: Callable[..., Result]) -> None:
+def test_an_attack_on_statistics_is_rejected_in_gossip(rule: str, scale: float, run_in: Callable[..., Result]) -> None:
     attackers = {"attack": {"name": "statistics", "scale": scale}, "clients": [1]}
     network = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}}
     settings: dict[str, Any] = {"rule": rule, "f": int(rule != "mean")}
@@ -329,7 +329,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_constants_do_not_travel_and_are_saved(
+def test_constants_are_saved_but_not_sent(
     mode: str, user_module: Callable[[str, str], Path], run_in: Callable[..., Result]
 ) -> None:
     """A mask of -inf makes no update "not finite"; all peers have the frozen weights of replica 0."""
@@ -351,7 +351,7 @@ def test_constants_do_not_travel_and_are_saved(
     assert saved["order"].dtype == torch.int64
 
 
-def test_what_training_changes_stays_with_its_client_through_checkpoints(run_in: Callable[..., Result]) -> None:
+def test_buffers_changed_by_training_stay_with_their_client_across_checkpoints(run_in: Callable[..., Result]) -> None:
     """The counter of BatchNorm: of those that took part, once a step, and found again after a resume."""
     from fedgen.server.run.start import resume
 
@@ -366,7 +366,7 @@ def test_what_training_changes_stays_with_its_client_through_checkpoints(run_in:
     assert resume(result.folder, rounds=3).client_sha256 == whole.client_sha256
 
 
-def test_a_layout_says_what_is_a_statistic() -> None:
+def test_a_layout_identifies_running_statistics() -> None:
     layout = replace(LAYOUT)
     assert layout.statistics == {"running_mean", "running_var"}
     assert (layout.parameters, layout.statistics_slice) == (slice(0, 60), slice(60, 68))
@@ -376,7 +376,7 @@ def test_a_layout_says_what_is_a_statistic() -> None:
 
 
 @pytest.mark.parametrize("rule", ["krum", "median", "flag", "mean"])
-def test_statistics_of_state_dicts_decide_nothing(rule: str) -> None:
+def test_statistics_in_state_dicts_do_not_affect_aggregated_parameters(rule: str) -> None:
     """What an update with odd statistics is worth is its weights, where plain state dicts are aggregated too."""
     plain = [{"w": torch.full((2, 2), 0.1 * place), "norm.running_var": torch.ones(2)} for place in range(7)]
     variances = [torch.full((2,), 1.0 + 1e3 * (place == 3)) for place in range(7)]

@@ -63,14 +63,14 @@ def spread(models: Tensor) -> float:
 
 @pytest.mark.parametrize("keep", [0.2, 0.5, 0.8])
 @pytest.mark.parametrize("degree", [2, 4, 8])
-def test_one_mix_of_strangers_shrinks_the_variance_as_the_law_says(keep: float, degree: int) -> None:
+def test_mixing_independent_models_shrinks_the_variance_as_predicted(keep: float, degree: int) -> None:
     models, graph = strangers(), network({"name": "k_regular", "degree": degree}).graph(0)
     mixed = merging(Mean()).merge(inboxes(graph, models, Mean(), keep)).models
     assert spread(mixed) / spread(models) == pytest.approx(keep**2 + (1 - keep) ** 2 / degree, rel=0.03)
 
 
 @pytest.mark.parametrize("topology", [{"name": "k_regular", "degree": 4}, "scale_free"])
-def test_the_floor_is_that_of_the_stationary_distribution(topology: Any) -> None:
+def test_the_variance_floor_follows_from_the_stationary_distribution(topology: Any) -> None:
     """sigma^2 |v|^2, which is sigma^2 / N where all have as many neighbours."""
     drawn, models = network(topology), strangers()
     stationary = np.linalg.matrix_power(drawn.matrix(0).toarray(), 4096)[0]
@@ -148,7 +148,9 @@ def test_the_papers_policy_is_the_papers_formula(seed: int, keep: float, offset:
     topology=st.sampled_from(["ring", "star", "scale_free"]),
     drifted=st.booleans(),
 )
-def test_many_inboxes_at_once_are_corrected_as_one(seed: int, policy: Any, topology: str, drifted: bool) -> None:
+def test_batched_correction_equals_correcting_each_inbox_alone(
+    seed: int, policy: Any, topology: str, drifted: bool
+) -> None:
     models = strangers(8, seed) * torch.linspace(0.5, 2.0, 8)[:, None]
     graph, rule = network(topology, 8).graph(0), VarianceCorrection(inner=Mean(), policy=policy)
     memory = {DRIFT: torch.full((8, 2), 0.015, dtype=torch.float64)} if drifted else {}
@@ -199,15 +201,15 @@ def test_small_factors_are_skipped_until_their_product_is_worth_it() -> None:
     for _ in range(12):
         shrunk = models * exp(-0.004)
         own = variances(models, layout)
-        told = rule._correct(shrunk, own, own, drift, layout)
-        drift, models = told[DRIFT].numpy(), shrunk
+        correction = rule._correct(shrunk, own, own, drift, layout)
+        drift, models = correction[DRIFT].numpy(), shrunk
         scales.append(0.5 * log(variances(models, layout)[0, 0] / first))
     assert max(map(abs, scales)) < 0.021, "the drift stays within the tolerance"
     assert min(scales) < -0.015, "and is let be inside it"
     assert scales[4] == pytest.approx(0.0, abs=1e-4), "then all of it is made good"
 
 
-def test_what_a_normalisation_follows_is_left_alone() -> None:
+def test_layers_followed_by_a_normalisation_are_not_rescaled() -> None:
     layout = replace(LAYOUT, scale_free=frozenset({"a.weight"}))
     graph, models = network("ring", 8).graph(0), strangers(8)
     rule = VarianceCorrection(inner=Mean())
@@ -223,7 +225,7 @@ def test_what_a_normalisation_follows_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("norm", ["layer", "batch"])
-def test_models_say_what_a_normalisation_follows(norm: str) -> None:
+def test_layers_followed_by_a_normalisation_are_detected(norm: str) -> None:
     mlp = registry.build("model", "mlp", {"hidden": (8, 8), "norm": norm}).module((4,), 3)
     assert scale_free(mlp) == {"1.weight", "1.bias", "4.weight", "4.bias"}
     nested = nn.Sequential(nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2)), nn.ReLU(), nn.Linear(3, 3))
@@ -270,7 +272,7 @@ def test_running_variances_are_those_of_all_samples(inner: str) -> None:
 
 
 @pytest.mark.parametrize("lie", [30.0, -2.0, 0.0], ids=["x30", "x-2", "zeros"])
-def test_a_minority_of_liars_does_not_set_the_target(lie: float) -> None:
+def test_a_minority_of_attackers_does_not_set_the_target_variance(lie: float) -> None:
     def after(policy: Any, robust: bool) -> float:
         rule = VarianceCorrection(inner=TrimmedMean(), policy=policy)
         models = strangers(9)
@@ -284,7 +286,7 @@ def test_a_minority_of_liars_does_not_set_the_target(lie: float) -> None:
     assert after("paper", robust=False) > 0.2
 
 
-def test_the_target_stays_near_the_own_variance_where_liars_are_many() -> None:
+def test_the_target_stays_near_the_peers_own_variance_under_a_byzantine_majority() -> None:
     rule = VarianceCorrection(inner=TrimmedMean())
     models = strangers(5)
     models[:4] *= 1000
@@ -293,7 +295,7 @@ def test_the_target_stays_near_the_own_variance_where_liars_are_many() -> None:
     assert spread((models[4] + 0.5 * aggregate)[None]) == pytest.approx(4 * spread(models[4:]), rel=0.01)
 
 
-def test_in_a_star_too_the_model_keeps_its_variance(run_in: Callable[..., Result]) -> None:
+def test_a_server_based_run_with_variance_correction_completes(run_in: Callable[..., Result]) -> None:
     result = run_in(
         Experiment(
             data={"clients": 12},
@@ -307,7 +309,7 @@ def test_in_a_star_too_the_model_keeps_its_variance(run_in: Callable[..., Result
     assert result.state == "completed"
 
 
-def test_the_mean_inside_it_still_mixes() -> None:
+def test_variance_correction_around_the_mean_supports_batched_merging() -> None:
     experiment = Experiment(aggregation={"wrappers": [{"name": "variance_correction", "policy": "paper"}]})
     rule = Federation(experiment).rule
     assert isinstance(rule, VarianceCorrection)

@@ -79,11 +79,11 @@ class Halved(Mean):
 
 @pytest.mark.parametrize(("mode", "remedy"), [("star", "set linear = False"), ("gossip", "define batched()")])
 def test_an_aggregate_method_that_is_bypassed_is_named(mode, remedy, tiny):
-    def said(rule, *wrappers):
+    def notes_for(rule, *wrappers):
         return " ".join(
             notes(Federation(tiny(federation={"mode": mode}, aggregation={"rule": rule, "wrappers": wrappers})))
         )
 
-    assert remedy in said(Halved)
-    assert ("bypassed" in said(Halved, "variance_correction")) == (mode == "gossip")
-    assert "bypassed" not in said("mean") + said(Counting)
+    assert remedy in notes_for(Halved)
+    assert ("bypassed" in notes_for(Halved, "variance_correction")) == (mode == "gossip")
+    assert "bypassed" not in notes_for("mean") + notes_for(Counting)

@@ -57,7 +57,7 @@ def rows_of(n: int, d: int, seed: int = 0) -> Tensor:
 # Row-wise.
 
 
-def test_noise_is_the_clients_stream_of_the_round() -> None:
+def test_noise_comes_from_the_random_stream_of_client_and_round() -> None:
     """By absolute column, so a slice that begins at column 64 goes on where the one before it ended."""
     clients = torch.tensor([1, 3])
     sent = Gaussian(scale=3.0)(torch.zeros(4, 100), [1, 3], round=7, seed=5)
@@ -80,7 +80,7 @@ def test_uniform_noise_lowers_the_weights_unless_bounds_are_set(bounds: dict[str
     assert high - 0.05 < sent.max() < high
 
 
-def test_a_share_of_the_coordinates_is_dropped_and_the_others_are_kept() -> None:
+def test_a_fraction_of_the_coordinates_is_dropped_and_the_others_are_kept() -> None:
     rows = rows_of(3, 20_000)
     sent = Dropped(share=0.3)(rows, [1])
     dropped = sent[1] == 0
@@ -144,7 +144,7 @@ def test_alie_against_the_reference(n: int, d: int, attackers: list[int], z: flo
 @pytest.mark.parametrize(
     ("n", "f", "z"), [(50, 24, 1.4261), (15, 3, 0.2104), (10, 1, 0.0), (10, 4, 0.4307), (3, 2, 0.0)]
 )
-def test_the_papers_z(n: int, f: int, z: float) -> None:
+def test_z_max_matches_the_formula_of_the_paper(n: int, f: int, z: float) -> None:
     """50 and 24: s = 2, 24 / 26; 15 and 3: s = 5, 7 / 12; 10 and 4: s = 2, 4 / 6; the others are below a half."""
     assert z_max(n, f) == pytest.approx(z, abs=1e-4)
 
@@ -189,7 +189,7 @@ def test_min_max_and_min_sum_against_a_search_over_whole_rows(
 
 @pytest.mark.parametrize("name", ["min_max", "min_sum"])
 @pytest.mark.parametrize("perturbation", ["unit", "std", "sign"])
-def test_equal_honest_rows_leave_no_room(name: str, perturbation: str) -> None:
+def test_identical_honest_updates_leave_no_room_for_a_perturbation(name: str, perturbation: str) -> None:
     for row in (torch.zeros(5), torch.arange(5.0)):
         sent = registry.build("attack", name, {"perturbation": perturbation})(row.expand(4, -1), [2])
         torch.testing.assert_close(sent, row.expand(4, -1), rtol=1e-5, atol=1e-5)
@@ -237,7 +237,7 @@ def test_fang_on_the_trimmed_mean_stays_in_the_papers_intervals(n: int, d: int, 
 
 
 @pytest.mark.parametrize("rule", ["voices", "geometric_median", "median"])
-def test_a_searched_veil_moves_a_rule_no_less_than_the_numbers_that_are_given(rule: str) -> None:
+def test_the_optimised_veiled_attack_is_no_weaker_than_its_fixed_parameters(rule: str) -> None:
     """A rule that does not decide by inner products meets these numbers."""
     rows = rows_of(15, 3_000) + 0.2
     attackers = [0, 1, 2]
@@ -361,7 +361,7 @@ def poisoned(attack: object, federation: Federation, clients: list[int], attacke
     return block, attack.poison(block, byzantine)  # type: ignore[attr-defined]
 
 
-def test_labels_are_turned_round_or_one_is_called_another(federation: Federation) -> None:
+def test_label_flip_reverses_all_labels_or_maps_source_to_target(federation: Federation) -> None:
     honest, flipped = poisoned(LabelFlip(run_info=federation.run_info), federation, [0, 1], [1])
     held = honest.mask[1]
     assert torch.equal(flipped.y[1][held], 9 - honest.y[1][held])
@@ -383,7 +383,7 @@ def test_labels_are_turned_round_or_one_is_called_another(federation: Federation
         ("backdoor", {"size": 9}, r"size = 9 does not fit samples of shape \(1, 8, 8\); give at most 8"),
     ],
 )
-def test_what_does_not_fit_the_data_is_refused(
+def test_attack_parameters_that_do_not_fit_the_data_are_refused(
     name: str, parameters: dict[str, int], message: str, federation: Federation
 ) -> None:
     with pytest.raises(SettingError, match=message):
@@ -391,7 +391,7 @@ def test_what_does_not_fit_the_data_is_refused(
 
 
 @pytest.mark.parametrize("shape", [(64,), (1, 8, 6)])
-def test_only_square_images_are_mapped_by_the_cat(shape: tuple[int, ...], federation: Federation) -> None:
+def test_the_cat_map_needs_square_images(shape: tuple[int, ...], federation: Federation) -> None:
     run_info = replace(federation.run_info, input_shape=shape)
     with pytest.raises(SettingError, match=r"transform = 'cat_map'.*images.*shape"):
         Augmented(run_info=run_info, transform="cat_map")
@@ -424,7 +424,7 @@ def test_features_that_are_not_images_have_a_trigger_too(
     assert y.tolist() == [0, 0]
 
 
-def test_model_replacement_is_a_factor(federation: Federation) -> None:
+def test_model_replacement_scales_the_update(federation: Federation) -> None:
     rows = rows_of(3, 10)
     assert torch.equal(Backdoor(run_info=federation.run_info, boost=4.0)(rows, [1])[1], 4 * rows[1])
     assert torch.equal(Backdoor(run_info=federation.run_info)(rows, [1]), rows)
@@ -471,7 +471,7 @@ def test_the_smooth_cat_map_tends_to_the_cat_map(federation: Federation) -> None
     torch.testing.assert_close(smooth_remainder(values, 0.999)[away], (values % 1)[away], rtol=0, atol=1e-6)
 
 
-def test_the_flow_is_that_of_the_differential_equation() -> None:
+def test_the_lotka_volterra_flow_matches_scipy() -> None:
     from scipy.integrate import solve_ivp
 
     def speed(_: float, at: list[float]) -> list[float]:
@@ -493,7 +493,7 @@ def test_images_are_interpolated_between_pixels() -> None:
 
 
 @pytest.mark.parametrize("transform", ["lotka_volterra", "cat_map", "smooth_cat_map"])
-def test_noise_has_a_level_of_its_own_for_every_sample(transform: str, federation: Federation) -> None:
+def test_every_sample_has_its_own_noise_level(transform: str, federation: Federation) -> None:
     quiet = Augmented(run_info=federation.run_info, transform=transform, noise=0.0)  # type: ignore[arg-type]
     loud = replace(quiet, noise=0.4)
     _, bent = poisoned(quiet, federation, [0, 1], [1])

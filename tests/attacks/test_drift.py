@@ -8,7 +8,7 @@ from fedgen.contracts import AttackContext, Context
 from fedgen.rows import LocalRows
 
 
-def test_the_offset_opposes_the_running_mean_of_the_honest_updates():
+def test_the_offset_opposes_the_average_of_past_honest_updates():
     updates = torch.randn(3, 5, 100, generator=torch.Generator().manual_seed(0))
     byzantine, memory = torch.arange(5) == 0, {}
     for round, rows in enumerate(updates):

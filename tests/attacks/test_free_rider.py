@@ -49,7 +49,7 @@ def session_of(federation: Federation, loop: Any) -> Session:
 @pytest.mark.parametrize("loop", [Gossip(), VirtualTime()], ids=["rounds", "virtual time"])
 @pytest.mark.parametrize("wrappers", [[], ["delta_sum"]], ids=str)
 @pytest.mark.parametrize("update", ["last", "zeros"])
-def test_what_is_sent_is_what_training_began_from(update: str, wrappers: list[str], loop: Any) -> None:
+def test_a_free_rider_sends_the_model_from_before_training(update: str, wrappers: list[str], loop: Any) -> None:
     federation = riding(wrappers, update=update)
     session = session_of(federation, loop)
     for round in range(2):
@@ -62,7 +62,7 @@ def test_what_is_sent_is_what_training_began_from(update: str, wrappers: list[st
         loop.run_round(session, evaluate=False)
 
 
-def test_a_free_rider_that_is_asked_by_who_comes_back_answers_with_its_model() -> None:
+def test_a_free_rider_answers_a_returning_peer_with_its_model() -> None:
     federation = riding([])
     models = {"model": torch.randn(PEERS, federation.method.layout.size, generator=torch.Generator().manual_seed(0))}
     for round in range(1, 20):
@@ -71,7 +71,7 @@ def test_a_free_rider_that_is_asked_by_who_comes_back_answers_with_its_model() -
             assert all((row == models["model"]).all(1).any() for row in after), "every model is somebody's"
 
 
-def test_the_disguise_lies_on_the_model() -> None:
+def test_the_disguise_noise_is_added_to_the_model() -> None:
     federation = riding([], noise=0.1)
     session = session_of(federation, Gossip())
     state = session.run_state.state
@@ -80,7 +80,7 @@ def test_the_disguise_lies_on_the_model() -> None:
     assert 0.09 < float(disguise.std()) < 0.11
 
 
-def test_in_a_star_nothing_is_no_difference() -> None:
+def test_with_a_server_a_free_rider_sends_a_zero_update() -> None:
     sent = FreeRider(update="zeros")(torch.ones(3, 4), byzantine=[0])
     assert not sent[0].any()
     assert (sent[1:] == 1).all()

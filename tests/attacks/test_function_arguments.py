@@ -201,7 +201,7 @@ def test_only_a_parameter_that_means_f_gets_it(rule, row):
         "partial",
     ],
 )
-def test_a_note_says_what_a_doubtful_parameter_gets(experiment, rule, note):
+def test_a_note_says_what_an_ambiguous_parameter_receives(experiment, rule, note):
     found = [each for each in notes(Federation(experiment(rule, f=1))) if each.startswith("aggregation.rule")]
     assert [bool(re.search(note, each)) for each in found] == ([True] if note else [])
 

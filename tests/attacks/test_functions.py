@@ -273,7 +273,7 @@ def byzfl(monkeypatch):
         ("Mimic", {"epsilon": 4}, "mimic", {"client": 4}),
     ],
 )
-def test_byzfl_attacks_equal_ours(byzfl, theirs, parameters, ours, our_parameters):
+def test_byzfl_attacks_equal_the_built_in_ones(byzfl, theirs, parameters, ours, our_parameters):
     sent = registry.build("attack", f"byzfl:{theirs}", parameters)(ROWS, byzantine=[7, 8])
     torch.testing.assert_close(sent, registry.build("attack", ours, our_parameters)(ROWS, byzantine=[7, 8]))
     assert not torch.equal(sent, ROWS)
@@ -291,7 +291,7 @@ def test_byzfl_attacks_equal_ours(byzfl, theirs, parameters, ours, our_parameter
         ),
     ],
 )
-def test_byzfl_aggregators_equal_ours_over_several_rounds(byzfl, attacked, run_in, theirs, ours):
+def test_byzfl_aggregators_equal_the_built_in_rules_over_several_rounds(byzfl, attacked, run_in, theirs, ours):
     tables = (
         {
             "aggregation": {"rule": rule, "f": 1, "weights": "equal"},

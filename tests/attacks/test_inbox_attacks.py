@@ -100,7 +100,7 @@ def test_every_neighbour_receives_other_noise_and_honest_peers_send_one_message(
     assert noise.std() == pytest.approx(1, abs=0.05)
 
 
-def test_mail_keeps_what_is_received_and_who_sent_it() -> None:
+def test_mail_keeps_received_messages_and_their_senders() -> None:
     federation = Federation(attacked("gaussian"))
     own, weights = models(federation)
     in_weights = federation.network.graph(0).in_weights[[2, 5]]
@@ -142,7 +142,7 @@ def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_in: Ca
         *(pytest.param("ray", clock, marks=[pytest.mark.slow, pytest.mark.ray]) for clock in ("rounds", "events")),
     ],
 )
-def test_what_an_attack_remembers_of_each_neighbour_survives(backend: str, clock: str, tmp_path: Path) -> None:
+def test_an_attacks_memory_of_each_neighbour_survives_a_resume(backend: str, clock: str, tmp_path: Path) -> None:
     rounds = 4 if clock == "rounds" else 30
     tables = {"federation": {"rounds": rounds}, "gossip": {"clock": clock}}
     experiment = attacked("free_rider", "mean", "variance_correction", **tables)
@@ -155,7 +155,7 @@ def test_what_an_attack_remembers_of_each_neighbour_survives(backend: str, clock
     assert len(remembered) > 1
 
 
-def test_a_star_has_no_neighbours() -> None:
+def test_per_neighbour_attacks_are_refused_with_a_server() -> None:
     with pytest.raises(SettingError, match=r"byzantine\.per_neighbour = true.*federation\.mode"):
         attacked("ipm", federation={"mode": "star", "cohort": 1.0})
 

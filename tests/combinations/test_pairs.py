@@ -253,14 +253,14 @@ def sample() -> Iterator[Names]:
 @pytest.mark.ci_budget(30)
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("names", [*sample()], ids="+".join)
-def test_a_sample_of_pairs(names: Names) -> None:
+def test_a_sample_of_feature_pairs_runs_or_is_refused(names: Names) -> None:
     check_pair(names)
 
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("first", FEATURES)
-def test_all_pairs(first: str) -> None:
+def test_every_feature_pair_runs_or_is_refused(first: str) -> None:
     faults = {}
     for names in (pair for pair in all_pairs() if pair[0] == first):
         try:

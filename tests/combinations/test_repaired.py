@@ -32,7 +32,7 @@ def test_bf16_keeps_vmap_where_it_works(tiny: Tiny) -> None:
 @pytest.mark.parametrize(
     "tables", [{"training": {"engine": "vmap"}}, {"privacy": {"epsilon": 8.0, "unit": "sample"}}], ids=str
 )
-def test_what_needs_vmap_is_refused_before_bf16_fails(tables: dict[str, Any], tiny: Tiny) -> None:
+def test_settings_that_need_vmap_are_refused_before_bf16_fails(tables: dict[str, Any], tiny: Tiny) -> None:
     with pytest.raises(SettingError, match='precision = "bf16"'):
         Federation(tiny(model=LAYER_NORM, **tables).replace(training={"precision": "bf16"}))
 

@@ -221,6 +221,6 @@ def test_custom_messages_are_counted_by_their_length(tiny: Tiny, run_in: Run) ->
         ({"runtime": {"sites": "sites.toml", "backend": "auto"}}, "training.compression .* outside simulations"),
     ],
 )
-def test_what_cannot_be_compressed_is_refused(tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
+def test_settings_incompatible_with_compression_are_refused(tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=reason):
         check_federation(tiny(**tables).replace(training={"compression": TOP}))

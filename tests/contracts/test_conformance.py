@@ -81,7 +81,7 @@ def home_of(method: str, request: pytest.FixtureRequest) -> Federation:
 
 
 @pytest.mark.parametrize(("kind", "name"), PARTS, ids=lambda part: part)
-def test_the_first_line_of_the_docstring_says_what_it_is(kind: str, name: str) -> None:
+def test_every_component_has_a_one_line_summary_in_its_listing(kind: str, name: str) -> None:
     member = registry.find(kind, name)
     summary = registry.summary(member)
     assert summary.rstrip(".")
@@ -257,7 +257,7 @@ def test_the_order_of_the_rows_does_not_matter(rule: Rule, request: pytest.Fixtu
         )
 
 
-def test_a_common_factor_of_the_rows_is_one_of_the_result(rule: Rule, request: pytest.FixtureRequest) -> None:
+def test_rules_are_scale_equivariant(rule: Rule, request: pytest.FixtureRequest) -> None:
     if reason := excused(NOT_SCALE_EQUIVARIANT, request.node.callspec.params["rule"]):
         pytest.skip(reason)
     if re.fullmatch(TIED, request.node.callspec.params["rule"]):
@@ -291,7 +291,7 @@ def test_duplicates_are_no_trouble(rule: Rule, request: pytest.FixtureRequest) -
             assert (result <= rows.max(0).values + 1e-5).all()
 
 
-def test_a_common_offset_of_the_rows_is_one_of_the_result(rule: Rule, request: pytest.FixtureRequest) -> None:
+def test_rules_are_translation_equivariant(rule: Rule, request: pytest.FixtureRequest) -> None:
     """In float64: at +1e3 the rows' own differences are 1e-3 of what is stored."""
     if re.fullmatch(TIED, request.node.callspec.params["rule"]):
         pytest.skip("told apart by rounding")
@@ -550,7 +550,7 @@ def test_a_row_wise_attack_does_not_depend_on_who_else_is_in_the_block(
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.int8])
-def test_an_attack_acts_on_whatever_is_sent(attack: Attack, dtype: torch.dtype, fingerprint: Fingerprint) -> None:
+def test_an_attack_accepts_updates_of_any_dtype(attack: Attack, dtype: torch.dtype, fingerprint: Fingerprint) -> None:
     rows, attack_context = (20 * rows_of(6)).to(dtype), attack_context_for(masked([0, 3]), dtype)
     sent = attack.corrupt(LocalRows(rows, 64), attack_context)[0].map(AsSent(dtype)).collect()
     assert (sent.shape, sent.dtype) == (rows.shape, dtype)
@@ -730,7 +730,7 @@ def test_client_updates_are_what_the_broadcast_expects(
         assert fingerprint(broadcast) == sent
 
 
-def test_a_block_is_its_clients_one_by_one(method: Method, home: Federation) -> None:
+def test_training_a_block_equals_training_its_clients_one_by_one(method: Method, home: Federation) -> None:
     """Another block size is another order of arithmetic, so bits may differ; numbers may not."""
     for round, state, block in exchanges(method, home):
         broadcast = method.broadcast(state, round)
@@ -758,7 +758,9 @@ def test_server_updates_keep_the_form_of_the_state_and_change_nothing(
     assert fingerprint([state, row]) == before
 
 
-def test_one_server_and_many_holders_run_the_same_code(method: Method, fingerprint: Fingerprint) -> None:
+def test_server_updates_of_stacked_replicas_equal_those_of_single_ones(
+    method: Method, fingerprint: Fingerprint
+) -> None:
     """State[d] of each of three replicas, and state[3, d] of all: the same bits."""
     if method.broadcast(method.initial_state(0), 0).reduce in ("derive", "gather"):
         pytest.skip("one server, or every client by itself, has a state")
@@ -786,7 +788,7 @@ def test_a_state_is_evaluated_by_loss_and_metrics(method: Method, home: Federati
 
 
 @pytest.mark.extra_cases
-def test_a_state_that_is_no_mean_over_samples_is_assessed(
+def test_a_state_evaluator_gives_repeatable_metrics_and_changes_nothing(
     method: Method, home: Federation, fingerprint: Fingerprint
 ) -> None:
     evaluator = method.state_evaluator()

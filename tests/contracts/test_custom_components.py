@@ -122,7 +122,7 @@ LACKING: list[tuple[dict[str, Any], list[str]]] = [
 
 
 @pytest.mark.parametrize(("tables", "told"), LACKING, ids=str)
-def test_what_a_part_lacks_is_named_before_the_run(
+def test_missing_members_of_a_component_are_named_before_the_run(
     tables: dict[str, Any], told: list[str], tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("mine", PARTS)
@@ -131,7 +131,7 @@ def test_what_a_part_lacks_is_named_before_the_run(
     assert [fragment for fragment in told if fragment not in str(caught.value)] == [], caught.value
 
 
-def test_names_that_are_delegated_are_there(user_module: UserModule) -> None:
+def test_delegated_attributes_satisfy_the_contract(user_module: UserModule) -> None:
     user_module("mine", PARTS)
     assert registry.build("schedule", "mine:Delegating", {}).factor(3) is None
 
@@ -167,7 +167,7 @@ SHARDS: dict[str, tuple[str, str]] = {
 def test_shards_are_checked_and_the_client_is_named(
     case: str, tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
-    result, told = SHARDS[case]
+    result, message = SHARDS[case]
     user_module(
         "cut",
         f"""
@@ -178,7 +178,7 @@ class Cut:
         return {result}
 """,
     )
-    with pytest.raises(SettingError, match=f"^data.partition 'cut:Cut':? .*{told}"):
+    with pytest.raises(SettingError, match=f"^data.partition 'cut:Cut':? .*{message}"):
         Federation(tiny(data={"clients": 4, "partition": "cut:Cut"}, federation={"cohort": 2}))
 
 
@@ -203,7 +203,7 @@ class Asking:
     assert [shard.tolist() for shard in federation.shards] == [[each] for each in federation.training[:4].tolist()]
 
 
-def test_owners_hold_their_samples(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_the_natural_partition_gives_each_owner_its_samples(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     x, owner = np.random.default_rng(0).normal(size=(40, 3)), np.array(["north", "south", "east", "west"] * 10)
     np.savez(tmp_path / "own.npz", x_train=x, y_train=np.arange(40) % 2, x_test=x, y_test=np.arange(40) % 2,
              client_train=owner)  # fmt: skip
@@ -224,7 +224,7 @@ def test_owners_hold_their_samples(tiny: Callable[..., Experiment], tmp_path: Pa
         ("raise KeyError('patients')", r"could not be loaded \(ward.py:3: KeyError: 'patients'\)"),
     ],
 )
-def test_a_data_set_that_is_none_is_named(
+def test_an_invalid_custom_data_set_is_named(
     body: str, told: str, tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("ward", f"class Ward:\n    def load(self, folder):\n        {body}\n")
@@ -252,7 +252,7 @@ def lonely(updates, f, radius):
 """
 
 
-def test_a_function_is_a_rule(
+def test_a_function_can_be_used_as_a_rule(
     tiny: Callable[..., Experiment], user_module: UserModule, run_in: Callable[..., Result]
 ) -> None:
     user_module("rules", RULES)
@@ -300,7 +300,7 @@ def test_a_rule_is_a_name_a_table_an_instance_or_a_function(rule: Any) -> None:
     assert torch.equal(aggregate(MATRIX, rule, f=2).aggregate, expected)
 
 
-def test_parameters_stand_in_the_table_or_beside_the_name() -> None:
+def test_rule_parameters_may_be_given_in_the_table_or_as_keywords() -> None:
     expected, once = aggregate(MATRIX, Flag(form="paper"), f=2).aggregate, {"form": "paper"}
     assert not torch.equal(aggregate(MATRIX, Flag(), f=2).aggregate, expected)
     for rule, more in (("flag", once), ({"name": "flag", **once}, {}), ({"name": "flag", "params": once}, {})):
@@ -358,7 +358,7 @@ def test_updates_that_differ_are_named() -> None:
         aggregate([{"steps": torch.tensor(1)}])
 
 
-def test_a_root_has_the_form_of_the_updates() -> None:
+def test_the_root_update_may_be_a_state_dict_like_the_updates() -> None:
     root = states()[0]
     flat = np.concatenate([root["w"].flatten(), root["b"]])
     expected = aggregate(MATRIX.astype(np.float32), "fltrust", root=flat).aggregate
@@ -397,7 +397,7 @@ def test_a_module_without_the_class_is_named_with_its_file(user_module: UserModu
 
 @pytest.mark.parametrize(("name", "meant"), [("syn.Net", "syn:Net"), ("my.parts.Net", "my.parts:Net")])
 @pytest.mark.parametrize("kind", ["model", "loss", "rule", "partition", "attack"])
-def test_a_dot_where_a_colon_was_meant(kind: str, name: str, meant: str) -> None:
+def test_a_dot_in_place_of_a_colon_gets_a_suggestion(kind: str, name: str, meant: str) -> None:
     with pytest.raises(SettingError, match=f"{kind} '{name}' is not known: did you mean '{meant}'"):
         registry.find(kind, name)
 
@@ -459,14 +459,14 @@ def test_a_model_that_does_not_fit_the_samples_is_refused_with_shapes(
         Federation(tiny(model={"name": f"syn:{name}"}))
 
 
-def test_a_model_that_fails_in_training_alone_is_let_through(
+def test_a_model_that_fails_only_in_training_passes_the_checks(
     tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("syn", NETS)
     assert Federation(tiny(model={"name": "syn:Eager"})).learner.model.module.training
 
 
-def test_errors_of_functions_are_for_people() -> None:
+def test_a_function_with_a_wrong_result_gets_a_readable_error() -> None:
     with pytest.raises(FedgenError, match=r"rule '<lambda>' must return \[12\] numbers"):
         aggregate(MATRIX, lambda updates, f: updates)
 
@@ -490,14 +490,14 @@ class Slotted:
     linear, minimum, aggregate = Plain.linear, Plain.minimum, Plain.aggregate
 
 
-def test_a_rule_that_is_derived_from_nothing_has_the_defaults_of_rules() -> None:
+def test_a_rule_without_a_base_class_gets_the_defaults_of_rules() -> None:
     rule = conformity.conforming("rule", "plain", Plain())
     assert isinstance(rule, Rule)
     assert (rule.root_samples, rule.sends_change, rule.gram_weights(), rule.batched()) == (0, False, None, None)
     assert type(rule).aggregate is Plain.aggregate
 
 
-def test_a_rule_that_cannot_be_given_them_is_refused_with_a_base_class() -> None:
+def test_a_rule_that_cannot_take_the_defaults_is_asked_for_a_base_class() -> None:
     with pytest.raises(SettingError, match=r"rule 'slotted': derive its class from fedgen.contracts.Rule"):
         conformity.conforming("rule", "slotted", Slotted())
 
@@ -556,17 +556,19 @@ def test_components_without_a_base_class_declare_their_targets(
         Federation(tiny(model={"metrics": ["telling:function"]}))
 
 
-def test_a_metric_says_which_way_is_better_however_it_is_made(
+def test_a_metric_declares_its_direction_however_it_is_defined(
     tiny: Callable[..., Experiment], user_module: UserModule
 ) -> None:
     user_module("telling", DECLARING)
     known = directions(Federation(tiny(model={"metrics": ["telling:Wide", "telling:Silent", "telling:made"]})))
-    told = {name: better for name, better in known.items() if name.startswith("telling")}
-    assert told == {"telling:Wide": False, "telling:made": False}
+    declared = {name: better for name, better in known.items() if name.startswith("telling")}
+    assert declared == {"telling:Wide": False, "telling:made": False}
     assert known["loss"] is True
 
 
-def test_an_ability_in_another_form_is_named(tiny: Callable[..., Experiment], user_module: UserModule) -> None:
+def test_an_optional_method_that_is_not_callable_is_named(
+    tiny: Callable[..., Experiment], user_module: UserModule
+) -> None:
     user_module("telling", "from fedgen.aggregation.mean import Mean\nclass Rule(Mean):\n    gram_weights = 3\n")
     with pytest.raises(SettingError, match=r"'telling:Rule'.*'gram_weights'.*function"):
         Federation(tiny(aggregation={"rule": "telling:Rule"}))
@@ -594,7 +596,7 @@ def test_an_ability_in_another_form_is_named(tiny: Callable[..., Experiment], us
         ({"training": {"method": "loose:Sent"}}, r"Sent\.broadcast must return .*Broadcast; it returned Tensor"),
     ],
 )
-def test_what_a_part_returns_is_named(
+def test_a_wrong_return_value_of_a_component_is_named(
     tables: dict[str, Any], told: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result],
     user_module: UserModule
 ) -> None:  # fmt: skip

@@ -21,7 +21,7 @@ MIXING = {
 
 
 @pytest.mark.parametrize("case", MIXING)
-def test_the_block_does_not_matter(run_in, case):
+def test_results_do_not_depend_on_the_block_size(run_in, case):
     tables = MIXING[case]
     together, alone = (
         run_in(experiment(**tables | {"training": tables.get("training", {}) | {"block": size, "batch_size": 8}}), name)

@@ -88,7 +88,7 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> None:
     ids=str,
 )
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_parts_learn_what_they_learned(
+def test_components_written_for_a_release_reproduce_their_metrics(
     tables: dict[str, Any], accuracy: float, loss: float, run_in: Callable[..., Result]
 ) -> None:
     result = run_in(Experiment(**{**BASE, **tables}))
@@ -98,7 +98,7 @@ def test_parts_learn_what_they_learned(
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_means_of_a_method_are_evaluated_client_by_client(tmp_path: Path) -> None:
+def test_mean_metrics_of_a_method_are_evaluated_per_client(tmp_path: Path) -> None:
     """Its own means and those of the model alike."""
     data = {**BASE["data"], "client_test": 0.2}
     own, plain = (
@@ -139,8 +139,10 @@ def test_arguments_and_attributes_have_their_old_names() -> None:
     with pytest.warns(FutureWarning, match=r"diagnostics\['value'\] is now diagnostics\.all\['value'\]"):
         assert made.diagnostics["value"] is made.diagnostics.all["value"]
     with pytest.warns(FutureWarning, match="diagnostics={name: tensor} is now"):
-        told = Aggregation(torch.zeros(2), diagnostics={"one": torch.tensor(1.0), "each": torch.ones(3)}).diagnostics
-    assert (list(told.scalars), list(told.by_row)) == (["one"], ["each"])
+        reported = Aggregation(
+            torch.zeros(2), diagnostics={"one": torch.tensor(1.0), "each": torch.ones(3)}
+        ).diagnostics
+    assert (list(reported.scalars), list(reported.by_row)) == (["one"], ["each"])
     for rule, abilities in ((Mean(), (True, True, False)), (registry.build("rule", "median", {}), (False,) * 3)):
         for name, expected in zip(("from_gram", "mixes", "deltas"), abilities, strict=True):
             with pytest.warns(FutureWarning, match=rf"{type(rule).__name__}\.{name} is now"):
@@ -211,7 +213,7 @@ class Watching:
         self.told.append((result["state"], report))
 
 
-def test_a_view_watches_run_and_resume(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_the_deprecated_view_argument_works_in_run_and_resume(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     view = Watching()
     with pytest.warns(FutureWarning, match=r"run\(view=\.\.\.\) is now observers"):
         run(tiny(), tmp_path / "run", view=view)
@@ -232,7 +234,7 @@ def test_keys_that_have_moved_can_be_read_where_they_were() -> None:
         assert changed.federation.away == 3
 
 
-def test_parts_of_today_warn_of_nothing(run_in: Callable[..., Result], tiny: Callable[..., Experiment]) -> None:
+def test_current_components_raise_no_warnings(run_in: Callable[..., Result], tiny: Callable[..., Experiment]) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         run_in(tiny(aggregation={"rule": "flag", "f": 1}, byzantine={"attack": "ipm", "clients": 1}))

@@ -66,7 +66,7 @@ def own(name: str) -> str:
 
 
 @pytest.mark.filterwarnings("ignore:Traits:FutureWarning")
-def test_what_a_method_declared_are_its_traits() -> None:
+def test_old_class_attributes_of_a_method_become_its_traits() -> None:
     expected = Traits(replicated=True, running_mean="average", suggested={"steps": 3})
     assert registry.declared_class("method", own("Early")).traits == expected
     later = registry.declared_class("method", own("Later"))
@@ -77,7 +77,7 @@ def test_what_a_method_declared_are_its_traits() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Method:FutureWarning")
-def test_what_a_method_could_do_is_found_within_wrappers_too(tiny: Callable[..., Experiment]) -> None:
+def test_old_optional_members_of_a_method_are_found_through_wrappers(tiny: Callable[..., Experiment]) -> None:
     federation = Federation(tiny(training={"method": own("Early"), "wrappers": ["worker_momentum"]}))
     method = federation.method
     assert isinstance(method, WorkerMomentum)

@@ -86,7 +86,7 @@ def test_the_fields_of_a_table_are_given_replaced_and_read_on_the_run_informatio
     assert (positional.table, positional.embedded) == (changed.table, True)
 
 
-def test_a_method_asks_a_question_without_being_a_table_query(federation):
+def test_a_method_may_override_question_without_being_a_table_query(federation):
     class Asking(LocalSgd):
         @property
         def question(self):

@@ -49,10 +49,10 @@ class Net(torch.nn.Linear):
 )
 def test_a_field_that_is_not_a_parameter_gets_a_remedy(name: str, advice: str, user_module: Callable[[str, str], Path]):
     user_module("undeclaring", PARTS)
-    with pytest.raises(SettingError) as told:
+    with pytest.raises(SettingError) as caught:
         Experiment(aggregation={"rule": {"name": f"undeclaring:{name}", "cap": 2.0}})
     for fact in ("aggregation.rule.cap", "unknown key", f"undeclaring:{name}", advice):
-        assert fact in str(told.value)
+        assert fact in str(caught.value)
 
 
 def test_a_module_takes_the_arguments_of_its_init(user_module: Callable[[str, str], Path]):

@@ -77,7 +77,9 @@ def parts(user_module: Callable[[str, str], Path]) -> Path:
         ({"model": {"name": "logistic", "metrics": ["own_bits:measure"]}}, "targets.missing", "AttributeError"),
     ],
 )
-def test_before_a_run(tables: dict[str, Any], words: str, kind: str, tiny: Any, tmp_path: Path) -> None:
+def test_an_error_before_a_run_names_file_and_line(
+    tables: dict[str, Any], words: str, kind: str, tiny: Any, tmp_path: Path
+) -> None:
     with pytest.raises(SettingError, match=rf"own_bits\.py:{lines_with(words)}: {kind}: "):
         run(tiny(**tables), tmp_path / "run")
 
@@ -93,7 +95,7 @@ def test_a_module_that_does_not_import(user_module: Callable[[str, str], Path], 
 
 @pytest.mark.usefixtures("parts")
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_in_a_run(mode: str, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_an_error_in_training_names_file_and_line(mode: str, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """Every client fails in training: the message of the run, its events and its report say where."""
     own = f"own_bits.py:{lines_with('three are too few')}: ValueError: three are too few"
     experiment = tiny(
@@ -113,7 +115,9 @@ def test_in_a_run(mode: str, tiny: Callable[..., Experiment], tmp_path: Path) ->
 
 @pytest.mark.usefixtures("parts")
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_in_the_evaluation_and_in_a_rule(mode: str, tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_errors_in_evaluation_and_in_a_rule_name_file_and_line(
+    mode: str, tiny: Callable[..., Experiment], tmp_path: Path
+) -> None:
     """torch raises, of what the user's module gave it: the innermost frame of the user's own is told."""
     network = {"federation": {"mode": mode}, "gossip": {"topology": "ring"} if mode == "gossip" else {}}
     experiment = tiny(model={"name": "own_bits:Net"}, training={"engine": "sequential"}, **network)
@@ -124,7 +128,7 @@ def test_in_the_evaluation_and_in_a_rule(mode: str, tiny: Callable[..., Experime
     assert json.loads((tmp_path / "rule" / "result.json").read_text())["state"] == "failed"
 
 
-def test_the_place_crosses_to_another_process(federation) -> None:
+def test_the_location_of_an_error_survives_pickling(federation) -> None:
     """Frames do not; Ray pickles what a worker's task raises."""
 
     def task(federation: object, shared: None, item: None) -> None:
@@ -139,7 +143,7 @@ def test_the_place_crosses_to_another_process(federation) -> None:
     assert format_exception(crossed).startswith("test_custom_code.py:")
 
 
-def test_what_nobody_of_the_users_raised_has_no_place() -> None:
+def test_an_error_outside_user_code_has_no_location() -> None:
     with pytest.raises(ValueError, match="Expecting") as raised:
         json.loads("{")
     assert format_exception(raised.value.with_traceback(None)).startswith("JSONDecodeError: ")

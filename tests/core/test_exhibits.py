@@ -69,7 +69,7 @@ def test_there_is_a_sample_of_every_kind() -> None:
         elements=st.floats(allow_subnormal=False),
     )
 )
-def test_any_numbers_survive_and_non_finite_ones_become_gaps(panel: Any) -> None:
+def test_any_numbers_survive_json_and_non_finite_ones_become_nan(panel: Any) -> None:
     (again,) = read(json.loads(json.dumps(Heatmap("m", "M", {"": panel}).to_json()))).panels.values()  # type: ignore[attr-defined]
     assert np.array_equal(again, np.where(np.isfinite(panel), panel, np.nan), equal_nan=True)
 
@@ -104,7 +104,7 @@ WRONG: list[tuple[Callable[[], ReportItem], str]] = [
 
 
 @pytest.mark.parametrize(("make", "told"), WRONG, ids=[told for _, told in WRONG])
-def test_data_of_another_form_are_named(make: Callable[[], ReportItem], told: str) -> None:
+def test_malformed_exhibit_data_are_named(make: Callable[[], ReportItem], told: str) -> None:
     with pytest.raises(ValueError, match=told):
         make()
 
@@ -122,7 +122,7 @@ def test_data_of_another_form_are_named(make: Callable[[], ReportItem], told: st
     ],
     ids=str,
 )
-def test_what_is_no_exhibit_is_refused(value: dict[str, Any]) -> None:
+def test_an_invalid_exhibit_is_refused(value: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"no kind|no text|no curves|unpacked|reshape"):
         read(value)
 
@@ -218,7 +218,7 @@ def own(user_module: UserModule) -> None:
     user_module("own", OWN)
 
 
-def test_a_method_a_rule_and_an_attack_show_themselves(
+def test_methods_rules_and_attacks_add_exhibits_to_the_report(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     tables = {"aggregation": {"rule": "own:Rule"}, "byzantine": {"attack": "own:Attack", "clients": 1}}
@@ -239,11 +239,13 @@ def test_a_method_a_rule_and_an_attack_show_themselves(
     assert names >= {"looks", "exhibit-accuracy", "accuracy", "c"}, "the picture of the metric is not overwritten"
 
 
-def test_a_run_that_shows_nothing_has_no_file(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_a_run_without_exhibits_writes_no_exhibits_file(
+    tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
     assert not (run_in(tiny(**RUN), "run").folder / "exhibits.jsonl").exists()
 
 
-def test_without_a_report_nobody_is_asked(
+def test_without_a_report_no_exhibits_are_collected(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     chosen = tiny(training={"method": "own:Shown"}, federation={"rounds": 1}, tracking={"report": False})
@@ -260,7 +262,7 @@ def test_without_a_report_nobody_is_asked(
         ("own:Nothing", r"training.method 'own:Nothing': exhibits must return a list .*; it returned dict"),
     ],
 )
-def test_a_method_that_cannot_show_itself_trains_on(
+def test_training_continues_if_the_exhibits_of_a_method_fail(
     method: str, told: str, own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     result = run_in(tiny(training={"method": method}, **RUN), "run")
@@ -289,7 +291,7 @@ def test_wrappers_forward_the_report_items_of_their_inner_component(
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_what_is_shown_moves_no_result(
+def test_exhibits_do_not_change_the_result(
     mode: str, own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     """Its method draws from torch's generator."""
@@ -339,7 +341,7 @@ def test_a_run_that_was_stopped_holds_the_same_exhibits(
     assert named[0] == named[1]
 
 
-def test_a_damaged_log_of_exhibits_costs_the_report_nothing_else(
+def test_a_damaged_exhibit_log_leaves_the_rest_of_the_report_intact(
     own: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     folder = run_in(tiny(training={"method": "own:Shown"}, **RUN), "run").folder

@@ -73,7 +73,7 @@ def parameters(commit: str) -> Iterator[tuple[str, str, dict[str, Any]]]:
 
 
 @COMMITS
-def test_every_part_takes_its_parameters_and_has_their_defaults(commit: str) -> None:
+def test_every_component_accepts_its_released_parameters_and_keeps_their_defaults(commit: str) -> None:
     for kind, name, known in parameters(commit):
         fields = registry.parameters(registry.find(kind, name)).model_fields
         assert {key for key, field in fields.items() if field.is_required()} <= {
@@ -108,8 +108,8 @@ def test_every_command_has_its_arguments(commit: str) -> None:
         for name, argument in known.items():
             now = actions[name]
             nargs = None if now.nargs == "?" and argument.get("required") else now.nargs  # it may be left out now
-            told = {"nargs": nargs, "default": now.default, "choices": now.choices and [*now.choices]}
-            assert {key: value for key, value in told.items() if value or key in argument} == {
+            current = {"nargs": nargs, "default": now.default, "choices": now.choices and [*now.choices]}
+            assert {key: value for key, value in current.items() if value or key in argument} == {
                 key: value for key, value in argument.items() if key != "required"
             }
         required = {name for name, each in actions.items() if each.required}
@@ -118,7 +118,7 @@ def test_every_command_has_its_arguments(commit: str) -> None:
 
 @COMMITS
 @pytest.mark.filterwarnings("ignore:fedgen:FutureWarning")
-def test_every_name_of_python_is_there_with_its_arguments_and_members(commit: str) -> None:
+def test_every_released_python_name_exists_with_its_arguments_and_members(commit: str) -> None:
     for path, known in INVENTORIES[commit]["python"].items():
         module, _, name = path.partition(":")
         found = getattr(import_module(module), name)

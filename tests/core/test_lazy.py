@@ -29,7 +29,7 @@ def test_a_value_is_computed_once_an_instance() -> None:
     assert three.calls == [3]
 
 
-def test_of_the_class_it_is_itself() -> None:
+def test_access_on_the_class_returns_the_descriptor() -> None:
     assert isinstance(Squared.square, lazy_property)
     assert Squared.square.__doc__ == "The number times itself."
 

@@ -47,7 +47,7 @@ def records() -> st.SearchStrategy[Any]:
 
 
 @given(records(), st.integers(0, 5))
-def test_what_is_taken_apart_can_be_put_together(record: Any, first: int) -> None:
+def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, first: int) -> None:
     outline, leaves = extract_leaves(record, int, first)
     assert restore_leaves(outline, [None] * first + leaves) == record
     assert all(isinstance(leaf, int) for leaf in leaves)
@@ -71,7 +71,7 @@ def double(federation: Federation, shared: Outer, item: RemoteRef[Tensor]) -> Te
     return shared.several[0] * item.value
 
 
-def test_the_serial_pool_aligns_what_is_shared(federation: Federation) -> None:
+def test_the_serial_pool_aligns_shared_tensors(federation: Federation) -> None:
     """Bits depend on alignment: tensors inside a record are as they would be if they had travelled."""
     crooked = torch.arange(9.0)[1:].view(2, 4).T
     seen: list[Tensor] = []

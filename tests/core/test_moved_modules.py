@@ -11,7 +11,7 @@ from fedgen.old_names import OLD, OldName
 
 
 @pytest.mark.parametrize(("old", "new"), [(row.old, row.new) for row in OLD if row.kind == "module"])
-def test_the_old_name_gives_the_module_of_today(old: str, new: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_old_name_imports_the_current_module(old: str, new: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, old, raising=False)
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")

@@ -120,7 +120,7 @@ def test_hand_derived_gram_and_norms_over_two_slices() -> None:
     assert rows.norms().tolist() == [65**0.5, 260**0.5]
 
 
-def test_integer_rows_have_lengths() -> None:
+def test_integer_rows_have_norms() -> None:
     assert LocalRows(torch.tensor([[3, 4]], dtype=torch.int8)).norms().tolist() == [5]
 
 

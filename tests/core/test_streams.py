@@ -74,11 +74,11 @@ def test_compiled_words_have_the_bits_of_the_plain_ones(
     assert (native_words(*arguments) == plain(*arguments)).all()
 
 
-def test_no_normal_numbers_are_none() -> None:
+def test_drawing_zero_normal_numbers_gives_an_empty_tensor() -> None:
     assert Streams(0).normal("noise", 0, torch.arange(3), 0).shape == (3, 0)
 
 
-def test_no_clients_draw_nothing() -> None:
+def test_drawing_for_zero_clients_gives_an_empty_tensor() -> None:
     assert Streams(0).uniform("shuffle", 0, torch.tensor([], dtype=torch.int64), 3).shape == (0, 3)
 
 

@@ -31,11 +31,11 @@ def test_a_row_comes_back_bit_for_bit(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("weight", [nan, inf, -1.0, 1e-300, 5e-324, 0.1 + 0.2])
-def test_any_number_is_a_weight_until_admission_looks_at_it(weight: float) -> None:
+def test_decoding_accepts_any_weight_and_leaves_validation_to_admission(weight: float) -> None:
     row = torch.tensor([nan, inf, -inf])
-    got, told = decode(encode(row, weight, Layout({"w": (3,)}), 0, 0), Layout({"w": (3,)}), 0, 0)
+    got, decoded_weight = decode(encode(row, weight, Layout({"w": (3,)}), 0, 0), Layout({"w": (3,)}), 0, 0)
     assert torch.equal(got.isnan(), row.isnan())
-    assert told == weight or (isnan(told) and isnan(weight))
+    assert decoded_weight == weight or (isnan(decoded_weight) and isnan(weight))
 
 
 def test_a_row_without_columns_is_a_message_too() -> None:
@@ -51,7 +51,7 @@ def test_a_message_is_a_safetensors_file() -> None:
     }
 
 
-def test_what_is_decoded_can_be_written_to() -> None:
+def test_a_decoded_row_is_writable() -> None:
     row, _ = decode(MESSAGE, LAYOUT, 3, 7)
     row += 1
     assert row[0] == 1

@@ -373,7 +373,7 @@ def test_other_language_models_generate_too(folder: Path, tmp_path: Path) -> Non
     assert result.predict(conversations()[0][0]["content"]).texts == (conversations()[0][1]["content"],)
 
 
-def test_the_start_reports_progress_and_computes_few_tokens(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_reports_progress_and_computes_few_tokens(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lengths: list[int] = []
     forward = transformers.LlamaModel.forward
 

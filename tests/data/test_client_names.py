@@ -45,23 +45,23 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return place / "run"
 
 
-def test_files_name_them(folder: Path) -> None:
+def test_output_files_contain_client_names(folder: Path) -> None:
     with (folder / "clients.csv").open(encoding="utf-8", newline="") as file:
         assert [line["name"] for line in csv.DictReader(file)] == ["'=Basel", *OWNERS[1:]]
     rejected = [event for event in read_lines(folder / "events.jsonl") if event["event"] == "rejected"]
     assert {(event["client"], event["name"]) for event in rejected} == {(2, OWNERS[2])}
 
 
-def test_events_about_several_name_each_beside_its_number(folder: Path, tmp_path: Path) -> None:
+def test_events_about_several_clients_list_names_and_numbers(folder: Path, tmp_path: Path) -> None:
     admitted = [event for event in read_lines(folder / "events.jsonl") if event["event"] == "admitted"]
     assert [(event["clients"], event["names"]) for event in admitted] == [([0, 1], OWNERS[:2])] * 4
     experiment = load_experiment(folder / "resolved.toml").replace(
         byzantine={"clients": 1, "redraw": True, "attack": "sign_flip"}, aggregation={"rule": "krum"}
     )
     again = run(experiment, tmp_path / "run").folder
-    told = read_lines(again / "events.jsonl")
+    logged = read_lines(again / "events.jsonl")
     for kind in ("admitted", "aggregated", "byzantine"):
-        events = [event for event in told if event["event"] == kind]
+        events = [event for event in logged if event["event"] == kind]
         assert len(events) == 4
         assert all(event["names"] == [OWNERS[client] for client in event["clients"]] for event in events)
     [drawn, *_] = [words for _, kind, words in event_rows(RunFolder.read(again)) if kind == "byzantine"]
@@ -85,7 +85,7 @@ def test_a_loss_that_is_not_finite_has_the_name_of_its_client(
     assert words.endswith("; metrics train loss; clients =Basel, Bern")
 
 
-def test_figures_of_a_graph_name_them(folder: Path, tmp_path: Path) -> None:
+def test_figures_of_a_graph_show_client_names(folder: Path, tmp_path: Path) -> None:
     given = ["--set", "federation.mode=gossip", "--set", "gossip.topology=ring", "--set", "byzantine.clients=0"]
     for name, owner in (("named.svg", "Bern"), ("numbered.svg", "1")):
         more = ["--set", "data.partition=iid"] if owner == "1" else []
@@ -99,7 +99,7 @@ def test_figures_of_a_graph_name_them(folder: Path, tmp_path: Path) -> None:
     assert ">Bern</text>" in (tmp_path / "run" / "figures" / "network.svg").read_text("utf-8")
 
 
-def test_peers_of_gossip_are_not_admitted(tmp_path: Path) -> None:
+def test_the_client_table_of_gossip_has_no_admission_columns(tmp_path: Path) -> None:
     experiment = Experiment(
         data={"clients": 6}, model={"name": "logistic"}, federation={"mode": "gossip", "rounds": 2},
         runtime={"backend": "serial"},
@@ -109,7 +109,7 @@ def test_peers_of_gossip_are_not_admitted(tmp_path: Path) -> None:
     assert table.heads == ("peer", "samples", "main classes")
 
 
-def test_main_classes_can_be_read_where_they_are_numbers(tmp_path: Path) -> None:
+def test_main_classes_are_readable_if_labels_are_numbers(tmp_path: Path) -> None:
     (tmp_path / "partition.json").write_text("[[0, 1, 2, 3, 4], [5, 6, 7]]")
     labels = np.array([5, 5, 5, 1, 0, 1, 1, 1])
     x = np.zeros((8, 4, 4))
@@ -134,7 +134,7 @@ def test_main_classes_can_be_read_where_they_are_numbers(tmp_path: Path) -> None
     assert "Auc" not in page
 
 
-def test_the_report_has_a_line_for_each_the_worst_first(folder: Path) -> None:
+def test_the_report_lists_every_client_with_the_worst_first(folder: Path) -> None:
     table = client_table(RunFolder.read(folder), most=300)
     assert table is not None
     assert table.heads == ("client", "number", "samples", "accuracy", "loss", "admitted", "rejected", "main classes")
@@ -149,7 +149,7 @@ def test_the_report_has_a_line_for_each_the_worst_first(folder: Path) -> None:
     assert "Bern" in (folder / "figures" / "partition.svg").read_text(encoding="utf-8")
 
 
-def test_samples_without_an_owner_are_of_a_client_with_a_name(tmp_path: Path) -> None:
+def test_samples_without_an_owner_form_a_named_client(tmp_path: Path) -> None:
     rows = [f"{('', 'day', 'heart')[number % 3]},{number % 7},{number % 2}" for number in range(60)]
     (tmp_path / "people.csv").write_text("\n".join(["ward,a,label", *rows]))
     experiment = Experiment(

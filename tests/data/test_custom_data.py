@@ -94,7 +94,7 @@ def test_cells_without_a_value_are_left_out_or_a_category(tmp_path: Path) -> Non
     assert load(tmp_path, "table", missing="category").x.shape[1] == 4
 
 
-def test_a_column_may_be_called_as_one_of_its_values(tmp_path: Path) -> None:
+def test_a_column_may_have_the_name_of_one_of_its_values(tmp_path: Path) -> None:
     """And columns may be numbered, as some programs do."""
     write(tmp_path, "table.csv", ["x,y", *(f"{each},{'ny'[each % 2]}" for each in range(10))])
     assert load(tmp_path, "table").classes == ("n", "y")
@@ -206,14 +206,14 @@ def test_images_are_arrays_of_any_order(shape: tuple[int, ...], tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", ["features", "images", "sequences"])
-def test_a_share_of_arrays_without_a_test_part_is_for_testing(name: str, tmp_path: Path) -> None:
+def test_arrays_without_a_test_split_hold_out_a_fraction_for_testing(name: str, tmp_path: Path) -> None:
     x = np.ones((20, 5, 6) if name == "images" else (20, 5), int)
     np.savez(tmp_path / "mine.npz", x_train=x, y_train=np.arange(20) % 2, client_train=np.arange(20) % 4)
     data = load(tmp_path, name, path="mine.npz", test=0.3)
     assert (len(data.y), torch.bincount(data.test_y).tolist(), len(data.clients)) == (14, [3, 3], 4)
 
 
-def test_what_belongs_to_a_sample_stays_with_it(tmp_path: Path) -> None:
+def test_targets_and_domains_stay_with_their_samples_in_a_split(tmp_path: Path) -> None:
     x = np.arange(20)
     np.savez(tmp_path / "mine.npz", x_train=x[:, None], y_train=x / 8, domain_train=x // 10, targets="numbers")
     data = load(tmp_path, "features", path="mine.npz")
@@ -322,7 +322,7 @@ def test_sequences_predict_the_next_token_or_a_class(tmp_path: Path) -> None:
     assert (data.kind, data.classes, data.x.dtype, data.y.tolist()) == ("classes", ("a", "b"), torch.int64, [1, 0])
 
 
-def test_padding_is_hidden_by_place(tmp_path: Path) -> None:
+def test_padding_is_masked_by_position(tmp_path: Path) -> None:
     """0 ends every text, and fills it up: the first one behind a text is a target, the others are not."""
     x = np.array([[1, 0, 2, 0, 0, 0], [1, 2, 2, 1, 2, 0], [1, 2, 0, 1, 1, 2]])
     np.savez(tmp_path / "sequences.npz", x_train=x, x_test=x)
@@ -379,7 +379,7 @@ LEAF: dict[str, tuple[str, str]] = {
 
 
 @pytest.mark.parametrize("case", LEAF)
-def test_files_that_are_not_of_leaf_are_explained(case: str, tmp_path: Path) -> None:
+def test_invalid_leaf_files_are_explained(case: str, tmp_path: Path) -> None:
     content, message = LEAF[case]
     if case != "nobody":
         write_leaf(tmp_path, bo=([[0.5], [1.5]], [0, 1]))
@@ -505,7 +505,7 @@ def test_hugging_faces_data_sets_give_their_names(tmp_path: Path, user_module: C
     assert (data.classes, data.input_shape) == (("no", "yes"), (2,))
 
 
-def test_a_file_as_a_data_set_is_refused_with_what_reads_it() -> None:
+def test_a_file_given_as_data_set_is_refused_and_its_reader_is_suggested() -> None:
     with pytest.raises(SettingError, match=r'write \{ name = "table", path = "own/visits\.csv" \}'):
         Experiment(data={"dataset": "own/visits.csv"})
     with pytest.raises(SettingError, match=r"gives ndarray; expected samples \(x, y\).*compute_loss") as refused:

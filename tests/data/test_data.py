@@ -72,7 +72,7 @@ def test_a_class_with_too_few_samples_for_all_clients_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", PARTITIONS)
-def test_another_generator_divides_differently(name: str) -> None:
+def test_another_random_generator_gives_another_partition(name: str) -> None:
     labels, partition = np.arange(300) % 10, registry.build("partition", name, {})
     first, second = (partition.split(labels, 7, np.random.default_rng(seed)) for seed in (0, 1))
     assert any(one.tolist() != other.tolist() for one, other in zip(first, second, strict=True))
@@ -169,7 +169,7 @@ def test_mnist_does_not_depend_on_the_order_of_its_file(data_dir: Path, tmp_path
 
 @pytest.mark.extra
 @pytest.mark.data("office_caltech10/mobilenetv1_pw12.npz")
-def test_office_is_cut_as_published(data_dir: Path) -> None:
+def test_office_is_split_as_published(data_dir: Path) -> None:
     """Seventy percent of 958, 1123, 157 and 295; the generator draws the skew's shares before it shuffles."""
     office = OfficeCaltech10(seed=1, beta=0.1).load(data_dir)
     assert torch.bincount(office.domain).tolist() == [670, 786, 109, 206]  # type: ignore[arg-type]
@@ -226,7 +226,7 @@ def test_damaged_embeddings_name_the_file(tmp_path: Path) -> None:
         Banking77().load(tmp_path)
 
 
-def test_label_skew_spares_nobody_and_follows_its_own_seed() -> None:
+def test_label_skew_gives_every_client_every_class_and_uses_its_own_seed() -> None:
     """Of a class of 100: one each, then round(p_k 90) of the others, the last client what is left."""
     labels, partition = np.arange(300) % 3, LabelSkew(beta=0.1, seed=5)
     shards = partition.split(labels, 10, np.random.default_rng(0))
@@ -238,7 +238,7 @@ def test_label_skew_spares_nobody_and_follows_its_own_seed() -> None:
     assert held[:9] == first[:9].tolist()
 
 
-def test_domains_take_their_shares_of_every_class() -> None:
+def test_domain_clients_get_their_dirichlet_fraction_of_every_class() -> None:
     labels, domain = np.arange(240) % 3, np.arange(240) // 120
     shares = np.random.default_rng(7).dirichlet([0.5] * 4, 3).T
     shards = Domains(beta=0.5, seed=7).split(labels, 4, np.random.default_rng(0), domain)
@@ -327,7 +327,7 @@ BROKEN_FILES: dict[str, Callable[[Path], Any]] = {
     "damage",
     [*BROKEN_FILES],
 )
-def test_a_file_that_is_no_mnist_is_an_error_for_people(damage: str, tmp_path: Path) -> None:
+def test_a_damaged_mnist_file_gets_a_readable_error(damage: str, tmp_path: Path) -> None:
     path = write_mnist(tmp_path, small_mnist())
     BROKEN_FILES[damage](path)
     assert re.match(r"SettingError: runtime\.data_dir.*mnist\.npz", trouble_with(tmp_path))
@@ -339,14 +339,14 @@ def trouble_with(folder: Path) -> str:
         warnings.simplefilter("ignore", ResourceWarning)
         try:
             Mnist().load(folder)
-            said = "nothing"
+            message = "nothing"
         except Exception as error:
-            said = f"{type(error).__name__}: {error}"
+            message = f"{type(error).__name__}: {error}"
         gc.collect()
-    return said
+    return message
 
 
-def test_a_data_directory_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unwritable_data_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     answer = np.zeros((70_000, 784), np.uint8), np.zeros(70_000, np.int64)
     monkeypatch.setattr("sklearn.datasets.fetch_openml", lambda *_, **__: answer)
@@ -411,7 +411,7 @@ def test_standardised_by_hand() -> None:
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_the_data_hash_sees_every_number(change: dict[str, Any]) -> None:
+def test_the_data_hash_depends_on_every_value(change: dict[str, Any]) -> None:
     assert pair().sha256 == pair().sha256
     assert pair(**change).sha256 != pair().sha256
     assert replace(pair(), classes=("a", "c")).sha256 != pair().sha256
@@ -435,7 +435,7 @@ def test_without_validation_only_the_test_set_is_evaluated(tiny: Callable[..., E
     assert len(torch.cat(federation.shards)) == 1437
 
 
-def test_class_counts_are_who_holds_what(federation: Federation) -> None:
+def test_class_counts_match_the_labels_of_each_client(federation: Federation) -> None:
     counts = federation.data_distribution.counts
     assert counts.shape == (12, 10)
     for client, shard in enumerate(federation.shards):
@@ -549,7 +549,7 @@ def test_too_few_clients_for_all_classes_are_explained() -> None:
     ["iid", {"name": "domains", "beta": 0.5, "seed": 1}, {"name": "domains", "beta": 0.1}],
     ids=["another", "beta", "no seed"],
 )
-def test_a_cut_and_a_partition_of_different_draws_are_refused(partition: Any) -> None:
+def test_a_split_and_a_partition_from_different_random_draws_are_refused(partition: Any) -> None:
     """Before the file is read."""
     dataset = {"name": "office_caltech10", "seed": 1, "beta": 0.1}
     with pytest.raises(SettingError, match=r'set data\.partition = \{ name = "domains", beta = 0\.1, seed = 1 \}'):

@@ -23,7 +23,7 @@ def test_equal_data_sets_are_loaded_once(tiny: Callable[..., Experiment]) -> Non
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
-def test_the_sum_finds_every_broken_sample(value: float) -> None:
+def test_non_finite_samples_are_found_even_if_the_sum_overflows(value: float) -> None:
     from fedgen.contracts.dataset import Dataset
     from fedgen.errors import SettingError
 

@@ -85,7 +85,7 @@ def test_features_that_do_not_fit_are_explained(tmp_path: Path) -> None:
         Features().load(tmp_path)
 
 
-def test_a_wrong_path_is_a_wrong_path(tmp_path: Path) -> None:
+def test_a_wrong_path_is_reported_with_its_setting(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"data\.dataset\.path = 'mine/all\.npz'.*correct data\."):
         Features(path="mine/all.npz").load(tmp_path)
 
@@ -115,7 +115,7 @@ def test_every_encoder_gives_one_row_an_image(name: str) -> None:
     torch.testing.assert_close(together, alone, rtol=1e-4, atol=1e-5)
 
 
-def test_embeddings_are_kept_under_the_hash_of_what_made_them(
+def test_embeddings_are_cached_under_the_hash_of_their_source(
     tmp_path: Path, user_module: Callable[[str, str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user_module("own_encoder", OWN)
@@ -161,7 +161,7 @@ def test_encoders_that_do_not_fit_are_explained(
         Encoded(**{"dataset": "digits", **chosen}).load(tmp_path)
 
 
-def test_raw_images_to_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_experiment_runs_from_raw_images_to_the_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One experiment: encode, exchange statistics, train, and the same again from what was kept."""
     encoded = {"name": "encoded", "dataset": "digits", "parameters": {"size": 3, "filters": 16, "patches": 2000}}
     experiment = Experiment(
@@ -177,7 +177,7 @@ def test_raw_images_to_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert run(experiment, tmp_path / "second").sha256 == first.sha256
 
 
-def test_batches_of_an_encoder_are_one_after_another(
+def test_encoding_in_batches_gives_the_same_embeddings(
     tmp_path: Path, user_module: Callable[[str, str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user_module("own_encoder", OWN)
@@ -187,7 +187,7 @@ def test_batches_of_an_encoder_are_one_after_another(
     torch.testing.assert_close(parts, whole.x)
 
 
-def test_embeddings_are_not_kept_in_a_folder_that_is_to_be_read(tmp_path: Path) -> None:
+def test_embeddings_are_not_cached_in_a_read_only_folder(tmp_path: Path) -> None:
     """Nor by root, whom the system would let."""
     embeddings = StoredEmbeddings(torch.ones(3, 2), torch.ones(1, 2), {})
     tmp_path.chmod(0o555)

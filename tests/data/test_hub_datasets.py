@@ -31,7 +31,7 @@ def load(name, **parameters):
     return registry.build("dataset", name, parameters).load(None)
 
 
-def test_files_and_other_folders_keep_their_advice(tmp_path):
+def test_files_and_other_folders_are_not_mistaken_for_hub_data_sets(tmp_path):
     with pytest.raises(SettingError, match=r'is a file; write \{ name = "table"'):
         Experiment(data={"dataset": "data/patients.csv"})
     with pytest.raises(SettingError, match="is not known"):

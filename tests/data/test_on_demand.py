@@ -128,7 +128,7 @@ def test_a_large_data_set_gives_the_same_run(
         ("torch", {"training": {"wrappers": ["ggeur"]}}, "setup exchange reads 'Noisy' only once"),
     ],
 )
-def test_a_note_says_what_cannot_be_done(source: str, tables: dict[str, Any], words: str, tiny: Tiny) -> None:
+def test_limits_of_on_demand_data_get_a_note(source: str, tables: dict[str, Any], words: str, tiny: Tiny) -> None:
     assert words in " ".join(notes(Federation(experiment_of(tiny, source, **tables))))
 
 

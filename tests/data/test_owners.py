@@ -123,14 +123,14 @@ def test_samples_in_both_splits_are_reported(tiny: Callable[..., Experiment], tm
         y_test=y[:24] % 2,
     )
     data = {"dataset": "features", "clients": 5, "partition": "iid"}
-    said = notes(Federation(tiny(data=data, runtime={"backend": "serial", "data_dir": str(tmp_path)})))
-    assert [note for note in said if "4 of 24 test samples" in note]
-    assert [note for note in said if "no test sample is of class '2' (of 3)" in note]
+    run_notes = notes(Federation(tiny(data=data, runtime={"backend": "serial", "data_dir": str(tmp_path)})))
+    assert [note for note in run_notes if "4 of 24 test samples" in note]
+    assert [note for note in run_notes if "no test sample is of class '2' (of 3)" in note]
 
 
 @pytest.mark.extra
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
-def test_twins_are_found_in_large_sets(dtype: torch.dtype) -> None:
+def test_duplicates_are_found_in_large_sets(dtype: torch.dtype) -> None:
     """Of rows that differ in one number of 30, too."""
     x = torch.randint(0, 2, (200_000, 30)).to(dtype)
     others = x[torch.arange(0, 3000, 3)].clone()

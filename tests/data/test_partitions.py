@@ -140,13 +140,13 @@ def test_noise_grows_from_client_to_client(federation: Federation, variance: flo
 
 
 @given(st.integers(0, 5), st.integers(1, 6), st.integers(1, 6))
-def test_quarter_turns_are_exact(quarters: int, height: int, width: int) -> None:
+def test_rotations_by_right_angles_are_exact(quarters: int, height: int, width: int) -> None:
     size = max(height, width) if quarters % 2 else None
     x = torch.rand(2, 3, size or height, size or width, generator=torch.Generator().manual_seed(height))
     assert torch.equal(rotate(x, 90.0 * quarters), torch.rot90(x, quarters, (2, 3)))
 
 
-def test_other_turns_interpolate() -> None:
+def test_other_rotations_interpolate() -> None:
     """By 45 degrees the corner looks sqrt 2 to the right of the centre, its neighbours at (0.707, 0.707)."""
     x = torch.zeros(1, 1, 3, 3)
     x[0, 0, 1, 2] = 1
@@ -172,7 +172,7 @@ def test_clients_see_rotated_images_and_the_report_says_so(
     assert "rotation (°)" in draw_partition(partition).svg()
 
 
-def test_what_cannot_be_turned_is_refused(federation: Federation) -> None:
+def test_feature_skew_refuses_unsuitable_samples(federation: Federation) -> None:
     flat = replace(federation.dataset, x=federation.dataset.x.flatten(1), test_x=federation.dataset.test_x.flatten(1))
     with pytest.raises(SettingError, match=r"'rotation' rotates images .* samples are \[64\]"):
         apply_feature_skew(flat, federation.shards, Rotation(), Streams(0))

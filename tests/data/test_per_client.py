@@ -61,7 +61,7 @@ def test_clients_validation_and_local_test_sets_follow_from_the_keys():
         ({"train": [part(1), part(2)], "validation": part(3)}, {"0": [1], "1": [2]}, "20%"),
     ],
 )
-def test_without_a_test_set_every_client_gives_a_share(data, clients, noted):
+def test_without_a_test_set_every_client_holds_out_a_fraction(data, clients, noted):
     federation = federation_of(data)
     assert of_clients(federation) == clients
     assert marks(federation.dataset.test_x) == [mark for (mark,) in clients.values()]

@@ -91,7 +91,7 @@ FORMS: dict[str, tuple[type[PublishedImages], Callable[[Path, Pixels], None], Pi
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_publishers_files_are_the_same_data_as_ours(form: str, tmp_path: Path) -> None:
+def test_publishers_files_give_the_same_data_as_the_npz_file(form: str, tmp_path: Path) -> None:
     source, write, x = FORMS[form]
     write_ours(source, tmp_path / "ours", x)
     lying = tmp_path / "theirs" / source.folder / "raw"

@@ -29,17 +29,17 @@ def test_reading_a_long_table_reports_progress(tmp_path: Path, monkeypatch: pyte
     assert heard[3:] == [f"reading long.csv: 300 rows, column '{each}'" for each in ("age", "smoker")]
 
 
-def test_a_log_gets_nothing_of_fast_data_and_few_lines_of_slow_data() -> None:
+def test_a_log_gets_no_progress_lines_for_fast_reads_and_few_for_slow_ones() -> None:
     now = 0.0
-    said = io.StringIO()
-    told = Paced(PlainView(said).reading, 0.0, lambda: now)
+    output = io.StringIO()
+    report_progress = Paced(PlainView(output).reading, 0.0, lambda: now)
     for tenth in range(600):
         now = tenth / 10
-        told(f"reading it: {tenth} rows")
-    assert said.getvalue().splitlines() == [f"reading it: {rows} rows ..." for rows in (10, 20, 40, 80, 160, 320)]
+        report_progress(f"reading it: {tenth} rows")
+    assert output.getvalue().splitlines() == [f"reading it: {rows} rows ..." for rows in (10, 20, 40, 80, 160, 320)]
 
 
-def test_a_terminal_shows_it_in_place_until_the_view_ends() -> None:
+def test_a_terminal_shows_progress_in_place_until_the_view_ends() -> None:
     out = io.StringIO()
     with LiveView(Console(file=out, force_terminal=True, width=80)) as view:
         view.reading("reading [it]: 3 rows")

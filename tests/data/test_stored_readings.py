@@ -41,7 +41,7 @@ def sha256(folder: Path, dataset: dict[str, Any], standardise: bool) -> str:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_samples_of_the_first_reading_are_those_of_then(name: str, folder: Path) -> None:
+def test_the_first_reading_reproduces_the_stored_data_hashes(name: str, folder: Path) -> None:
     reading, case = CASES[name]
     dataset, standardise, expected = case.values()
     assert sha256(folder, {**dataset, "reading": reading}, standardise) == expected
@@ -49,7 +49,7 @@ def test_samples_of_the_first_reading_are_those_of_then(name: str, folder: Path)
         assert sha256(folder, dataset, standardise) != expected
 
 
-def test_another_reading_is_an_error(folder: Path) -> None:
+def test_an_unknown_reading_is_an_error(folder: Path) -> None:
     for name in ("images", "own_samples:pictures"):
         with pytest.raises(SettingError, match=r"reading.* expected 1(, 2, 3 or 4|, 2 or 3| or 2)"):
             sha256(folder, {"name": name, "reading": 5}, standardise=False)

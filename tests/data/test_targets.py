@@ -145,8 +145,8 @@ BROKEN: dict[str, tuple[TargetKind, dict[str, Any], str]] = {
 
 @pytest.mark.parametrize("case", BROKEN)
 def test_targets_that_do_not_fit_are_named(case: str) -> None:
-    kind, changes, told = BROKEN[case]
-    with pytest.raises(SettingError, match=f"^data.dataset 'made': .*{told}"):
+    kind, changes, message = BROKEN[case]
+    with pytest.raises(SettingError, match=f"^data.dataset 'made': .*{message}"):
         dataset(kind, **changes)
 
 
@@ -172,7 +172,7 @@ def test_kind_and_clients_are_part_of_the_hash() -> None:
     ],
     ids=str,
 )
-def test_parts_that_need_classes_refuse_numbers(
+def test_components_that_need_classes_refuse_numeric_targets(
     tables: dict[str, Any], told: str, made: Callable[..., Experiment]
 ) -> None:
     with pytest.raises(SettingError, match=told):
@@ -182,9 +182,9 @@ def test_parts_that_need_classes_refuse_numbers(
 def test_all_components_that_need_classes_are_reported_at_once(made: Callable[..., Experiment]) -> None:
     tables = {"data": {"partition": "dirichlet"}, "byzantine": {"attack": "label_flip", "clients": 1}}
     model = {"loss": "cross_entropy", "metrics": ["accuracy", "r_squared", "f1"]}
-    with pytest.raises(SettingError) as told:
+    with pytest.raises(SettingError) as caught:
         Federation(made("numbers", model=model, **tables))
-    names = [line.partition(" is made for classes")[0] for line in str(told.value).splitlines()]
+    names = [line.partition(" is made for classes")[0] for line in str(caught.value).splitlines()]
     assert names == [
         "data.partition 'dirichlet'",
         "byzantine.attack 'label_flip'",
@@ -206,7 +206,7 @@ def test_quantiles_refuse_classes_and_iid_takes_all(made: Callable[..., Experime
         assert len(Federation(made(kind)).shards) == 4
 
 
-def test_built_in_models_refuse_tokens_and_give_an_output_a_number(made: Callable[..., Experiment]) -> None:
+def test_built_in_models_refuse_tokens_and_have_one_output_per_numeric_target(made: Callable[..., Experiment]) -> None:
     with pytest.raises(SettingError, match=r"model.name 'logistic'.*tokens.*\[b, t"):
         Federation(made("tokens", model={"name": "logistic"}))
     shapes = Federation(made("numbers")).learner.model.parameters.shapes
@@ -226,7 +226,7 @@ def test_quantiles_are_ranges_of_equal_size(per_client: int) -> None:
         Quantiles(per_client=50).split(y, 4, np.random.default_rng(1))
 
 
-def test_holdings_count_what_each_client_has() -> None:
+def test_holdings_count_the_targets_of_each_client() -> None:
     shards = [torch.arange(15), torch.arange(15, 45)]
     labels, numbers = Holdings.of(dataset("labels"), shards), Holdings.of(dataset("numbers"), shards)
     assert labels.counts[0].tolist() == (HIDDEN[:15] > 0).sum(0).tolist()
@@ -294,7 +294,7 @@ def test_a_file_of_features_says_what_its_targets_are(tmp_path: Path) -> None:
         loaded(HIDDEN.numpy(), targets="tokens")
 
 
-def test_tokens_of_samples_stay_whole(tmp_path: Path) -> None:
+def test_token_samples_stay_integers(tmp_path: Path) -> None:
     x, y = np.arange(60 * 4).reshape(60, 4) % 7, np.arange(60 * 4).reshape(60, 4) % 3
     np.savez(tmp_path / "features.npz", x_train=x[:45], y_train=y[:45], x_test=x[45:], y_test=y[45:], targets="tokens")
     held = Features().load(tmp_path)
@@ -367,7 +367,7 @@ def test_one_output_may_be_a_number_or_a_list_of_one(name: str) -> None:
         ("tokens", torch.tensor([[0, 1], [1, -100]], dtype=torch.int32), torch.int64),
     ],
 )
-def test_targets_of_another_dtype_of_the_same_sort_are_taken(kind: Any, y: Tensor, dtype: torch.dtype) -> None:
+def test_targets_of_a_compatible_dtype_are_converted(kind: Any, y: Tensor, dtype: torch.dtype) -> None:
     names = () if kind == "numbers" else ("a", "b")
     dataset = Dataset("own", torch.zeros(2, 3), y, torch.zeros(2, 3), y, names, kind=kind)
     assert dataset.y.dtype == dataset.test_y.dtype == dtype
@@ -377,12 +377,12 @@ def test_targets_of_another_dtype_of_the_same_sort_are_taken(kind: Any, y: Tenso
 @pytest.mark.parametrize(
     ("kind", "y"), [("classes", torch.tensor([0.0, 1.0])), ("classes", torch.tensor([True, False]))]
 )
-def test_targets_of_another_sort_are_not(kind: Any, y: Tensor) -> None:
+def test_targets_of_an_incompatible_dtype_are_refused(kind: Any, y: Tensor) -> None:
     with pytest.raises(SettingError, match="targets of kind 'classes' are int64"):
         Dataset("own", torch.zeros(2, 3), y, torch.zeros(2, 3), y, ("a", "b"), kind=kind)
 
 
-def test_parts_that_name_no_kinds_take_those_that_they_were_made_for() -> None:
+def test_components_without_declared_target_types_keep_the_original_default() -> None:
     """A new kind enters the default only by a deliberate change."""
     for part in (Method, Attack, Partition, Measure):
         assert part.target_types == ("classes", "numbers", "labels", "tokens", "masks", "custom")

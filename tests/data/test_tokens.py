@@ -49,7 +49,7 @@ def test_missing_columns_are_named(columns: list[str], folder: Path) -> None:
         read_columns(folder / "texts.tsv.gz", columns)
 
 
-def test_byte_pairs_write_what_they_read_and_are_shared_by_corpora(folder: Path) -> None:
+def test_byte_pair_encoding_round_trips_and_is_shared_by_corpora(folder: Path) -> None:
     tokenizer = BytePairs(files=("texts.csv:text",), pairs=6)
     names = tokenizer.names(folder)
     texts = ["The cat né, 中文!", ""]
@@ -62,7 +62,7 @@ def test_byte_pairs_write_what_they_read_and_are_shared_by_corpora(folder: Path)
         BytePairs(files=("texts.csv",)).names(folder)
 
 
-def test_a_corpus_is_cut_client_by_client(folder: Path) -> None:
+def test_a_corpus_is_split_into_sequences_per_client(folder: Path) -> None:
     tokens = {"tokenizer": "byte_pairs", "parameters": {"files": ["texts.csv:text"], "pairs": 0}}
     files = {"train": "texts.csv", "test": "texts.csv"}
     corpus = Corpus(**files, **tokens, client="who", length=8).load(folder)  # type: ignore[arg-type]
@@ -89,7 +89,7 @@ def test_a_causal_transformer_sees_no_later_token() -> None:
     assert not torch.allclose(found[0, 3], found[1, 3])
 
 
-def test_texts_that_are_cut_are_counted(folder: Path) -> None:
+def test_truncated_texts_are_counted(folder: Path) -> None:
     tokens = {"tokenizer": "byte_pairs", "parameters": {"files": ["texts.csv:text"], "pairs": 0}}
     files = {"train": "texts.csv", "test": "texts.csv", "label": "label", "client": "who"}
     remarks = Tokenised(**files, **tokens, length=12).load(folder).remarks  # type: ignore[arg-type]
@@ -128,7 +128,7 @@ def test_a_language_model_is_trained_then_finetuned_without_gradients(folder: Pa
 
 
 @pytest.mark.parametrize("head", ["text", '"Text" ', None], ids=["named", "in quotation marks", "no header"])
-def test_a_corpus_of_one_column_is_never_cut(head: str | None, tmp_path: Path) -> None:
+def test_a_corpus_of_one_column_is_never_split_at_a_delimiter(head: str | None, tmp_path: Path) -> None:
     texts = ["the cat sat", "a dog ran", "so it is", "we like tea", "birds can fly"]
     if head is not None:
         texts = [f"{text}, they say" for text in texts]

@@ -32,7 +32,9 @@ def pictures(federation: Federation) -> Tensor:
 
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=str)
-def test_attacks_show_the_same_images(attack: dict[str, Any], tiny: Callable[..., Experiment]) -> None:
+def test_attacks_give_the_same_images_with_and_without_standardisation(
+    attack: dict[str, Any], tiny: Callable[..., Experiment]
+) -> None:
     made = [
         Federation(
             tiny(

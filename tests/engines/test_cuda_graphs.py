@@ -69,7 +69,7 @@ def test_recorded_steps_give_the_hash_of_others(played: Callable[[str], str], pr
 
 
 @pytest.mark.parametrize("captured", [refused, stale])
-def test_a_step_that_cannot_be_recorded_is_computed(
+def test_a_step_that_cannot_be_recorded_runs_without_a_graph(
     captured: Callable[[Work, Any], Captured], pretended: Graphs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried = []

@@ -35,7 +35,7 @@ def plain(name: str, counts: list[int], batch_size: int, length: tuple[Any, Any]
 @pytest.mark.parametrize("name", NAMES)
 @given(COUNTS, st.integers(1, 5), FEW, st.integers(0, 9), st.booleans())
 @settings(max_examples=30)
-def test_rows_are_those_of_plain_steps(
+def test_updates_equal_those_of_the_reference_engine(
     name: str, counts: list[int], batch_size: int, length: tuple[int | None, int | None], seed: int, common: bool
 ) -> None:
     task = plain(name, counts, batch_size, length, seed, common)
@@ -46,7 +46,7 @@ def test_rows_are_those_of_plain_steps(
 @pytest.mark.parametrize("name", NAMES)
 @given(COUNTS, st.integers(1, 5), FEW, st.integers(0, 9))
 @settings(max_examples=30)
-def test_sum_and_lengths_are_those_of_the_rows(
+def test_sum_and_norms_equal_those_of_the_reference_updates(
     name: str, counts: list[int], batch_size: int, length: tuple[int | None, int | None], seed: int
 ) -> None:
     task = plain(name, counts, batch_size, length, seed, common=True)
@@ -59,7 +59,7 @@ def test_sum_and_lengths_are_those_of_the_rows(
     torch.testing.assert_close(found.norms, changes.norm(dim=1), rtol=TOLERANCE, atol=0)
 
 
-def test_a_client_that_diverges_is_seen_by_its_length() -> None:
+def test_a_diverging_client_is_detected_by_its_norm() -> None:
     task = plain("mlp", [4, 4], 2, (None, 3), 0, common=True)
     task.samples.pool_x[:4] *= 1e30
     found = Deferred().add(task, torch.ones(2, dtype=torch.float64))
@@ -90,7 +90,7 @@ WIDE = {"name": "mlp", "hidden": (600, 400)}
     ],
     ids=["wide", "narrow", "convolutions", "no gradients"],
 )
-def test_auto_takes_it_for_wide_networks_of_linear_layers(
+def test_auto_chooses_deferred_for_wide_networks_of_linear_layers(
     tables: dict[str, Any], engine: str, tiny: Callable[..., Experiment]
 ) -> None:
     assert Federation(tiny(**tables)).engine == engine

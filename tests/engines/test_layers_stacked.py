@@ -55,7 +55,7 @@ def test_every_registered_layer_has_cases() -> None:
 @pytest.mark.parametrize(("make", "shape"), EACH_CASE, ids=[f"{make()}-{shape}" for make, shape in EACH_CASE])
 @pytest.mark.parametrize("common", [False, True])
 @given(n=st.integers(1, 4), b=st.integers(1, 3), seed=st.integers(0, 99))
-def test_layer_is_torchs(
+def test_layer_matches_torch(
     make: Callable[[], nn.Module], shape: tuple[int, ...], common: bool, n: int, b: int, seed: int
 ) -> None:
     torch.manual_seed(seed)

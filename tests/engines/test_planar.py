@@ -41,13 +41,13 @@ def test_residual_networks_with_group_norm_are_faster_in_planes(module: type[nn.
     ("setting", "torch_for", "engine"),
     [("auto", "", "planar"), ("sequential", "", "sequential"), ("auto", "training.device = 'cuda'", "sequential")],
 )
-def test_auto_takes_it_on_the_host_alone(setting: str, torch_for: str, engine: str) -> None:
+def test_auto_chooses_planar_only_on_the_cpu(setting: str, torch_for: str, engine: str) -> None:
     choose = partial(choose_engine, setting, model_of(ResNet8), IMAGES, CLASSES, torch_for, largest=1_000)
     assert choose(batch_size=32) == (engine, "")
 
 
 @pytest.mark.parametrize("engine", ["planar", "sequential"])
-def test_its_modules_get_each_channel_in_a_plane(engine: str) -> None:
+def test_planar_modules_get_contiguous_channels_first_inputs(engine: str) -> None:
     task = task_of("cnn", [4], Sgd(), 2, (None, 1), 0)
     seen = []
     task.model.scratch.register_forward_pre_hook(lambda module, inputs: seen.append(inputs[0].is_contiguous()))

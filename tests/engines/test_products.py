@@ -47,7 +47,9 @@ def layers(draw: st.DrawFn) -> tuple[nn.Module, tuple[int, ...]]:
 
 @pytest.mark.filterwarnings("ignore:Using padding=.same.")
 @given(layers(), st.integers(0, 99), st.booleans())
-def test_products_are_torchs_convolutions(drawn: tuple[nn.Module, tuple[int, ...]], seed: int, common: bool) -> None:
+def test_matrix_products_match_torchs_convolutions(
+    drawn: tuple[nn.Module, tuple[int, ...]], seed: int, common: bool
+) -> None:
     layer, shape = drawn
     torch.manual_seed(seed)
     clients = 3
@@ -74,5 +76,5 @@ def test_products_are_torchs_convolutions(drawn: tuple[nn.Module, tuple[int, ...
 
 
 @pytest.mark.parametrize(("device", "products"), [("cpu", False), ("cuda", True)])
-def test_only_gpus_need_them(device: str, products: bool) -> None:
+def test_only_gpus_convolve_by_matrix_products(device: str, products: bool) -> None:
     assert isinstance(convolving_on(torch.device(device)), AsProducts) is products

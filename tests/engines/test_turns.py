@@ -124,7 +124,7 @@ def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:
     seed=st.integers(0, 1000),
     adjusted=st.booleans(),
 )
-def test_engines_agree_over_turns(
+def test_engines_agree_on_alternating_updates(
     name: str, engine: str, counts: list[int], optimizer: Optimizer, seed: int, adjusted: bool
 ) -> None:
     task = task_of(MODELS[name](), counts, optimizer, seed, adjusted)
@@ -136,7 +136,7 @@ def test_engines_agree_over_turns(
 
 @pytest.mark.parametrize("engine", ["reference", "sequential", "vmap", "stacked"])
 @pytest.mark.parametrize("turn", ["discriminator", "generator"])
-def test_a_turn_changes_its_own_columns_alone(engine: str, turn: str) -> None:
+def test_an_alternating_update_changes_only_its_own_columns(engine: str, turn: str) -> None:
     task = task_of(gan(), [5, 3], Sgd(lr=0.1), 1)
     (own,) = [each for each in task.optimizer_steps if each.objective.name == turn]
     trained = registry.build("engine", engine, {}).train(replace(task, optimizer_steps=(own,)))
@@ -148,7 +148,7 @@ def test_a_turn_changes_its_own_columns_alone(engine: str, turn: str) -> None:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ["reference", "sequential", "vmap", "stacked"])
-def test_what_a_client_draws_does_not_depend_on_its_block(engine: str) -> None:
+def test_a_clients_random_numbers_do_not_depend_on_its_block(engine: str) -> None:
     model = gan()
     together = task_of(model, [4, 9, 6], Sgd(lr=0.1), 2)
     taken = slice(1, 2)
@@ -199,7 +199,7 @@ def test_stacked_trains_every_kind_of_gan(name: str, counts: list[int], seed: in
         assert_close(registry.build("engine", "stacked", {}).train(task), slow, task.start)
 
 
-def test_fused_adam_is_adam() -> None:
+def test_fused_adam_matches_plain_adam() -> None:
     plain = Adam(lr=0.01, beta1=0.5, beta2=0.9, weight_decay=0.1)
     assert type(fuse_optimizer(plain)) is not Adam
     assert fuse_optimizer(Sgd(lr=0.1)) == Sgd(lr=0.1)
@@ -297,7 +297,7 @@ def test_stacked_trains_an_objective_on_features() -> None:
     assert_close(registry.build("engine", "stacked", {}).train(task), slow, task.start)
 
 
-def test_parameters_of_a_turn_lie_side_by_side() -> None:
+def test_parameters_of_an_objective_must_be_contiguous() -> None:
     model = Model(Apart, cross_entropy, {})
     with pytest.raises(SettingError, match=r"'right'.*side by side"):
         objectives_of(Apart(), model.parameters)

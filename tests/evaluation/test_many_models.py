@@ -37,7 +37,7 @@ def test_models_evaluated_together_match_each_alone(name: str, most: int, monkey
     torch.testing.assert_close(together, alone, rtol=1e-5, atol=1e-6)
 
 
-def test_what_is_not_known_is_evaluated_as_it_is() -> None:
+def test_unsupported_modules_are_not_evaluated_in_a_batch() -> None:
     x = torch.randn(4, 3, 4)
     hooked, tied = KNOWN["mlp"](), nn.Linear(12, 12)
     hooked[1].register_forward_hook(lambda module, inputs, output: 2 * output)
@@ -48,10 +48,10 @@ def test_what_is_not_known_is_evaluated_as_it_is() -> None:
         assert not takes(module, Model(lambda own=module: own, cross_entropy, {}).layout, x)
 
 
-def test_means_of_many_are_those_of_each() -> None:
-    said, y = torch.rand(5, 5_000, dtype=torch.float64), torch.zeros(5_000)
-    assert finish_metrics(cross_entropy, said, y) == pytest.approx(
-        [finish_metric(cross_entropy, each, y) for each in said]
+def test_metrics_of_many_models_equal_those_of_each_alone() -> None:
+    values, y = torch.rand(5, 5_000, dtype=torch.float64), torch.zeros(5_000)
+    assert finish_metrics(cross_entropy, values, y) == pytest.approx(
+        [finish_metric(cross_entropy, each, y) for each in values]
     )
 
 

@@ -13,13 +13,13 @@ MEASURES = ("accuracy", "loss", "auc", "domain_accuracy", "my_own", "f1")
 
 
 @given(st.text(st.sampled_from("ab_"), max_size=9) | st.sampled_from(["client_", "p10", "worst_", "train", "_judged"]))
-def test_every_text_comes_back(rest: str) -> None:
+def test_every_text_survives_parsing_and_formatting(rest: str) -> None:
     for before in ("", "train_", "validation_", "client_", "p10_", "worst_", "client_worst_tenth_", "client_client_"):
         assert str(MetricName.of(before + rest)) == before + rest
 
 
 @pytest.mark.parametrize(("split", "statistic", "measure"), [*product(get_args(Split), get_args(Statistic), MEASURES)])
-def test_every_name_comes_back(split: Split, statistic: Statistic, measure: str) -> None:
+def test_every_name_survives_formatting_and_parsing(split: Split, statistic: Statistic, measure: str) -> None:
     name = MetricName(measure, split, statistic)
     assert MetricName.of(str(name)) == name
 

@@ -34,9 +34,9 @@ Array = np.ndarray[Any, Any]
 def calibration_error(y: Array, p: Array) -> float:
     """From scikit-learn's curve, which leaves empty bins out."""
     confidence, right = p.max(1), p.argmax(1) == y
-    accuracy, said = calibration_curve(right, confidence, n_bins=15, strategy="uniform")
+    accuracy, mean_confidence = calibration_curve(right, confidence, n_bins=15, strategy="uniform")
     samples, _ = np.histogram(confidence, np.linspace(0, 1, 16))
-    return float(samples[samples > 0] @ np.abs(accuracy - said) / len(y))
+    return float(samples[samples > 0] @ np.abs(accuracy - mean_confidence) / len(y))
 
 
 REFERENCES: dict[tuple[str, TargetKind], Callable[[Array, Array], float]] = {
@@ -57,17 +57,17 @@ REFERENCES: dict[tuple[str, TargetKind], Callable[[Array, Array], float]] = {
 def test_a_metric_is_that_of_scikit_learn(name: str, kind: TargetKind, outputs: int) -> None:
     """More samples than fit into a block, with ties and, for five classes, unequal ones."""
     generator = torch.Generator().manual_seed(0)
-    said = (4 * torch.randn(BLOCK + 900, outputs, generator=generator)).round() / 4
-    noisy = said + torch.randn(said.shape, generator=generator)
+    model_outputs = (4 * torch.randn(BLOCK + 900, outputs, generator=generator)).round() / 4
+    noisy = model_outputs + torch.randn(model_outputs.shape, generator=generator)
     y = {"classes": noisy.argmax(1), "labels": (noisy > 0).float(), "numbers": noisy}[kind]
     measure = registry.build("metric", name, {}, targets=Targets(kind, outputs, tuple("abcde"[:outputs])))
-    blocks = zip(said.split(BLOCK), y.split(BLOCK), strict=True)
+    blocks = zip(model_outputs.split(BLOCK), y.split(BLOCK), strict=True)
     found = finish_metric(measure, torch.cat([measure(*block).double() for block in blocks]))
-    predictions = said.double().softmax(1) if kind == "classes" else said
+    predictions = model_outputs.double().softmax(1) if kind == "classes" else model_outputs
     assert found == pytest.approx(REFERENCES[name, kind](y.numpy(), predictions.numpy()), abs=1e-12)
 
 
-def test_sets_in_which_a_metric_is_not_defined() -> None:
+def test_degenerate_sets_give_nan_or_the_value_of_scikit_learn() -> None:
     """One class has no curve; equal numbers have no variance, and scikit-learn says 1 if they are met, else 0."""
     one = torch.tensor([[0.2, 0.8], [0.6, 0.4]])
     auc, r_squared = (registry.build("metric", name, {}) for name in ("auc", "r_squared"))
@@ -114,7 +114,7 @@ class Wordy(Largest):
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_own_metrics_over_whole_sets_and_the_confusion_matrix(
+def test_custom_metrics_over_whole_sets_and_the_confusion_matrix(
     mode: str,
     tiny: Callable[..., Experiment],
     run_in: Callable[..., Result],
@@ -143,7 +143,7 @@ def test_own_metrics_over_whole_sets_and_the_confusion_matrix(
 
 
 @pytest.mark.parametrize(("name", "told"), [("Short", r"it gave \(1,\)"), ("Wordy", "could not convert string")])
-def test_a_metric_that_makes_no_number_is_refused(
+def test_a_metric_that_yields_no_number_is_refused(
     name: str, told: str, tiny: Callable[..., Experiment], user_module: Callable[[str, str], Path]
 ) -> None:
     user_module("mine", MINE)
@@ -171,14 +171,14 @@ def of_all_tokens(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     return {"loss": loss, "perplexity": math.exp(loss), "token_accuracy": right}
 
 
-def test_a_loss_of_your_own_may_weigh_its_samples() -> None:
+def test_a_custom_loss_may_weight_its_samples() -> None:
     def lengths(outputs: Tensor, targets: Tensor) -> Tensor:
         return outputs.abs().mean(-1)
 
-    said, targets = torch.tensor([1.0, 4.0]).double(), torch.tensor([[1, 1, 1], [1, IGNORED, IGNORED]])
-    assert finish_metric(lengths, said, targets) == 2.5
+    values, targets = torch.tensor([1.0, 4.0]).double(), torch.tensor([[1, 1, 1], [1, IGNORED, IGNORED]])
+    assert finish_metric(lengths, values, targets) == 2.5
     vars(lengths)["weigh"] = tokens_of
-    assert finish_metric(lengths, said, targets) == 1.75
+    assert finish_metric(lengths, values, targets) == 1.75
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])

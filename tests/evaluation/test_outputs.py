@@ -94,7 +94,7 @@ def test_saturated_probabilities_have_finite_gradients():
     assert logits.grad.isfinite().all()
 
 
-def test_what_fits_no_task_is_refused():
+def test_outputs_that_fit_no_task_are_refused():
     with pytest.raises(SettingError, match=r"\[4, 3\]"):
         find_outputs(drawn(4, 3), drawn(4, 5))
     with pytest.raises(SettingError, match="binary_f1"):

@@ -21,7 +21,7 @@ from fedgen.settings.experiment import Experiment
     smoothing=st.floats(0, 0.9, allow_subnormal=False),
     seed=st.integers(0, 100),
 )
-def test_it_is_torchs_loss_and_the_stacked_form_its_gradient(weights: list[float], smoothing: float, seed: int) -> None:
+def test_loss_and_stacked_gradient_match_torch(weights: list[float], smoothing: float, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     outputs = torch.randn(6, len(weights), generator=generator, requires_grad=True)
     targets = torch.randint(len(weights), (6,), generator=generator)
@@ -51,14 +51,14 @@ def test_balanced_classes_count_alike() -> None:
     assert len(model.loss.weights) == 10
 
 
-def test_what_cannot_be_weighed_is_refused_by_name() -> None:
+def test_invalid_class_weights_and_label_smoothing_are_refused_by_name() -> None:
     with pytest.raises(SettingError, match=r"model.class_weights: 2 numbers.*10 classes.*0, 1"):
         Federation(experiment(class_weights=[1, 2]))
     with pytest.raises(SettingError, match=r"label_smoothing.*mean_squared_error.* only to the loss cross_entropy"):
         Federation(experiment(label_smoothing=0.1, loss="mean_squared_error"))
 
 
-def test_experiments_without_them_keep_their_identity() -> None:
+def test_experiments_without_weights_or_smoothing_keep_their_identity() -> None:
     plain = experiment()
     assert plain.identity == experiment(label_smoothing=0.0).identity
     assert plain.identity != experiment(label_smoothing=0.1).identity

@@ -27,14 +27,14 @@ def cut(cohort: int, work: ClientCost, mode: str = "star") -> int:
 
 
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_heavy_clients_have_work_for_sixteen_cores(mode: str) -> None:
+def test_heavy_clients_are_split_into_blocks_for_sixteen_cores(mode: str) -> None:
     """The CNN on MNIST, an epoch of 600 samples."""
     cuts = [cut(cohort, ClientCost(4 * WEIGHTS, 1e10), mode) for cohort in (10, 20, 32, 100)]
     assert cuts[0] == 10
     assert min(cuts[1:]) >= BLOCKS
 
 
-def test_light_ones_stay_together() -> None:
+def test_light_clients_share_few_blocks() -> None:
     """Networks of the quickstart, which train in lockstep."""
     assert cut(20, ClientCost(4 * 9_610)) == 1
     assert cut(20, ClientCost(4 * 101_770)) == 4
@@ -47,7 +47,9 @@ def four(cohort: int, row_bytes: int) -> int:
 
 
 @given(st.integers(1, 2_000), st.integers(10, 5_000_000), st.integers(1, 10**12))
-def test_more_blocks_than_four_cost_little(cohort: int, weights: int, operations: int) -> None:
+def test_more_than_four_blocks_are_used_only_if_the_overhead_is_small(
+    cohort: int, weights: int, operations: int
+) -> None:
     found = cut(cohort, ClientCost(4 * weights, operations))
     fewest = ceil(cohort / four(cohort, 4 * weights))
     beside = (found - 1) * (OPERATIONS_OF_BLOCK + OPERATIONS_OF_WEIGHT * weights)
@@ -55,7 +57,7 @@ def test_more_blocks_than_four_cost_little(cohort: int, weights: int, operations
     assert found == fewest or beside <= COST * cohort * operations
 
 
-def test_an_earlier_run_resumes_with_its_own_cut(
+def test_an_earlier_run_resumes_with_its_own_block_size(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other blocks would change its last bits."""

@@ -50,7 +50,7 @@ def test_a_bound_that_is_too_low_is_noted(tables: dict[str, Any], told: str, tin
     assert bool(told) == bool(found)
 
 
-def test_the_note_is_one_of_those_before_a_run(tiny: Callable[..., Experiment]) -> None:
+def test_the_low_f_note_appears_before_a_run(tiny: Callable[..., Experiment]) -> None:
     attacked = {"federation": ALL, "aggregation": {"rule": "krum"}, "byzantine": {"attack": "ipm", "clients": [1, 2]}}
     [note] = notes(Federation(tiny(**attacked)))
     assert note.endswith("2 of 12 clients are Byzantine; set aggregation.f = 2")

@@ -46,7 +46,7 @@ def experiment(tmp_path: Path, user_module: Callable[[str, str], Path]) -> Make:
     return make
 
 
-def test_a_module_that_reads_ahead_is_refused_only_for_a_new_run_on_next_tokens(experiment: Make) -> None:
+def test_a_non_causal_module_is_refused_only_for_a_new_run_on_next_tokens(experiment: Make) -> None:
     with pytest.raises(SettingError, match="not causal"):
         check_federation(experiment(both_ways=True), begins=True)
     check_federation(experiment(both_ways=True))

@@ -132,8 +132,8 @@ class Sites(SerialPool):
         if isinstance(shared, Merge):
             mail = Mail(shared.messages, item.received).received_only()
             own = {name: value if name in self.common else alone(value, who) for name, value in shared.others.items()}
-            told = shared.own_seen and {name: alone(value, who) for name, value in shared.own_seen.items()}
-            shared = replace(shared, own=alone(shared.own, who), others=own, messages=mail.messages, own_seen=told)
+            own_seen = shared.own_seen and {name: alone(value, who) for name, value in shared.own_seen.items()}
+            shared = replace(shared, own=alone(shared.own, who), others=own, messages=mail.messages, own_seen=own_seen)
             return [replace(item, received=mail.received)], shared
         if shared.broadcast.start.dim() == 2:
             start = alone(shared.broadcast.start, who)
@@ -141,7 +141,7 @@ class Sites(SerialPool):
         return [item], shared
 
 
-def played(federation: Federation, pool: SerialPool, folder: Path) -> Played:
+def run_rounds(federation: Federation, pool: SerialPool, folder: Path) -> Played:
     folder.mkdir()
     loop = loop_of(federation.experiment)
     run_state = RunState(-federation.method.setup_rounds, loop.initial_state(federation))
@@ -153,24 +153,24 @@ def played(federation: Federation, pool: SerialPool, folder: Path) -> Played:
     return run_state.tensors(), metrics
 
 
-def played_twice(whole: Federation, folder: Path) -> tuple[Played, Played]:
+def run_twice(whole: Federation, folder: Path) -> tuple[Played, Played]:
     """By a simulation, and by participants that are apart."""
     server = apart(whole, None)
-    simulated = played(whole, SerialPool(whole, Interrupt()), folder / "whole")
-    return simulated, played(server, Sites(whole, server), folder / "apart")
+    simulated = run_rounds(whole, SerialPool(whole, Interrupt()), folder / "whole")
+    return simulated, run_rounds(server, Sites(whole, server), folder / "apart")
 
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(("training", "mode"), list(cases()))
-def test_participants_with_their_own_samples_come_to_the_same_model(
+def test_participants_with_only_their_own_samples_reach_the_same_model(
     training: dict[str, Any], mode: str, tmp_path: Path
 ) -> None:
     whole = Federation(experiment(training, mode))
-    (expected, said), (found, told) = played_twice(whole, tmp_path)
+    (expected, expected_metrics), (found, found_metrics) = run_twice(whole, tmp_path)
     assert expected.keys() == found.keys()
     for name, value in expected.items():
         assert torch.equal(value, found[name]), name
-    assert said == told
+    assert expected_metrics == found_metrics
     assert (whole.method.state_evaluator() is not None) == (training["method"] in JUDGED_BY_ALL)
 
 
@@ -184,7 +184,7 @@ def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[
             update = super().client_update(broadcast, block)
             return replace(update, rows=update.rows + block.samples.pool_x.mean())
 
-    (expected, _), (found, _) = played_twice(Federation(experiment({"method": "nosy"}, "star")), tmp_path)
+    (expected, _), (found, _) = run_twice(Federation(experiment({"method": "nosy"}, "star")), tmp_path)
     assert not torch.equal(expected["state/model"], found["state/model"])
 
 

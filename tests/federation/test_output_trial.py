@@ -240,7 +240,7 @@ def test_an_export_predicts_as_the_run_does(which, model, experiment, run_in, tm
         ("bytes", {"outputs": 1, "axes": 2}, ["255"]),
     ],
 )
-def test_what_cannot_be_interpreted_is_refused(which, model, facts, experiment):
+def test_outputs_that_cannot_be_interpreted_are_refused(which, model, facts, experiment):
     with pytest.raises(SettingError) as caught:
         Federation(experiment(which, **model))
     assert not missing(str(caught.value), *facts)

@@ -42,7 +42,7 @@ CASES: dict[str, dict[str, Any]] = {
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("loop", quick(LOOPS, "star", "gossip"))
 @pytest.mark.parametrize("case", CASES)
-def test_one_participant(case: str, loop: str, tiny: Any, run_in: Callable[..., Result]) -> None:
+def test_a_run_with_one_participant_completes(case: str, loop: str, tiny: Any, run_in: Callable[..., Result]) -> None:
     result = run_in(tiny(**CASES[case], **LOOPS[loop]))
     assert result.state == "completed"
     assert 0 <= (result.metrics["accuracy"] or 0.0) <= 1
@@ -84,8 +84,8 @@ def test_the_means_leave_out_the_attackers_of_this_round(
     redrawn = {"clients": 5, "attack": "sign_flip", "redraw": True}
     tables = {**LOOPS[loop], "federation": LOOPS[loop]["federation"] | {"rounds": 6}}
     result = run_in(tiny(training={"method": "numbered"}, **tables, byzantine=redrawn))
-    told = read_lines(result.folder / "events.jsonl")
-    attackers = {event["round"]: set(event["clients"]) for event in told if event["event"] == "byzantine"}
+    events = read_lines(result.folder / "events.jsonl")
+    attackers = {event["round"]: set(event["clients"]) for event in events if event["event"] == "byzantine"}
     losses = dict(zip(result.round_numbers.tolist(), result.history["train_loss"].tolist(), strict=True))
     expected = {round: np.mean([peer for peer in range(12) if peer not in lying]) for round, lying in attackers.items()}
     trained = {round: loss for round, loss in losses.items() if not np.isnan(loss)}

@@ -35,7 +35,7 @@ def table(folder: Path, text: str, **dataset: Any) -> Experiment:
     )
 
 
-def test_norm_is_scaled_back_too(tmp_path: Path) -> None:
+def test_restoring_samples_also_undoes_the_norm_scaling(tmp_path: Path) -> None:
     x = np.random.default_rng(0).normal([5, 1000, 0.01], [1, 50, 0.002], (40, 3))
     np.savez(tmp_path / "own.npz", x_train=x, y_train=np.arange(40) % 2, x_test=x[:4], y_test=np.arange(4) % 2)
     for standardise in (False, True):
@@ -45,7 +45,7 @@ def test_norm_is_scaled_back_too(tmp_path: Path) -> None:
         np.testing.assert_allclose(data.scaling.restored(data.x).numpy(), x, rtol=1e-4, atol=1e-5)
 
 
-def test_targets_next_to_one_another_are_drawn(tmp_path: Path) -> None:
+def test_a_run_with_large_and_nearly_equal_targets_completes(tmp_path: Path) -> None:
     rows = "".join(f"{i % 7},{5412345 + i % 3}\n" for i in range(60))
     experiment = table(tmp_path, f"a,metres\n{rows}", kind="numbers")
     experiment = experiment.replace(model={"loss": "mean_squared_error", "metrics": ["r_squared"]})
@@ -68,7 +68,7 @@ def test_a_country_may_be_called_na(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["patientid", "PATIENTID", "userid", "caseid", "Patienten-Nr", "Kundennummer", "sample"]
 )
-def test_identifiers_in_one_word(name: str) -> None:
+def test_identifier_columns_with_one_word_names_are_detected(name: str) -> None:
     assert is_identifier(name, [str(number) for number in range(50)])
     assert not is_identifier(name, [str(number % 5) for number in range(50)])
 
@@ -95,14 +95,16 @@ def test_gossip_that_learns_nothing_says_why(tmp_path: Path, monkeypatch: pytest
     assert "set gossip.seed_agreement = true" in (tmp_path / "run" / "events.jsonl").read_text()
 
 
-def test_a_method_without_epochs_differs_in_its_name_alone() -> None:
+def test_a_method_without_epochs_differs_only_by_its_name() -> None:
     """As resolved.toml has them."""
     trained = {"method": {"name": "sgd"}, "epochs": 1, "keep_optimizer": False}
     found = differing([{"training": trained}, {"training": {"method": {"name": "spsa"}}}])
     assert list(found) == ["training.method"]
 
 
-def test_few_trainings_in_virtual_time_are_not_evaluated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_asynchronous_run_is_not_flagged_for_lack_of_learning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A tick is no round of training: as many of them as rounds say nothing yet."""
     monkeypatch.setattr("fedgen.server.run.ending.LONG", 3)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "data": {"clients": 20}}

@@ -43,7 +43,7 @@ def experiment(**training: Any) -> Experiment:
         ({"method": "fedsyn", "optimizer": "sgd", "keep_optimizer": False}, ("sgd", 0.1), (20, None, False)),
     ],
 )
-def test_what_is_not_set_is_the_methods(
+def test_unset_keys_take_the_settings_that_the_method_suggests(
     given: dict[str, Any], optimizer: tuple[object, ...], others: tuple[object, ...]
 ) -> None:
     resolved = Federation(experiment(**given)).experiment

@@ -40,7 +40,7 @@ def block_of(federation, clients, round):
     return federation.block(torch.tensor(clients), federation.method.initial_state(0)["model"], {}, round)
 
 
-def test_the_share_has_the_classes_that_a_client_lacks(mixed, tiny):
+def test_synthetic_samples_have_the_classes_that_a_client_lacks(mixed, tiny):
     federation = Federation(mixed(share=0.4))
     real, block = block_of(Federation(tiny(data=TWO_CLASSES)), [0, 3], 0), block_of(federation, [0, 3], 0)
     assert torch.equal(block.counts, real.counts)
@@ -54,7 +54,7 @@ def test_the_share_has_the_classes_that_a_client_lacks(mixed, tiny):
     assert torch.equal(block_of(federation, [0, 3], -1).x, real.x)
 
 
-def test_it_beats_fedavg_under_label_skew(mixed, tiny, run_in):
+def test_synthetic_data_beat_fedavg_under_label_skew(mixed, tiny, run_in):
     tables = {"training": {"steps": 40, "optimizer": {"lr": 0.5}}, "federation": {"cohort": 1, "rounds": 3}}
     plain, helped = run_in(tiny(data=TWO_CLASSES, **tables), "plain"), run_in(mixed(**tables))
     assert helped.metrics["accuracy"] > max(0.8, plain.metrics["accuracy"] + 0.3)

@@ -136,7 +136,7 @@ def test_a_discriminator_resumes_where_it_was_and_labels_are_the_clients_own() -
 @pytest.mark.short(sync="generator", mode="star")
 @pytest.mark.parametrize("sync", ["both", "generator", "discriminator"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
-def test_networks_that_stay_are_client_state(sync: str, mode: str, tmp_path: Path) -> None:
+def test_networks_that_are_not_synchronised_are_client_state(sync: str, mode: str, tmp_path: Path) -> None:
     settings = experiment({"name": "fedsyn", "sync": sync}, federation={"mode": mode, "rounds": 3})
     method = Federation(settings).method
     assert isinstance(method, FedSyn)
@@ -168,7 +168,7 @@ def test_the_label_distribution_is_that_of_all_clients(method: str, mode: str) -
     assert generators.label_distribution.tolist() == np.bincount(held.numpy(), minlength=10).tolist()
 
 
-def test_noise_is_laplaces(tmp_path: Path) -> None:
+def test_noise_follows_the_laplace_distribution(tmp_path: Path) -> None:
     quiet, loud = (Federation(experiment({"name": "fedsyn", "noise": noise})) for noise in (0.0, 0.25))
     rows = []
     for federation in (quiet, loud):
@@ -217,7 +217,7 @@ def test_too_few_derived_rows_skip_the_round() -> None:
         derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
 
 
-def test_a_rules_memory_goes_from_step_to_step() -> None:
+def test_a_rules_memory_carries_over_between_steps() -> None:
     derive, _ = derivation(Counting(), 4)
     layout, reference = Layout({"w": (2,)}), torch.zeros(2)
     rows = torch.tensor([[1.0, 0.0], [1.0, 1.0], [0.5, 0.0], [0.0, 2.0]])
@@ -264,7 +264,7 @@ def both_of(one: Generators, other: Generators, federation: Federation, labels: 
     return made
 
 
-def test_the_jury_chooses_the_likeliest_of_each_label() -> None:
+def test_the_jury_selects_the_most_realistic_samples_of_each_label() -> None:
     """Against a plain loop; a discriminator of NaN has no say, and one alone moves a likeness by its share at most."""
     federation, method, state, rows, weights = served(keep=0.25, generator_steps=1)
     state = method.server_update(state, inbox_of(method, rows, weights), 0)
@@ -350,7 +350,7 @@ def sending() -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("wrapper", ["", "nnm"])
 @pytest.mark.parametrize("rule", list(registry.members("rule")))
-def test_every_rule_serves_a_generator(
+def test_every_rule_can_train_a_generator(
     rule: str, wrapper: str, sending: tuple[Federation, ServerGen, Tensors, Tensor, Tensor]
 ) -> None:
     federation, method, state, rows, weights = sending
@@ -399,7 +399,7 @@ def test_every_attack_acts_on_what_is_sent(
 
 
 @pytest.mark.extra
-def test_a_root_discriminator_lives_over_rounds(tmp_path: Path) -> None:
+def test_the_root_discriminator_persists_across_rounds(tmp_path: Path) -> None:
     settings = experiment(aggregation={"rule": {"name": "fltrust", "root_samples": 60}}, federation={"rounds": 3})
     whole = run(settings, tmp_path / "whole")
     assert whole.state == "completed"
@@ -421,7 +421,7 @@ def test_a_root_discriminator_lives_over_rounds(tmp_path: Path) -> None:
         ({"training": {"method": {"name": "servergen", "classifiers": ["svm"]}}}, "classifiers.*'svm'"),
     ],
 )
-def test_what_does_not_fit_is_refused_by_name(tables: dict[str, Any], complaint: str, tmp_path: Path) -> None:
+def test_incompatible_settings_are_refused_by_name(tables: dict[str, Any], complaint: str, tmp_path: Path) -> None:
     base = experiment(**tables) if "model" not in tables else experiment().replace(model=tables["model"])
     with pytest.raises((SettingError, RunFailed), match=complaint):
         run(base, tmp_path / "run")

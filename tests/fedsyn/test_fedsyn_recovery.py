@@ -67,7 +67,9 @@ def hashes(result: Result) -> tuple[str, str | None]:
 @pytest.mark.slow
 @pytest.mark.short(method="fedsyn")
 @pytest.mark.parametrize("method", METHODS)
-def test_a_worker_killed_inside_a_round_leaves_the_generator(method: str, tmp_path: Path, cluster: None) -> None:
+def test_a_worker_killed_during_a_round_does_not_change_the_generator(
+    method: str, tmp_path: Path, cluster: None
+) -> None:
     marker = tmp_path / "marker"
     name = f"deadly_{method}"
     (tmp_path / f"{name}.py").write_text(DEADLY.format(marker=str(marker)))
@@ -87,7 +89,7 @@ def test_a_worker_killed_inside_a_round_leaves_the_generator(method: str, tmp_pa
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 @pytest.mark.slow
 @pytest.mark.short(method="servergen")
-def test_a_killed_driver_resumes_to_the_generator(method: str, tmp_path: Path) -> None:
+def test_a_killed_driver_resumes_to_the_same_generator(method: str, tmp_path: Path) -> None:
     """kill -9 between two checkpoints, gone on with in this process."""
     folder = tmp_path / "killed"
     rounds = killed_run(tables(method), folder, after=10, more=3)

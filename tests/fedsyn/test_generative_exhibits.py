@@ -56,7 +56,7 @@ def no_failures(folder: Path) -> bool:
 
 
 @pytest.mark.extra
-def test_samples_bytes_and_hard_classes_are_shown(tmp_path: Path) -> None:
+def test_the_report_shows_samples_traffic_and_the_hardest_classes(tmp_path: Path) -> None:
     settings = experiment("servergen")
     result = run(settings, tmp_path / "run")
     exhibits = shown(tmp_path / "run")
@@ -158,7 +158,7 @@ def test_generators_of_byzantine_participants_are_neither_shown_nor_evaluated(mo
 
 
 @pytest.mark.extra
-def test_what_is_shown_changes_no_result(tmp_path: Path) -> None:
+def test_exhibits_do_not_change_the_result(tmp_path: Path) -> None:
     hashes = [
         run(experiment("fedsyn", tracking={"report": report}), tmp_path / str(report)).sha256
         for report in (False, True)

@@ -118,7 +118,7 @@ def test_every_form_gives_the_same_data(form: str, tmp_path: Path) -> None:
     assert expected.x.shape[1] == 7, "three wards, and one column for each other"
 
 
-def test_dates_and_answers_are_numbers_with_a_unit(tmp_path: Path) -> None:
+def test_dates_and_yes_no_columns_become_numbers_with_a_unit(tmp_path: Path) -> None:
     write(tmp_path, "table.csv", NORMAL)
     data = load(tmp_path, "table")
     assert data.schema is not None
@@ -139,7 +139,7 @@ SAID = {
 
 
 @pytest.mark.parametrize("form", SAID)
-def test_what_was_detected_is_reported(form: str, tmp_path: Path) -> None:
+def test_the_detected_file_format_is_reported(form: str, tmp_path: Path) -> None:
     write(tmp_path, "table.csv", FORMS[form])
     assert SAID[form] in "".join(load(tmp_path, "table").remarks)
 
@@ -170,7 +170,7 @@ DOUBTS: dict[str, tuple[str | bytes, str]] = {
 
 
 @pytest.mark.parametrize("doubt", DOUBTS)
-def test_two_readings_are_an_error_that_names_them(doubt: str, tmp_path: Path) -> None:
+def test_an_ambiguous_file_gets_an_error_that_names_both_interpretations(doubt: str, tmp_path: Path) -> None:
     content, message = DOUBTS[doubt]
     write(tmp_path, "table.csv", content)
     with pytest.raises(SettingError, match=message):

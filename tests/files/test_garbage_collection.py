@@ -10,7 +10,7 @@ from fedgen.machine.memory import without_garbage_collection
 
 
 @pytest.mark.parametrize("searching", [True, False])
-def test_search_pauses_and_is_as_it_was_after_an_error(searching: bool) -> None:
+def test_garbage_collection_pauses_and_is_restored_after_an_error(searching: bool) -> None:
     (gc.enable if searching else gc.disable)()
     try:
         with pytest.raises(ValueError, match="searching: False"), without_garbage_collection():

@@ -35,7 +35,7 @@ def test_blocks_have_the_rows_and_lines_of_the_whole_file(rows: list[tuple[int, 
         assert [*chain.from_iterable(each.columns[name] for each in found)] == [*cells]
 
 
-def test_a_code_page_is_found_out_by_the_beginning(tmp_path: Path) -> None:
+def test_the_encoding_is_detected_from_the_start_of_the_file(tmp_path: Path) -> None:
     rows = "".join(f"{each},Zürich Nord\n" for each in range(100))
     (tmp_path / "table.csv").write_bytes(f"number,place\n{rows}".encode("cp1252"))
     found = [*table_blocks(tmp_path / "table.csv", size=500)]
@@ -57,7 +57,7 @@ def test_parquet_is_read_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_pieces_of_a_text_and_of_its_rows_change_nothing(
+def test_reading_in_small_chunks_gives_the_same_table(
     end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fedgen.files.delimited.CHARACTERS_TOGETHER", 5)

@@ -117,7 +117,7 @@ def test_predictions_look_like_their_table(german: Path, tmp_path: Path) -> None
     assert (tmp_path / "api.csv").read_bytes() == (tmp_path / "table.csv").read_bytes()
 
 
-def test_a_form_comes_from_the_file(tmp_path: Path) -> None:
+def test_the_file_form_is_detected_from_the_file(tmp_path: Path) -> None:
     plain = "age,born,sick\n" + "".join(f"{20 + row},{1950 + row}-02-03,{'yn'[row % 2]}\n" for row in range(30))
     for name, text, expected in (
         ("plain.csv", plain, FileForm()),
@@ -136,7 +136,7 @@ def test_numbers_below_0_are_no_formulas() -> None:
     assert lines_of({"balance": [-2.5], "rate": [-0.5], "said": ["-2+3"]}, False, form) == "-2,5 CHF;-0,5;'-2+3\n"
 
 
-def test_a_file_that_cannot_be_finished_is_not_there(tmp_path: Path) -> None:
+def test_a_failed_write_leaves_no_file(tmp_path: Path) -> None:
     pytest.importorskip("openpyxl")
     file = TableFile(tmp_path / "rows.xlsx")
     with pytest.raises(ValueError, match="shorter"), file:

@@ -129,7 +129,7 @@ def test_a_row_may_lack_its_last_cells(tmp_path: Path) -> None:
     }
 
 
-def test_a_sheet_is_named_behind_the_file(tmp_path: Path) -> None:
+def test_a_sheet_is_selected_by_a_suffix_of_the_path(tmp_path: Path) -> None:
     table = [["age", "sick"], [40, "no"], [50, "yes"]]
     saved(tmp_path / "sites.xlsx", Basel=table, Chur=[*table, [60, "no"]])
     with pytest.raises(SettingError, match=r"Basel, Chur.*'sites.xlsx#Basel'"):
@@ -139,7 +139,7 @@ def test_a_sheet_is_named_behind_the_file(tmp_path: Path) -> None:
         read_table(tmp_path / "sites.xlsx#Bern")
 
 
-def test_errors_are_missing_values_and_stored_values_count(tmp_path: Path) -> None:
+def test_error_cells_are_missing_values_and_formulas_use_their_stored_values(tmp_path: Path) -> None:
     path = saved(tmp_path / "t.xlsx", t=[["a", "b"], [1, "#N/A"], [2, "#REF!"], [3, 4]])
     assert [*read_table(path).columns["b"]] == ["", "", "4"]
     path = saved(tmp_path / "formulas.xlsx", t=[["a", "b"], [1, "=A2+1"], [2, 3]])
@@ -159,7 +159,7 @@ def test_errors_are_missing_values_and_stored_values_count(tmp_path: Path) -> No
         ("cut.xlsx", b"PK\x03\x04\x14", "not a readable Excel workbook"),
     ],
 )
-def test_what_is_no_such_workbook_is_refused(name: str, content: bytes, words: str, tmp_path: Path) -> None:
+def test_an_invalid_workbook_is_refused(name: str, content: bytes, words: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(SettingError, match=words):
         read_table(tmp_path / name)
@@ -209,7 +209,7 @@ def write_columns(path: Path, columns: Mapping[str, Sequence[object]]) -> None:
 
 @pytest.mark.parametrize("suffix", [".csv", ".xlsx", ".parquet"])
 @pytest.mark.parametrize(("weights", "pay"), [(["70", "7"], None), (["70,5", "71"], 40_000), (["70.5", "71"], 40)])
-def test_other_texts_decide_what_a_point_means(
+def test_other_text_columns_decide_the_decimal_mark(
     weights: list[str], pay: float | None, suffix: str, tmp_path: Path
 ) -> None:
     sick = ["ny"[row % 2] for row in range(ROWS)]
@@ -223,7 +223,7 @@ def test_other_texts_decide_what_a_point_means(
 
 
 @pytest.mark.parametrize("suffix", [".xlsx", ".parquet"])
-def test_the_points_of_numbers_decide_nothing_about_texts(suffix: str, tmp_path: Path) -> None:
+def test_numeric_cells_do_not_decide_the_decimal_mark_of_text_cells(suffix: str, tmp_path: Path) -> None:
     sick = ["ny"[row % 2] for row in range(ROWS)]
     weights = [50.125 + row for row in range(ROWS)]
     write_columns(tmp_path / f"table{suffix}", {"pay": THOUSANDS, "weight": weights, "sick": sick})

@@ -210,7 +210,7 @@ def test_queries_are_rounds_whose_replies_decide_the_hash(run):
         ({}, {"nodes": 6}, "waits for more nodes.*data.clients"),
     ],
 )
-def test_what_cannot_run_is_explained(run, settings, config, message, monkeypatch):
+def test_an_app_that_cannot_run_gets_an_explanation(run, settings, config, message, monkeypatch):
     clock = count()  # a second passes between any two calls
     monkeypatch.setattr("fedgen.flower.server.grid.monotonic", lambda: next(clock))
     monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", lambda seconds: None)

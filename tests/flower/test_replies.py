@@ -128,7 +128,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_an_attack_flips_the_change_and_a_limit_measures_it(run, form):
+def test_attack_and_norm_limit_apply_to_the_delta(run, form):
     model, (note,), result = run(FLIP | LIMIT, *FORMS[form])
     np.testing.assert_allclose(model, START + 3 * 0.6 * STEP)
     assert f"the attack and admission cover the {form.split()[0]}" in note
@@ -142,7 +142,7 @@ def test_clipping_acts_on_the_change(run, form, radius, factor):
     np.testing.assert_allclose(model, START + 3 * factor * STEP)
 
 
-def test_from_a_model_of_zeros_the_servers_step_shows_what_replies_are(run):
+def test_with_a_zero_model_the_server_step_reveals_whether_replies_are_deltas(run):
     zeros = {"start": 0 * START, "rounds": 4}
     np.testing.assert_allclose(run(FLIP, **zeros)[0], 4 * 0.6 * STEP)
     model, (note,), _ = run(MEDIAN, deltas, adds, **zeros)  # the median is the same in both readings
@@ -157,7 +157,7 @@ def test_from_a_model_of_zeros_the_servers_step_shows_what_replies_are(run):
     np.testing.assert_allclose(run(FLIP, deltas, adds, "deltas", **zeros)[0], 4 * 0.6 * STEP)
 
 
-def test_an_unclear_case_asks_unless_the_strategy_is_flowers(run):
+def test_ambiguous_replies_need_a_setting_unless_the_strategy_is_from_flower(run):
     def halves(sent, k):
         return {"arrays": {"model": sent["arrays"][0] / 2 + STEP}}
 

@@ -142,7 +142,7 @@ def start() -> ArrayRecord:
     return ArrayRecord({"w": Array(np.zeros(3, np.float32)), "steps": Array(np.asarray(0))})
 
 
-def played(strategy: FedAvg, grid: Grid, rounds: int = 1) -> Any:
+def run_strategy(strategy: FedAvg, grid: Grid, rounds: int = 1) -> Any:
     return strategy.start(grid, start(), num_rounds=rounds)
 
 
@@ -161,13 +161,13 @@ class Adder(NumPyClient):
 
 def test_an_app_with_a_client_fn_may_reply_in_another_precision() -> None:
     grid = MemoryGrid(client_app=ClientApp(lambda context: Adder().to_client()))
-    result = played(RuleStrategy("median", f=1), grid, rounds=2)
+    result = run_strategy(RuleStrategy("median", f=1), grid, rounds=2)
     assert model(result).tolist() == [2, 2, 2]
     assert result.train_metrics_clientapp[2]["round"] == result.evaluate_metrics_clientapp[2]["loss"] == 2
 
 
 def test_the_mean_is_fedavg() -> None:
-    ours, theirs = (played(strategy, MemoryGrid(), 3) for strategy in (RuleStrategy(weights="samples"), FedAvg()))
+    ours, theirs = (run_strategy(strategy, MemoryGrid(), 3) for strategy in (RuleStrategy(weights="samples"), FedAvg()))
     np.testing.assert_allclose(model(ours), model(theirs), rtol=1e-6)
     assert ours.arrays["w"].dtype == "float32"
     assert int(ours.arrays["steps"].numpy()) == 0, "numbers that are no weights stay the server's"
@@ -186,14 +186,14 @@ def test_a_negative_number_of_attackers_is_refused() -> None:
         RuleStrategy("median", f=-2)
 
 
-def test_a_rule_that_trusts_the_server_asks_for_its_training() -> None:
+def test_fltrust_requires_a_root_training_function() -> None:
     with pytest.raises(ValueError, match="give root, which trains the arrays"):
         RuleStrategy("fltrust")
 
 
 @pytest.mark.parametrize("rule", [name for name in registry.members("rule") if name != "bulyan"])
 def test_every_rule_learns_through_flower(rule: str) -> None:
-    result = played(RuleStrategy(rule, f=1, root=halfway), MemoryGrid(), 12)
+    result = run_strategy(RuleStrategy(rule, f=1, root=halfway), MemoryGrid(), 12)
     assert np.abs(model(result) - TARGET.numpy()).max() < 0.5
 
 
@@ -201,42 +201,42 @@ def test_every_rule_learns_through_flower(rule: str) -> None:
 def test_a_malformed_reply_leaves_out_that_node_and_not_the_round(lie: str, caplog: pytest.LogCaptureFixture) -> None:
     """In Flower itself, NaN owns the model, and other names or shapes end the run."""
     change, reason = FORGED[lie]
-    result = played(RuleStrategy("median", f=1), MemoryGrid(change))
+    result = run_strategy(RuleStrategy("median", f=1), MemoryGrid(change))
     assert np.isfinite(model(result)).all()
     assert result.train_metrics_clientapp[1]["rejected"] == 1
     assert f"Left out node 1: {reason}" in caplog.text or reason in caplog.text
 
 
 def test_a_second_reply_of_a_node_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
-    result = played(RuleStrategy("median", f=1), MemoryGrid(twice=True))
+    result = run_strategy(RuleStrategy("median", f=1), MemoryGrid(twice=True))
     assert result.train_metrics_clientapp[1]["rejected"] == 1
     assert "a second reply in one round" in caplog.text
 
 
-def test_a_reported_number_of_samples_does_not_buy_the_model() -> None:
+def test_an_inflated_sample_count_does_not_control_the_model() -> None:
     grid = MemoryGrid(lambda reply: attacked(reply, {"w": np.array([9, 9, 9], np.float32), "steps": 3}, weight=1e12))
-    owned, ours = (model(played(strategy, grid)) for strategy in (FedAvg(), RuleStrategy("multi_krum", f=1)))
+    owned, ours = (model(run_strategy(strategy, grid)) for strategy in (FedAvg(), RuleStrategy("multi_krum", f=1)))
     assert np.abs(owned - 9).max() < 1e-3, "Flower believes it, so this test can fail"
     assert np.abs(ours - 0.5 * TARGET.numpy()).max() < 0.1
-    counted = model(played(RuleStrategy("mean", weights="samples"), grid))
+    counted = model(run_strategy(RuleStrategy("mean", weights="samples"), grid))
     assert np.abs(counted - 0.5 * TARGET.numpy()).max() < 0.1, "no client holds 1e12 samples"
 
 
 def test_too_few_replies_skip_the_round_and_keep_the_model(caplog: pytest.LogCaptureFixture) -> None:
-    result = played(RuleStrategy("krum", f=3), MemoryGrid())
+    result = run_strategy(RuleStrategy("krum", f=3), MemoryGrid())
     assert "Round skipped: 7 replies, the rule needs 9 for f = 3" in caplog.text
     assert not result.arrays, "no round has changed the model"
 
 
-def test_long_updates_are_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_updates_above_the_norm_limit_are_left_out(caplog: pytest.LogCaptureFixture) -> None:
     far = MemoryGrid(lambda reply: attacked(reply, {"w": np.array([900, 0, 0], np.float32), "steps": 3}))
-    assert np.abs(model(played(RuleStrategy("mean", f=1, norm_limit=10.0), far))).max() < 2
+    assert np.abs(model(run_strategy(RuleStrategy("mean", f=1, norm_limit=10.0), far))).max() < 2
     assert "norm" in caplog.text
 
 
 def test_rules_continue_with_their_memory() -> None:
     strategy = RuleStrategy("centred_clipping", parameters={"centre": "last", "radius": 0.5})
-    played(strategy, MemoryGrid(), 2)
+    run_strategy(strategy, MemoryGrid(), 2)
     assert set(strategy.memory) == {"last"}
 
 
@@ -248,7 +248,7 @@ def test_rules_continue_with_their_memory() -> None:
         ({"weights": "all"}, "equal"),
     ],
 )
-def test_unknown_words_are_refused(arguments: dict[str, Any], message: str) -> None:
+def test_invalid_arguments_are_refused(arguments: dict[str, Any], message: str) -> None:
     with pytest.raises((SettingError, ValueError), match=message):
         RuleStrategy(**arguments)
 
@@ -295,7 +295,7 @@ def test_metrics_weigh_as_the_updates_do() -> None:
     ],
 )
 @pytest.mark.parametrize("place", [0, 2])
-def test_a_node_with_other_metrics_is_left_out_wherever_it_stands(
+def test_a_node_with_other_metrics_is_left_out_at_any_position(
     last: dict[str, Any], reason: str, place: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     reports = [{"num-examples": 10, "accuracy": 0.25}, {"num-examples": 30, "accuracy": 0.75}]
@@ -315,7 +315,7 @@ def test_functions_for_metrics_are_called_as_by_fedavg() -> None:
         )
 
     strategy = RuleStrategy("median", train_metrics_aggr_fn=worst, fraction_evaluate=0.0)
-    assert dict(played(strategy, MemoryGrid()).train_metrics_clientapp[1]) == {
+    assert dict(run_strategy(strategy, MemoryGrid()).train_metrics_clientapp[1]) == {
         "worst": 7.0,
         "counted": 1,
         "rejected": 0,

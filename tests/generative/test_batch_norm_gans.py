@@ -42,7 +42,7 @@ def dcgan(tiny):
         ({"name": "fedsyn", "sync": "discriminator"}, "star", "mean"),
     ],
 )
-def test_it_trains_and_exports(dcgan, run_in, tmp_path, method, mode, rule):
+def test_a_dcgan_trains_and_exports(dcgan, run_in, tmp_path, method, mode, rule):
     whole = run_in(dcgan(method, 2, mode, aggregation={"rule": rule}), "whole")
     assert whole.state == "completed"
     assert all(record.clients.admitted == 4 for record in whole.records)

@@ -63,7 +63,7 @@ def judged_of(samples: int, features: int, seed: int) -> Judged:
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("networks", SHAPES)
-def test_turns_share_out_all_parameters_in_their_order(networks: str, objective: str) -> None:
+def test_every_parameter_belongs_to_exactly_one_alternating_update(networks: str, objective: str) -> None:
     names = [name for name, _ in gan_of(networks, objective=objective).named_parameters()]
     homes = [name.partition(".")[0] for name in names]
     assert list(dict.fromkeys(homes)) == [each for each in ("generator", "discriminator", "head") if each in homes]
@@ -122,14 +122,14 @@ def test_gradients_of_many_clients_at_once_are_those_of_a_loop(networks: str, ob
                 )
 
 
-def test_the_turn_of_the_discriminator_leaves_the_generator_alone() -> None:
+def test_the_discriminator_update_gives_the_generator_no_gradients() -> None:
     gan = gan_of(augment=AUGMENT)
     gan(*batch_of(gan, 3), "discriminator").sum().backward()
     assert all(parameter.grad is None for parameter in gan.generator.parameters())
     assert all(parameter.grad is not None for parameter in gan.discriminator.parameters())
 
 
-def test_real_samples_count_in_the_discriminators_turn_only() -> None:
+def test_real_samples_affect_only_the_discriminator_update() -> None:
     gan = gan_of()
     x, y, drawn = batch_of(gan, 3)
     other = 1 - x
@@ -138,7 +138,7 @@ def test_real_samples_count_in_the_discriminators_turn_only() -> None:
 
 
 @pytest.mark.parametrize("networks", SHAPES)
-def test_the_label_reaches_the_sample(networks: str) -> None:
+def test_generated_samples_depend_on_the_label(networks: str) -> None:
     gan = gan_of(networks)
     z = torch.zeros(CLASSES, gan.normals)
     x = gan.generate(z, torch.arange(CLASSES)).flatten(1)
@@ -146,7 +146,7 @@ def test_the_label_reaches_the_sample(networks: str) -> None:
     assert distances.min() > 1e-3
 
 
-def test_variations_change_what_is_drawn_and_not_what_is_trained() -> None:
+def test_variations_affect_sampling_but_not_training() -> None:
     plain, varied = gan_of(), gan_of(vary=["affine", "translate"])
     assert varied.normals == plain.normals
     batch = batch_of(plain, 3)
@@ -161,7 +161,7 @@ def test_variations_change_what_is_drawn_and_not_what_is_trained() -> None:
         gan_of(shape=(5,), vary=["affine"])
 
 
-def test_diversity_adds_how_close_two_samples_of_a_label_are() -> None:
+def test_the_diversity_term_penalises_similar_samples_of_a_label() -> None:
     plain, diverse = gan_of(), gan_of(diversity=0.25)
     assert (diverse.design.form.latent, diverse.normals) == (plain.design.form.latent, 2 * plain.design.form.latent)
     x, y, drawn = batch_of(diverse, 3)
@@ -230,7 +230,7 @@ def test_objectives_follow_their_formulas(objective: str) -> None:
 
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_the_label_counts_except_without_condition(objective: str) -> None:
+def test_the_loss_depends_on_the_label_unless_it_is_unconditional(objective: str) -> None:
     part, head = head_of(objective)
     fake, y = judged_of(4, 7, 2), torch.tensor([0, 1, 2, 3])
     same = torch.allclose(part.generator_losses(head, fake, y), part.generator_losses(head, fake, y + 1))
@@ -249,7 +249,7 @@ def test_losses_are_finite_where_the_discriminator_is_sure() -> None:
 
 @pytest.mark.parametrize("name", registry.members("augmentation"))
 @pytest.mark.parametrize("shape", [(1, 8, 8), (1, 28, 28), (3, 5, 9)])
-def test_neutral_numbers_change_nothing(name: str, shape: tuple[int, ...]) -> None:
+def test_augmentations_with_neutral_parameters_change_nothing(name: str, shape: tuple[int, ...]) -> None:
     part = registry.build("augmentation", name, {})
     x = torch.rand(3, *shape)
     same = part.apply(x, torch.full((3, part.width(shape)), NEUTRAL[name]))
@@ -310,7 +310,7 @@ def test_cutout_erases_a_square_of_its_size() -> None:
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(0, 100))
-def test_the_spectral_norm_is_a_lower_bound_that_comes_near(outer: int, inner: int, seed: int) -> None:
+def test_the_spectral_norm_estimate_is_a_close_lower_bound(outer: int, inner: int, seed: int) -> None:
     weight = torch.randn(outer, inner, generator=torch.Generator().manual_seed(seed))
     exact = torch.linalg.matrix_norm(weight, 2)
     estimates = [spectral_norm(weight, start_of(inner), iterations) for iterations in (ITERATIONS, 100)]
@@ -437,7 +437,7 @@ def own_pairs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("own_pairs")
-def test_an_own_pair_is_named_by_import_path() -> None:
+def test_a_custom_network_pair_is_named_by_import_path() -> None:
     gan = gan_of("own_pairs:Pair", (3,), output="linear")
     assert gan(*batch_of(gan, 4), "discriminator").shape == (4,)
     assert gan.generate(torch.zeros(2, gan.normals), torch.tensor([0, 1])).shape == (2, 3)
@@ -453,6 +453,6 @@ def test_an_own_pair_is_named_by_import_path() -> None:
     ],
 )
 @pytest.mark.usefixtures("own_pairs")
-def test_own_pairs_are_tried(name: str, message: str) -> None:
+def test_invalid_custom_network_pairs_are_refused(name: str, message: str) -> None:
     with pytest.raises(SettingError, match=message):
         gan_of(f"own_pairs:{name}", (3,))

@@ -135,12 +135,12 @@ def test_samples_that_do_not_fit_are_refused(x: Any, y: Any, message: str) -> No
         augment(x, y, geometry_of(fitting), target=3)
 
 
-def test_a_geometry_of_other_features_is_refused() -> None:
+def test_a_geometry_with_another_number_of_features_is_refused() -> None:
     with pytest.raises(ValueError, match="x has 3 features, the geometry 2"):
         augment(np.zeros((2, 3)), [0, 1], geometry_of(statistics_of(np.zeros((2, 2)), [0, 1], classes=2)), target=3)
 
 
-def test_the_pool_of_nobody_is_refused() -> None:
+def test_pooling_no_participants_is_refused() -> None:
     with pytest.raises(ValueError, match="at least one participant"):
         pooled([])
 
@@ -184,7 +184,7 @@ def test_counts_are_exact_in_half_precision() -> None:
     assert torch.equal(PackedUpload(6, 2).decode(PackedUpload(6, 2).encode(statistics)).counts, counts)
 
 
-def test_sums_of_rows_are_rows_of_the_pool() -> None:
+def test_the_sum_of_uploads_decodes_to_the_pooled_statistics() -> None:
     x, y, _ = samples_of(60, 5, 3, 1)
     for shared in (False, True):
         upload = SumsUpload(3, 5, shared)
@@ -196,7 +196,7 @@ def test_sums_of_rows_are_rows_of_the_pool() -> None:
 
 @given(partitions, st.sampled_from([0.0, 10.0, 100.0, 1e4]))
 @settings(max_examples=40)
-def test_sums_lose_the_square_of_the_offset_and_merged_statistics_nothing(
+def test_sums_lose_precision_with_the_offset_but_merged_statistics_do_not(
     case: tuple[int, int, int, int, int], offset: float
 ) -> None:
     """Means of so many deviations: 1e-10 holds to some hundred of them in sums, and always where statistics merge."""
@@ -249,7 +249,7 @@ def test_a_shape_is_the_eigendecomposition(case: tuple[int, int, int, int, int],
 
 @pytest.mark.parametrize("scale", ["standard_deviation", "eigenvalue"])
 @pytest.mark.parametrize("count", [1, 2, 6, 11, 60])
-def test_roots_have_the_covariance_of_the_noise(scale: Any, count: int) -> None:
+def test_matrix_roots_give_the_covariance_of_the_noise(scale: Any, count: int) -> None:
     """S for standard deviations, S^2 for eigenvalues, whichever form the scatter has."""
     x, y, _ = samples_of(count, 20, 1, 3)
     statistics = statistics_of(x, y, 1)
@@ -262,7 +262,7 @@ def test_roots_have_the_covariance_of_the_noise(scale: Any, count: int) -> None:
 
 
 @pytest.mark.parametrize("scale", ["standard_deviation", "eigenvalue"])
-def test_an_even_remainder_is_part_of_the_noise(scale: Any) -> None:
+def test_an_isotropic_remainder_is_part_of_the_noise(scale: Any) -> None:
     """rows^T rows + 2 I: the noise has S, or S^2, in every direction."""
     rows = torch.randn(3, 6, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     scatter = Scatter(rows, None, 2.0)
@@ -301,7 +301,7 @@ def test_similarity_counts_the_axes_that_agree() -> None:
 # Samples.
 
 
-def test_new_samples_have_mean_and_covariance() -> None:
+def test_generated_samples_have_the_mean_and_covariance_of_their_class() -> None:
     x, y, _ = samples_of(60, 5, 1, 0)
     statistics = statistics_of(x, y, 1)
     around = augment(x[:0], y[:0], geometry_of(statistics), target=200_000).x.double()
@@ -348,7 +348,7 @@ def test_equal_seeds_make_equal_samples_of_a_class_whatever_else_is_made() -> No
     assert not torch.equal(one.x, augment(x, y, geometry, target=50, seed=5).x)
 
 
-def test_a_triangular_root_draws_as_a_whole_one() -> None:
+def test_sampling_with_a_triangular_root_equals_the_dense_product() -> None:
     """The products of column blocks, which skip zeros, against one product."""
     whole = torch.randn(300, 300, generator=torch.Generator().manual_seed(0))
     for root in (whole, whole.triu(), whole.triu()[:40], torch.zeros(2, 300)):
@@ -465,7 +465,7 @@ IMPOSSIBLE: dict[str, tuple[Callable[[Statistics], Statistics], str]] = {
 
 
 @pytest.mark.parametrize("name", IMPOSSIBLE)
-def test_what_no_samples_have_is_left_out_of_the_pool(name: str) -> None:
+def test_impossible_statistics_are_left_out_of_the_pool(name: str) -> None:
     lie, why = IMPOSSIBLE[name]
     parts = participants()
     result = robust_pooled([lie(parts[0]), *parts[1:]])

@@ -88,7 +88,7 @@ UPLOADS: list[dict[str, Any]] = [
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("ggeur", UPLOADS, ids=str)
 @pytest.mark.parametrize("minimum", [1, 8])
-def test_the_server_knows_the_pool_of_all_clients(ggeur: dict[str, Any], minimum: int) -> None:
+def test_the_server_gets_the_pooled_statistics_of_all_clients(ggeur: dict[str, Any], minimum: int) -> None:
     federation = Federation(experiment({**ggeur, "minimum_count": minimum}))
     state, expected = state_after_setup(federation), all_statistics(federation, minimum)
     torch.testing.assert_close(state[COUNTS].double(), expected.counts)
@@ -195,7 +195,7 @@ def test_clients_train_on_real_and_generated_samples(mode: str) -> None:
     assert torch.equal(alone.x[0], augmented.x[1, : alone.longest]), "in any block and round the same samples"
 
 
-def test_what_is_recalled_is_what_would_be_drawn() -> None:
+def test_cached_samples_equal_newly_generated_ones() -> None:
     federation = Federation(experiment())
     method, state = federation.method, state_after_setup(federation)
     assert isinstance(method, Ggeur)
@@ -213,7 +213,7 @@ def test_what_is_recalled_is_what_would_be_drawn() -> None:
     assert not torch.equal(method.augmentations(moved, block)[0].x, first[0].x)
 
 
-def test_the_oldest_is_forgotten_when_memory_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedgen.geometry.sampler.MOST_BYTES", 100)
     from fedgen.geometry.sampler import AugmentedSet
 
@@ -245,7 +245,7 @@ def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
-def test_a_head_in_closed_form_does_not_depend_on_who_holds_what(start: str, tmp_path: Path) -> None:
+def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_path: Path) -> None:
     """Not by one test sample."""
     partitions = ["iid", {"name": "label_skew", "beta": 0.1}, {"name": "dirichlet", "alpha": 0.05}]
     accuracies = [
@@ -271,12 +271,12 @@ def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Pa
     assert "Nothing was generated: no class reached minimum_count" in (result.folder / "report.html").read_text()
 
 
-def test_noise_on_sums_is_refused_where_everybody_sees_the_rows() -> None:
+def test_noise_on_sums_is_refused_in_gossip() -> None:
     with pytest.raises(SettingError, match=r"gossip.: its noise protects sums"):
         check_federation(experiment({"epsilon": 8.0, "clip": 10.0}, federation={"mode": "gossip"}, data={"clients": 8}))
 
 
-def test_no_more_directions_are_sent_than_there_are() -> None:
+def test_the_rank_is_capped_at_the_number_of_features() -> None:
     whole, beyond = (
         Federation(experiment({"upload": "low_rank", "precision": "float16", "rank": rank})).method
         for rank in (64, 9_999)
@@ -355,7 +355,7 @@ def test_a_bounded_prototype_is_no_longer_than_others() -> None:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", quick(registry.members("attack"), "alie", "forged", "garbage", "label_flip"))
-def test_every_attack_meets_every_exchange(attack: str, tmp_path: Path) -> None:
+def test_a_run_completes_under_every_attack_on_the_setup_exchange(attack: str, tmp_path: Path) -> None:
     """Under the mean of admitted statistics as under the bounded pool; a run may end degraded, never fail."""
     for name, ggeur in {"sum": {}, "gather": BOUNDED}.items():
         chosen = experiment(
@@ -458,7 +458,7 @@ def test_settings_that_do_not_fit_are_explained() -> None:
         check_federation(experiment(training={"wrappers": []}, federation={"rounds": 0}))
 
 
-def test_what_is_no_model_has_a_reference_of_zeros(registered: Callable[..., Any], tmp_path: Path) -> None:
+def test_the_setup_exchange_has_a_reference_of_zeros(registered: Callable[..., Any], tmp_path: Path) -> None:
     """Row-wise attacks see one of the row's size in every exchange."""
     seen: list[tuple[int, int, bool]] = []
 
@@ -501,7 +501,7 @@ def test_many_clients_are_not_all_generated_again(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize("upload", ["packed", "low_rank", "second_moment"])
 @pytest.mark.parametrize("precision", ["float64", "float16"])
 @pytest.mark.parametrize("start", ["ridge", "lda"])
-def test_statistics_that_no_samples_have_leave_a_plain_pool_whole(upload: str, precision: str, start: str) -> None:
+def test_impossible_statistics_leave_a_plain_pool_finite(upload: str, precision: str, start: str) -> None:
     """A flipped sign makes negative counts; packed sums of float64 are added up before the server sees them."""
     chosen = {"upload": upload, "precision": precision, "start": start, "minimum_count": 1}
     attacked = experiment(chosen, byzantine={"attack": "sign_flip", "clients": [1]})

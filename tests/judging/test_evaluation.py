@@ -91,7 +91,7 @@ def test_without_training_or_test_samples_every_score_is_nan(name: str) -> None:
 
 @settings(max_examples=60)
 @given(seeds, counts, st.integers(1, 30), st.integers(1, 4), st.integers(1, 4), st.booleans())
-def test_nearest_are_those_of_a_sort(seed: int, s: int, n: int, d: int, k: int, whole: bool) -> None:
+def test_nearest_neighbours_match_a_full_sort(seed: int, s: int, n: int, d: int, k: int, whole: bool) -> None:
     x, among = normal(seed, s, d).float(), normal(seed + 1, n, d).float()
     if whole:  # with ties
         x, among = x.round(), among.round()
@@ -105,7 +105,7 @@ def test_nearest_are_those_of_a_sort(seed: int, s: int, n: int, d: int, k: int, 
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_nearest_in_many_blocks_far_from_zero() -> None:
+def test_nearest_neighbours_are_exact_in_blocks_far_from_the_origin() -> None:
     x, among = (1000 + normal(1, 23, 3)).float(), (1000 + normal(2, 9, 3)).float()
     distances = (x.double()[:, None] - among.double()).square().sum(-1)
     assert torch.equal(nearest(x, among, 4), distances.argsort(1)[:, :4])
@@ -240,7 +240,7 @@ def naive_overlap(real: Tensor, fake: Tensor, k: int) -> dict[str, float]:
 @pytest.mark.usefixtures("small_blocks")
 @settings(max_examples=40)
 @given(seeds, st.integers(1, 12), st.integers(1, 12), st.integers(1, 3), st.integers(1, 5), st.booleans())
-def test_overlap_is_that_of_loops(seed: int, n: int, m: int, d: int, k: int, whole: bool) -> None:
+def test_overlap_matches_a_naive_implementation(seed: int, n: int, m: int, d: int, k: int, whole: bool) -> None:
     real, fake = normal(seed, n, d), 0.5 + normal(seed + 1, m, d)
     if whole:  # with copies and samples on spheres
         real, fake = real.round(), fake.round()
@@ -301,7 +301,7 @@ def test_total_variation_of_label_distributions() -> None:
     assert label_law(torch.tensor([], dtype=torch.int64), 2).isnan().all()
 
 
-def test_a_part_of_a_large_set_is_drawn_the_same_each_time() -> None:
+def test_subsampling_a_large_set_is_repeatable() -> None:
     x = torch.arange(50)
     part = subsample(x, 20)
     assert len(set(part.tolist())) == 20
@@ -350,7 +350,7 @@ def test_a_lost_class_is_detected_by_the_evaluator() -> None:
     assert max(found.metrics["recall"], found.metrics["coverage"]) < 0.75
 
 
-def test_judging_again_gives_the_same_bits(fingerprint: Callable[[object], str]) -> None:
+def test_evaluating_again_gives_the_same_bits(fingerprint: Callable[[object], str]) -> None:
     real, test, fake = clusters(1, 60), clusters(2, 30), clusters(3, 40)
     before = torch.get_rng_state()
     reference = QUICK.reference(*real, 3)
@@ -417,7 +417,7 @@ def test_without_finite_samples_every_metric_is_nan(samples: int) -> None:
     assert found.per_class["tstr_knn"].isnan().all()
 
 
-def test_features_of_many_samples_are_compared_in_part() -> None:
+def test_features_of_many_samples_are_compared_on_a_subset() -> None:
     judge = SampleEvaluator(network=SHORT, compared=25)
     reference = judge.reference(*clusters(1, 60), 3)
     assert reference.balls.points.shape == (25, 8)
@@ -432,7 +432,7 @@ def test_compared_features_have_the_root_mean_square_one() -> None:
     assert reference.metrics(*fake)["frechet"] == frechet_distance(reference.gaussian, FeatureGaussian.of(features))
 
 
-def test_the_ceiling_is_scores_of_real_training_samples() -> None:
+def test_the_ceiling_is_the_score_of_real_training_samples() -> None:
     scores = QUICK.scores(*clusters(1, 60), *clusters(2, 30), 3)
     assert {name: each.accuracy for name, each in scores.items()} == {"knn": 1, "logistic": 1}
 

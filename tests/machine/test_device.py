@@ -32,7 +32,7 @@ Tiny = Callable[..., Experiment]
 Both = Callable[..., tuple[Result, Result]]
 
 
-def test_the_pretended_gpu_refuses_tensors_of_the_host(gpu: torch.device) -> None:
+def test_the_mock_gpu_refuses_host_tensors(gpu: torch.device) -> None:
     there, here = torch.ones(3, device=gpu), torch.ones(3)
     assert there.device == gpu
     assert on_host(there).device == HOST
@@ -110,7 +110,7 @@ class WithNumpy(BaseRule):
         return Aggregation(mean, memory={"last": mean})
 
 
-def test_a_rule_of_the_host_gets_copies_and_another_may_not_use_numpy(
+def test_a_host_rule_gets_copies_and_a_gpu_rule_may_not_use_numpy(
     tiny: Tiny, run_in: RunIn, on_both: Both, registered: Callable[..., Any]
 ) -> None:
     registered("rule", "with_numpy")(WithNumpy)
@@ -152,7 +152,9 @@ def test_models_run_on_the_gpu(model: dict[str, Any], on_both: Both) -> None:
     on_both(model=model)
 
 
-def test_what_is_saved_is_of_the_host_and_a_run_goes_on_from_it(tiny: Tiny, run_in: RunIn, gpu: torch.device) -> None:
+def test_checkpoints_hold_host_tensors_and_a_run_resumes_from_them(
+    tiny: Tiny, run_in: RunIn, gpu: torch.device
+) -> None:
 
     tables: dict[str, dict[str, Any]] = {
         "training": {"method": "scaffold", "engine": "sequential", "device": "cuda"},

@@ -163,7 +163,7 @@ RESUMED: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("variant", RESUMED)
 @pytest.mark.slow
 @pytest.mark.short(variant="rounds")
-def test_peers_go_on_from_what_is_saved(
+def test_peers_resume_from_a_checkpoint(
     variant: str, tiny: Tiny, run_in: RunIn, gpu: torch.device, registered: Callable[..., Any]
 ) -> None:
     registered("rule", "with_numpy")(WithNumpy)
@@ -210,12 +210,12 @@ def test_no_model_is_copied_to_the_host_during_a_round(
 
     def watched(loop: Gossip, session: Session, evaluate: bool) -> RoundRecord:
         with nullcontext() if evaluate else watch:  # an evaluation copies numbers of every peer and sample
-            record = played(loop, session, evaluate)
+            record = original_run_round(loop, session, evaluate)
         places.append((session.run_state.state["model"].device, session.run_state.state["model"].shape[1]))
         return record
 
     chosen = VirtualTime if clock == "events" else Gossip
-    played = chosen.run_round
+    original_run_round = chosen.run_round
     monkeypatch.setattr(chosen, "run_round", watched)
     tables = peers(aggregation=aggregation, gossip={**GOSSIP["gossip"], "clock": clock})
     federation = {**tables["federation"], "rounds": 20, "evaluate_every": 20}  # a peer trains for up to 12 ticks
@@ -224,7 +224,7 @@ def test_no_model_is_copied_to_the_host_during_a_round(
     assert 0 < max(watch.counts) < places[0][1]
 
 
-def test_sums_with_sparse_weights_are_the_same_where_the_rows_are(gpu: torch.device) -> None:
+def test_sparse_weighted_sums_are_the_same_on_the_gpu(gpu: torch.device) -> None:
     rows = torch.randn(9, 33, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     dense = np.random.default_rng(0).random((6, 9)) * (np.arange(54).reshape(6, 9) % 4 == 0)
     dense[2] = 0
@@ -234,7 +234,7 @@ def test_sums_with_sparse_weights_are_the_same_where_the_rows_are(gpu: torch.dev
         torch.testing.assert_close(on_host(there), weighted_sums(weights, rows))
 
 
-def test_variances_are_the_same_where_the_models_are(gpu: torch.device) -> None:
+def test_variances_are_the_same_on_the_gpu(gpu: torch.device) -> None:
     layout = Layout({"first": (4, 5), "bias": (4,), "second": (2, 4)})
     models = torch.randn(7, layout.size, generator=torch.Generator().manual_seed(0))
     for known in (layout, Layout({"bias": (4,)})):

@@ -19,7 +19,7 @@ from fedgen.machine.generator import system_words
 
 
 @pytest.mark.parametrize("deviation", [0.3, 1.0, 63.9, 4096.5, 2.0**28, 1.999 * 2.0**28])
-def test_every_size_is_drawn_as_often_as_the_law_says(deviation: float) -> None:
+def test_every_magnitude_has_the_probability_of_the_distribution(deviation: float) -> None:
     """By the whole numbers that decide: the chance of a cell, of a place in it, and of keeping it."""
     bits, ends, factors = exact_noise._cells(deviation)
     weights = np.diff([0, *map(int, ends), 1 << 64 - bits])
@@ -35,7 +35,7 @@ def test_every_size_is_drawn_as_often_as_the_law_says(deviation: float) -> None:
 
 
 @pytest.mark.parametrize("deviation", [0.4, 1.0, 5.5])
-def test_whole_numbers_come_as_the_discrete_normal_law_has_them(deviation: float) -> None:
+def test_integers_follow_the_discrete_normal_distribution(deviation: float) -> None:
     found = discrete_normal(deviation, 200_000)
     numbers = np.arange(-200, 201)
     distribution = np.exp(-0.5 * (numbers / deviation) ** 2)
@@ -54,7 +54,7 @@ def test_noise_on_a_fine_grid_is_normal_and_never_the_same() -> None:
 
 
 @pytest.mark.parametrize("variance", [1e-9, 0.0026, 0.5, 2.75, 900.0, 5e4])
-def test_chances_of_skellam_numbers_are_those_of_scipy(variance: float) -> None:
+def test_skellam_probabilities_match_scipy(variance: float) -> None:
     ends = exact_noise._ends(variance)
     found = np.diff([0.0, *(end / 2.0**127 for end in ends)])
     sizes = np.arange(len(ends))
@@ -63,7 +63,7 @@ def test_chances_of_skellam_numbers_are_those_of_scipy(variance: float) -> None:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("parts", [1, 3, 100, 10_000])
-def test_parts_of_skellam_noise_add_up_to_the_whole(parts: int) -> None:
+def test_skellam_noise_shares_add_up_to_the_full_noise(parts: int) -> None:
     """However small each of them is."""
     whole = 2.5
     total = sum(skellam(system_words(40_000), whole / parts) for _ in range(parts)) if parts < 1000 else None
@@ -76,7 +76,7 @@ def test_parts_of_skellam_noise_add_up_to_the_whole(parts: int) -> None:
     assert chisquare([*counts, *rest[0]], [*expected, *rest[1]]).pvalue > 1e-6
 
 
-def test_bits_beyond_the_first_decide_where_these_leave_it_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_further_random_bits_break_ties_of_the_first_word(monkeypatch: pytest.MonkeyPatch) -> None:
     ends = exact_noise._ends(2.0)
     first = ends[3] >> 64
     words = np.array([first << 1, (first << 1) + 1], np.uint64)
@@ -87,7 +87,7 @@ def test_bits_beyond_the_first_decide_where_these_leave_it_open(monkeypatch: pyt
 
 @given(st.floats(1e-6, 1e6), st.integers(0, 2**32))
 @settings(max_examples=50, deadline=None)
-def test_what_is_sent_has_no_digits_of_the_data(deviation: float, seed: int) -> None:
+def test_noisy_values_lie_on_a_grid_that_does_not_depend_on_the_data(deviation: float, seed: int) -> None:
     """Whatever was there, the same numbers can be sent: multiples of a step that follows from the deviation alone."""
     random = torch.Generator().manual_seed(seed)
     step = 2.0 ** (np.floor(log2(deviation * exact_noise.MORE)) - exact_noise.GRID_BITS)
@@ -96,18 +96,18 @@ def test_what_is_sent_has_no_digits_of_the_data(deviation: float, seed: int) -> 
         assert torch.equal(sent / step, (sent / step).round())
 
 
-def test_the_sum_of_many_parts_is_exact() -> None:
+def test_the_sum_of_many_noisy_values_is_exact() -> None:
     """So that it tells no more than the sum of the whole numbers does, in whatever order it was made."""
     parts = torch.stack([add_noise(torch.rand(20, dtype=torch.float64), 0.37) for _ in range(1000)])
     assert torch.equal(parts.sum(0), parts.flip(0).cumsum(0)[-1])
 
 
-def test_without_a_deviation_numbers_stay_as_they_are() -> None:
+def test_a_standard_deviation_of_zero_adds_no_noise() -> None:
     exact = torch.tensor([0.1, 1e-30])
     assert torch.equal(add_noise(exact, 0.0), exact.double())
 
 
-def test_simulations_repeat() -> None:
+def test_simulated_noise_is_repeatable() -> None:
     normal = torch.tensor([1.0, -0.5])
     torch.testing.assert_close(
         add_noise(torch.ones(2), 2.0, normal), torch.tensor([3.002, -0.001]).double(), atol=1e-6, rtol=0
@@ -115,7 +115,7 @@ def test_simulations_repeat() -> None:
 
 
 @pytest.mark.parametrize("deviation", [128.0, 4096.5, 2.0**28])
-def test_a_proposal_is_accepted_with_the_ratio_of_law_and_proposal(
+def test_a_proposal_is_accepted_with_the_ratio_of_target_to_proposal_probability(
     deviation: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The coin lies just above that ratio for the last magnitude of a cell, and just below it for the one before."""

@@ -84,14 +84,14 @@ class CountedError(BaseException):
 def counted(experiment: Experiment, folder: Path, workers: int) -> tuple[list[Counts], int]:
     """(the counts of the first two rounds, weights of the model); no workers: in the coordinator's process."""
     loop = Gossip if experiment.federation.mode == "gossip" else StarLoop
-    play = loop.run_round
+    original_run_round = loop.run_round
     rounds: list[Counts] = []
     sizes = []
 
-    def played(self: Any, session: Any, evaluate: bool) -> Any:
+    def counting_run_round(self: Any, session: Any, evaluate: bool) -> Any:
         sizes.append(session.federation.method.layout.size)
         with tracer.counting() as counts:
-            record = play(self, session, False)
+            record = original_run_round(self, session, False)
         assert not record.skipped
         assert not record.clients.failed
         rounds.append(counts)
@@ -102,7 +102,7 @@ def counted(experiment: Experiment, folder: Path, workers: int) -> tuple[list[Co
     backend = {"backend": "ray" if workers else "serial"}
     on_gpus = experiment.replace(training={"device": "cuda"}, runtime=backend, federation={"rounds": 20})
     with Tracer() as tracer, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop, "run_round", played)
+        patch.setattr(loop, "run_round", counting_run_round)
         patch.setattr(Recovery, "retrieve", lambda *arguments: None)
         if workers:
             patch.setattr(Runner, "_pool", lambda runner, *others: GpuCluster(runner.federation, tracer, workers))

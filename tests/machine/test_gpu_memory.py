@@ -75,8 +75,8 @@ def test_fewer_clients_train_at_once_and_all_of_them_take_part(
     lacking(3)
     result = run_in(tiny(**tables), "short")
     assert result.metrics == pytest.approx(whole.metrics, rel=1e-5)
-    told = notes(result, "memory")
-    assert [re.search(r"train (\d+) clients", reason)[1] for reason in told] == ["8", "4"]
+    reasons = notes(result, "memory")
+    assert [re.search(r"train (\d+) clients", reason)[1] for reason in reasons] == ["8", "4"]
     assert not notes(result, "failed")
 
 
@@ -87,7 +87,7 @@ def test_a_gpu_without_memory_for_one_client_ends_the_run(tiny: Tiny, run_in: Ru
 
 
 @pytest.mark.parametrize("work", ["fedgen.aggregation.median.Median.aggregate", "fedgen.models.model.Model.evaluate"])
-def test_other_work_without_memory_ends_the_run_in_words(
+def test_out_of_memory_outside_training_ends_the_run_with_advice(
     work: str, tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lacking(*args: Any, **settings: Any) -> None:
@@ -109,7 +109,7 @@ def test_other_work_without_memory_ends_the_run_in_words(
         (torch.AcceleratorError("CUDA error: an illegal memory access was encountered"), GpuLost),
     ],
 )
-def test_no_client_is_to_blame_for_a_gpu(
+def test_a_gpu_error_is_not_blamed_on_clients(
     raised: Exception, expected: type[FedgenError], tiny: Tiny, run_in: RunIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It fails where a method computes, outside of an engine."""
@@ -130,21 +130,21 @@ def test_a_worker_that_finds_no_memory_at_its_start_makes_room(monkeypatch: pyte
     pool._connection = SimpleNamespace(own=True)  # type: ignore[assignment]
     pool._room = WorkerPlaces(pool._ray, 0, 4)
     pool._slots = [WorkerSlot("actor", f"greeting {number}") for number in range(4)]
-    pool._on_event = lambda event, reason: told.append(reason)
-    told: list[str] = []
+    pool._on_event = lambda event, reason: reasons.append(reason)
+    reasons: list[str] = []
     hired: list[int] = []
     monkeypatch.setattr(pool, "_end_worker", lambda seat: [])
     monkeypatch.setattr(pool, "_start_workers", hired.append)
     pool._greet(pool._slots[0])
     assert (pool._room.per_gpu, hired) == (2, [2])
-    (note,) = told
+    (note,) = reasons
     assert not missing(note, "4 workers", "2 share")
     pool._room = WorkerPlaces(pool._ray, 0, 1)
     with pytest.raises(FedgenError, match=r"Ray worker.*too little memory"):
         pool._greet(pool._slots[0])
 
 
-def test_the_limit_never_grows() -> None:
+def test_the_limit_of_clients_at_once_never_grows() -> None:
     stack = Stack()
     stack.halve(OutOfMemory(9))
     stack.halve(OutOfMemory(64))
@@ -154,7 +154,7 @@ def test_the_limit_never_grows() -> None:
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(("capacity", "workers"), [(8_000_000_000, 11), (1_000_000_000, 1), (700_000, 1)])
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
-def test_workers_a_gpu_follow_from_the_memory_of_the_method(
+def test_workers_per_gpu_follow_from_the_memory_of_the_method(
     method: str, capacity: int, workers: int, tiny: Tiny
 ) -> None:
     """SPSA computes no gradients in the trial."""
@@ -168,7 +168,7 @@ def test_workers_a_gpu_follow_from_the_memory_of_the_method(
     assert trained == (method == "sgd" and capacity > 700_000)
 
 
-def test_the_pulse_stops_while_the_gpu_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_progress_counter_stops_while_the_gpu_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process spins meanwhile, so that its CPU time goes on."""
     monkeypatch.setattr(fedgen.server.pools.ray_workers, "process_time", count(1).__next__)
     pulse = CpuProgress()
@@ -180,7 +180,7 @@ def test_the_pulse_stops_while_the_gpu_hangs(monkeypatch: pytest.MonkeyPatch) ->
         assert pulse.worked_s() == 3
 
 
-def test_blocks_of_replaced_workers_wait_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_of_replaced_workers_are_requeued_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both blocks of a worker lack memory at a time: the second answer comes from a worker that is gone."""
 
     class Failed(Exception):
@@ -222,7 +222,7 @@ Vmap.train = limited
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_workers_begin_anew_with_more_memory_each(
+def test_workers_restart_with_more_memory_each(
     user_module: Callable[[str, str], Path],
     tiny: Tiny,
     two_gpus: None,

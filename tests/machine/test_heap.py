@@ -29,7 +29,7 @@ print(given > 40 << 20, abs(own.usual_bytes / worker.resident_bytes() - 1) < 0.1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
-def test_holes_between_results_are_given_back(tmp_path: Path) -> None:
+def test_freed_memory_between_results_is_returned_to_the_system(tmp_path: Path) -> None:
     """In a process of its own, as one that has free memory does not grow."""
     done = forked.python(HOLES, tmp_path)
     assert (done.stdout, done.stderr) == ("True True 100\n", "")

@@ -81,7 +81,7 @@ def played(user_module: Callable[[str, str], Path], run_in: Callable[..., Result
     """played(name, **tables) -> the result of a run on the quadratics."""
     user_module("quadratics", PARTS)
 
-    def play(name: str = "run", **tables: dict[str, Any]) -> Result:
+    def run_experiment(name: str = "run", **tables: dict[str, Any]) -> Result:
         base: dict[str, dict[str, Any]] = {
             "experiment": {"seed": 4},
             "data": {"dataset": "quadratics:Data", "partition": "quadratics:Split", "clients": 5, "validation": 0.0},
@@ -93,7 +93,7 @@ def played(user_module: Callable[[str, str], Path], run_in: Callable[..., Result
         }
         return run_in(Experiment(**{key: base.get(key, {}) | tables.get(key, {}) for key in base | tables}), name)
 
-    return play
+    return run_experiment
 
 
 def model_of(result: Result) -> np.ndarray[Any, Any]:
@@ -161,7 +161,7 @@ def test_the_servers_control_is_the_mean_of_the_clients(weights: str, played: Ca
 
 @pytest.mark.extra
 @pytest.mark.parametrize("weights", ["samples", "equal"])
-def test_who_is_always_rejected_leaves_scaffold_the_optimum_of_the_others(
+def test_scaffold_reaches_the_optimum_of_the_others_if_a_client_is_always_rejected(
     weights: str, played: Callable[..., Result]
 ) -> None:
     result = played(
@@ -176,7 +176,7 @@ def test_who_is_always_rejected_leaves_scaffold_the_optimum_of_the_others(
     assert gradient(model_of(result), shares_of(weights)) > 0.1
 
 
-def test_scaffold_keeps_its_controls_where_the_schedule_has_come_to_rest(played: Callable[..., Result]) -> None:
+def test_scaffold_stays_finite_at_a_learning_rate_of_zero(played: Callable[..., Result]) -> None:
     """A learning rate of 0 divides nothing by 0."""
     schedule = {"name": "cosine", "rounds": 3}
     result = played(training={"method": "scaffold", "schedule": schedule}, federation={"rounds": 6, "cohort": 2})
@@ -200,7 +200,7 @@ def test_scaffold_keeps_its_controls_where_the_schedule_has_come_to_rest(played:
     ],
     ids=str,
 )
-def test_federated_averaging_comes_to_rest_where_its_updates_cancel(
+def test_federated_averaging_converges_to_where_its_updates_cancel(
     server: dict[str, Any], weights: str, played: Callable[..., Result]
 ) -> None:
     """Whatever the server optimiser: where the mean update is 0, none of them moves."""
@@ -213,7 +213,7 @@ def test_federated_averaging_comes_to_rest_where_its_updates_cancel(
 
 
 @pytest.mark.extra
-def test_fedprox_comes_to_rest_where_its_updates_cancel(played: Callable[..., Result]) -> None:
+def test_fedprox_converges_to_where_its_updates_cancel(played: Callable[..., Result]) -> None:
     """A step contracts the way to (a_i b_i + mu w) / (a_i + mu) by 1 - lr (a_i + mu)."""
     mu = 0.7
     result = played(training={"proximal": mu})
@@ -223,7 +223,7 @@ def test_fedprox_comes_to_rest_where_its_updates_cancel(played: Callable[..., Re
 
 
 @pytest.mark.extra
-def test_worker_momentum_rests_where_local_sgd_does(played: Callable[..., Result]) -> None:
+def test_worker_momentum_has_the_fixed_point_of_local_sgd(played: Callable[..., Result]) -> None:
     federation = {"rounds": 220, "cohort": 5, "evaluate_every": 220}
     plain, wrapped = (
         played(f"run{len(wrappers)}", federation=federation, training={"wrappers": wrappers})
@@ -246,7 +246,9 @@ def way(steps: float, curvature: float, momentum: float) -> float:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
-def test_fednova_comes_to_rest_where_updates_a_step_cancel(momentum: float, played: Callable[..., Result]) -> None:
+def test_fednova_converges_to_where_its_normalised_updates_cancel(
+    momentum: float, played: Callable[..., Result]
+) -> None:
     """|a| of K steps with momentum m is (K - m (1 - m^K) / (1 - m)) / (1 - m) in the paper."""
     steps = 10 * np.ceil(COUNTS / 2)
     optimizer = {"lr": LR, "momentum": momentum}
@@ -257,7 +259,7 @@ def test_fednova_comes_to_rest_where_updates_a_step_cancel(momentum: float, play
     np.testing.assert_allclose(model_of(result), pulled_to(shares_of("samples"), pull / lengths), atol=1e-5)
 
 
-def test_fednova_divides_by_what_a_proximal_term_leaves_of_the_steps() -> None:
+def test_fednovas_normalisation_accounts_for_the_proximal_term() -> None:
     """|a| = (1 - (1 - lr mu)^K) / (lr mu)."""
     steps = torch.tensor([1, 7, 3])
     expected = (1 - (1 - LR * 0.7) ** steps.double()) / (LR * 0.7)
@@ -274,7 +276,7 @@ def kept_of(result: Result, name: str) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.extra
-def test_ditto_rests_between_the_optimum_of_a_client_and_the_global_model(played: Callable[..., Result]) -> None:
+def test_ditto_converges_between_the_optimum_of_a_client_and_the_global_model(played: Callable[..., Result]) -> None:
     """At (a_i b_i + strength w) / (a_i + strength); the global model is that of local SGD, bit for bit."""
     methods = {"ditto": {"name": "ditto", "strength": 0.6}, "sgd": "sgd"}
     ditto, plain = (
@@ -287,7 +289,7 @@ def test_ditto_rests_between_the_optimum_of_a_client_and_the_global_model(played
 
 @pytest.mark.extra
 @pytest.mark.parametrize("method", ["fedbn", {"name": "fedrep", "head_epochs": 10}], ids=["fedbn", "fedrep"])
-def test_what_stays_with_clients_goes_to_their_optima_and_the_rest_to_that_of_all(
+def test_personal_parameters_reach_the_client_optima_and_shared_ones_the_global_fixed_point(
     method: Any, played: Callable[..., Result]
 ) -> None:
     """The global model has the mean of the clients' own parts."""
@@ -306,7 +308,7 @@ def test_what_stays_with_clients_goes_to_their_optima_and_the_rest_to_that_of_al
 
 @pytest.mark.extra
 @pytest.mark.parametrize("wrapper", ["", "variance_correction", "delta_sum"])
-def test_gossip_comes_to_rest_at_the_optimum(wrapper: str, played: Callable[..., Result]) -> None:
+def test_gossip_converges_to_the_optimum(wrapper: str, played: Callable[..., Result]) -> None:
     result = played(
         training={"steps": 1},
         federation={"mode": "gossip", "cohort": 0.1, "rounds": 120, "evaluate_every": 120},

@@ -120,7 +120,7 @@ def test_updates_are_weighted_by_num_examples_and_state_is_kept(app, run_in):
         ({"app": "idle"}, "a MetricRecord with 'num-examples'"),
     ],
 )
-def test_what_cannot_reach_the_app_is_refused(arguments, message, run_in):
+def test_settings_that_cannot_reach_the_app_are_refused(arguments, message, run_in):
     with pytest.raises(fedgen.FedgenError, match=message):
         run_in(experiment(**arguments))
 

@@ -141,7 +141,7 @@ def test_a_sample_is_computed_once() -> None:
     assert times == [4, 1], "those that were not seen before, and one of them alone"
 
 
-def test_later_processes_find_what_is_little(tmp_path: Path) -> None:
+def test_small_cached_outputs_are_reused_by_later_processes(tmp_path: Path) -> None:
     torch.manual_seed(0)
     first, second, x = nn.Linear(4, 5), nn.Linear(5, 2), torch.randn(40, 4)
     times: list[int] = []
@@ -166,7 +166,7 @@ def test_later_processes_find_what_is_little(tmp_path: Path) -> None:
     assert len([*tmp_path.glob("frozen/*.sqlite")]) == 2
 
 
-def test_a_folder_that_is_to_be_read_stays_as_it_is(tmp_path: Path) -> None:
+def test_a_read_only_folder_is_not_written_to(tmp_path: Path) -> None:
     tmp_path.chmod(0o555)
     shelf = DiskCache(tmp_path / "frozen" / "shelf.sqlite")
     shelf.keep(b"a", b"1")
@@ -188,7 +188,7 @@ class Choosing(nn.Module):
         return self.head(self.table(self.choose(x).argmax(1)))
 
 
-def test_what_training_changes_is_not_kept() -> None:
+def test_outputs_that_training_changes_are_not_cached() -> None:
     torch.manual_seed(0)
     assert not frozen_in(trained(nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 2)), "0"), torch.randn(8, 4)).calls
     assert not frozen_in(trained(Choosing(), "choose", "head"), 5 * torch.randn(8, 4)).calls
@@ -196,7 +196,7 @@ def test_what_training_changes_is_not_kept() -> None:
     assert [call.path for call in frozen_in(trained(normalising, "2"), torch.randn(8, 4)).calls] == ["0"]
 
 
-def test_dropout_is_kept_out_of_training_unless_frozen_layers_are_to_have_none() -> None:
+def test_frozen_layers_with_dropout_are_cached_in_training_only_if_it_is_disabled() -> None:
     torch.manual_seed(0)
     module, x = trained(Texts(dropout=0.5), "layers.2", "head"), ids()
     kept = frozen_in(module, x)
@@ -250,7 +250,9 @@ CASES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.extra
 @pytest.mark.parametrize("case", CASES)
-def test_runs_come_to_the_same_model(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_with_and_without_the_cache_reach_the_same_metrics(
+    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     experiment = small(**CASES[case])
     assert Federation(experiment).learner.model.frozen.calls
     kept = run(experiment, tmp_path / "kept")
@@ -282,7 +284,7 @@ def arrays() -> list[Any]:
     return [np.arange(size, dtype=np.uint8) for size in (40, 7, 0)]
 
 
-def test_what_does_not_fit_into_memory_is_kept_on_disk(arrays: list[Any]) -> None:
+def test_outputs_that_do_not_fit_into_memory_are_cached_on_disk(arrays: list[Any]) -> None:
     kept = Overflow(most=60)
     for key in range(5):
         kept.keep(key, [array + np.uint8(key) for array in arrays])

@@ -127,8 +127,8 @@ class Detaches(nn.Sequential):
 
 
 def test_a_note_says_that_weight_decay_shrinks_layers_without_gradients(tiny):
-    def said(model, optimizer):
+    def notes_for(model, optimizer):
         return " ".join(notes(Federation(tiny(model={"name": model}, training={"optimizer": optimizer}))))
 
-    assert "2 parameters, such as '0.weight', got no gradient" in said(Detaches, "adamw")
-    assert "no gradient" not in said(Detaches, "adam") + said(FreezesItsBody, "adamw")
+    assert "2 parameters, such as '0.weight', got no gradient" in notes_for(Detaches, "adamw")
+    assert "no gradient" not in notes_for(Detaches, "adam") + notes_for(FreezesItsBody, "adamw")

@@ -44,7 +44,7 @@ def experiment(folder: Path, name: str, label: str = "three", rounds: int = 2, *
     )
 
 
-def test_a_name_is_all_that_is_set(folder: Path, tmp_path: Path) -> None:
+def test_a_model_name_is_the_only_setting_needed(folder: Path, tmp_path: Path) -> None:
     result: Result = run(experiment(folder, "distilbert"), tmp_path / "run")
     assert result.state == "completed", result.message
     predictions = result.predict(TEXTS)
@@ -56,7 +56,7 @@ def test_a_name_is_all_that_is_set(folder: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("trained", ["head", "biases", {"name": "names", "patterns": ["*layer.1*"]}, {"name": "lora"}])
-def test_what_no_file_has_is_always_trained(trained: Any, folder: Path) -> None:
+def test_layers_without_pretrained_weights_are_always_trained(trained: Any, folder: Path) -> None:
     """DistilBERT has a random layer below its head."""
     model = Federation(experiment(folder, "distilbert", trained=trained)).learner.model
     fresh = {f"model.{layer}.{part}" for layer in ("pre_classifier", "classifier") for part in ("weight", "bias")}
@@ -124,7 +124,9 @@ def test_images_are_classified_and_encoded(folder: Path, tmp_path: Path) -> None
     assert len(result.predict(torch.rand(3, 1, 8, 8)).labels) == 3
 
 
-def test_participants_take_the_same_model(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sites_use_the_model_that_the_server_names(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They name files of texts, and the server a model."""
     monkeypatch.chdir(folder)
     lines = (folder / "texts.csv").read_text().splitlines()
@@ -233,11 +235,11 @@ def test_only_the_weights_that_transformers_loads_are_fetched(tmp_path: Path, mo
     assert shards[1] not in HubSnapshot.of("a/b").weights
 
 
-def test_a_name_that_is_neither_folder_nor_of_the_hub() -> None:
+def test_a_name_that_is_neither_a_folder_nor_a_hub_name_is_refused() -> None:
     assert "is neither a folder nor a hub name" in refused("./no/such/folder")
 
 
-def test_a_run_of_earlier_versions_trains_what_it_did(folder: Path, tmp_path: Path) -> None:
+def test_a_run_of_an_earlier_version_resumes_with_the_same_trained_layers(folder: Path, tmp_path: Path) -> None:
     """A layer that no file had stayed as it was below a head."""
     own = {"folder": str(folder / "distilbert"), "trained": "head", "train_new": False}
     dataset = {"name": "tokenised", "tokenizer": "transformers", "parameters": {"folder": own["folder"]}}
@@ -270,7 +272,7 @@ def test_a_tokenizer_must_be_of_the_models_family(tokenizer: str, folder: Path) 
         assert Federation(asked).experiment.data.dataset.params["tokenizer"] == name
 
 
-def test_what_a_model_cannot_read_is_named(folder: Path) -> None:
+def test_inputs_that_a_model_cannot_read_are_named(folder: Path) -> None:
     with pytest.raises(SettingError, match="holds no tokenizer, and reads no texts"):
         Federation(experiment(folder, "vit"))
     with pytest.raises(SettingError, match="'hub' stands for the name of a model"):

@@ -222,7 +222,7 @@ def test_a_coordinator_of_gpu_workers_never_loads_a_huge_model(
     assert not any(passes)
 
 
-def test_a_model_that_was_probed_gives_its_weights_back(folder: Path) -> None:
+def test_a_probed_model_frees_its_weights(folder: Path) -> None:
     model = Federation(writer(folder, trained=LORA)).learner.model
     weights = [weakref.ref(weight) for weight in model.module.parameters()]
     model.release()

@@ -101,7 +101,7 @@ def test_minilm_is_trained_under_the_names_of_stored_runs(small: Path, tmp_path:
 
 
 @pytest.mark.usefixtures("published")
-def test_minilm_knows_what_is_alike() -> None:
+def test_minilm_gives_the_expected_sentence_similarities() -> None:
     food, bread, baby = MiniLm().encode(
         ["A man is eating food.", "A man is eating a piece of bread.", "The girl is carrying a baby."]
     )

@@ -275,16 +275,16 @@ def test_the_head_of_an_adapter_follows_the_names_of_its_classes(folder: Path, t
         return federation.learner.model.module.get_parameter("model.classifier.weight"), " ".join(notes(federation))
 
     assert torch.equal(start("x", "Y")[0], saved.flip(0))
-    head, said = start("cat", "dog")
+    head, run_notes = start("cat", "dog")
     assert not torch.equal(head, saved)
-    assert "is for other classes (x, y)" in said
+    assert "is for other classes (x, y)" in run_notes
     (adapter / "card.json").unlink()
     assert "does not name its classes" in start("x", "Y")[1]
 
 
 def test_a_missing_target_is_named(folder: Path) -> None:
-    said = notes(Federation(lora(folder, "llama", target_modules=["q_proj", "v_prj"])))
-    assert any("has no layer 'v_prj'" in note for note in said)
+    run_notes = notes(Federation(lora(folder, "llama", target_modules=["q_proj", "v_prj"])))
+    assert any("has no layer 'v_prj'" in note for note in run_notes)
 
 
 def test_without_peft_an_adapter_is_exported_unchecked(

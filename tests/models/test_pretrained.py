@@ -64,8 +64,10 @@ def test_a_folder_is_trained_and_its_weights_go_back_into_it(
     shutil.copy(result.folder / "model.safetensors", tmp_path / "tuned")
     loader = transformers.AutoModelForCausalLM if model else transformers.AutoModelForSequenceClassification
     settings = {} if model else {"num_labels": 3}
-    tuned, told = loader.from_pretrained(tmp_path / "tuned", dtype=torch.float32, output_loading_info=True, **settings)
-    assert (set(told["missing_keys"]), set(told["mismatched_keys"])) == (set(), set())
+    tuned, loading_info = loader.from_pretrained(
+        tmp_path / "tuned", dtype=torch.float32, output_loading_info=True, **settings
+    )
+    assert (set(loading_info["missing_keys"]), set(loading_info["mismatched_keys"])) == (set(), set())
     module = Federation(chosen).learner.model.module
     module.load_state_dict(load_file(result.folder / "model.safetensors"))
     ids = torch.tensor([[5, 6, 7, 5]])
@@ -84,7 +86,7 @@ def test_every_text_ends_with_an_end_token(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["bert", "gpt"])
-def test_what_fills_a_text_up_changes_nothing(name: str, folder: Path) -> None:
+def test_padding_does_not_change_the_outputs(name: str, folder: Path) -> None:
     tokenizer = Tokens(folder=str(folder / name))
     rows = [*tokenizer.encode(["the cat!", "a"], folder)]
     module = Transformers(targets=Targets("classes", 3), folder=str(folder / name)).module((16,), 3).eval()
@@ -95,7 +97,7 @@ def test_what_fills_a_text_up_changes_nothing(name: str, folder: Path) -> None:
     torch.testing.assert_close(short[:1], alone)
 
 
-def test_a_head_for_as_many_classes_is_kept(folder: Path) -> None:
+def test_a_head_with_the_same_number_of_classes_is_kept(folder: Path) -> None:
     """As transformers does."""
     saved = load_file(folder / "bert/model.safetensors")["classifier.weight"]
     two, three = (

@@ -86,7 +86,7 @@ def test_scores_are_those_of_the_whole_model_for_the_whole_sentence(name: str, f
 
 
 @pytest.mark.parametrize("method", ["sgd", "scaffold", "spsa"])
-def test_every_method_trains_it(method: str, folder: Path, tmp_path: Path) -> None:
+def test_every_method_trains_a_prompt_model(method: str, folder: Path, tmp_path: Path) -> None:
     result: Result = run(experiment(folder, "bert", method), tmp_path / "run")
     assert result.state == "completed", result.message
     predictions = result.predict(TEXTS)

@@ -58,7 +58,7 @@ def test_bad_settings_name_their_cause():
 
 @pytest.mark.extra
 @pytest.mark.parametrize("norm", ["batch", "group"])
-def test_it_learns_and_its_export_predicts_the_same(norm, tiny, run_in, tmp_path):
+def test_resnet_learns_and_its_export_predicts_the_same(norm, tiny, run_in, tmp_path):
     experiment = tiny(
         model={"name": "resnet", "depth": 8, "norm": norm},
         training={"steps": 25, "optimizer": {"name": "adam", "lr": 0.005}},

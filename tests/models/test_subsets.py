@@ -232,6 +232,6 @@ def test_fedrep_keeps_the_last_layer_that_is_used(
 
 
 @pytest.mark.parametrize("name", ["logistic", "mlp", {"name": "cnn", "padding": 1}], ids=str)
-def test_built_in_models_make_their_last_layer_last(name: Any, tiny: Callable[..., Experiment]) -> None:
+def test_built_in_models_create_their_output_layer_last(name: Any, tiny: Callable[..., Experiment]) -> None:
     model = Federation(tiny(model={"name": name} if isinstance(name, str) else name)).learner.model
     assert model.last_layer == made_last(model.module)

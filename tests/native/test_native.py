@@ -108,7 +108,7 @@ def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:
 @needs_kernels
 @given(networks(), COUNTS, OPTIMIZERS, ADJUSTMENTS, st.integers(1, 17), st.booleans(), st.booleans())
 @settings(max_examples=20)
-def test_it_takes_the_steps_of_the_reference(
+def test_the_native_engine_matches_the_reference(
     layers: list[nn.Module],
     counts: list[int],
     optimizer: Optimizer,
@@ -143,7 +143,7 @@ def test_a_client_has_the_same_bits_in_any_block(
 
 
 @needs_kernels
-def test_what_is_frozen_stays() -> None:
+def test_frozen_parameters_stay_unchanged() -> None:
     """As FedRep trains the head alone, with weight decay and momentum."""
     columns = torch.arange(0, 500, 3)
     task = task_of(LAYERS, [9, 4], MaskedOptimizer(inner=Sgd(momentum=0.9, weight_decay=0.1), columns=columns))
@@ -163,7 +163,7 @@ def test_samples_that_an_attack_has_changed_are_trained_on() -> None:
 
 
 @needs_kernels
-def test_a_client_that_diverges_is_no_number_and_harms_no_other() -> None:
+def test_a_diverging_client_becomes_non_finite_and_affects_no_other() -> None:
     task = task_of(LAYERS, [9, 9], Sgd())
     start = task.start.clone()
     start[0] *= 1e30
@@ -198,7 +198,7 @@ def test_no_address_beyond_an_array_is_read(change: dict[str, Any], why: str, mo
 
 
 @needs_kernels
-def test_auto_never_chooses_it(tiny: Callable[..., Experiment]) -> None:
+def test_auto_never_chooses_the_native_engine(tiny: Callable[..., Experiment]) -> None:
     for name in ("mlp", "logistic"):
         assert Federation(tiny(model={"name": name})).engine != "native"
     assert Federation(tiny(training={"engine": "native"})).engine == "native"
@@ -213,7 +213,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 @needs_kernels
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_it_cannot_train_is_refused_by_name(
+def test_unsupported_settings_are_refused_by_name(
     case: str, tiny: Callable[..., Experiment], user_module: Callable[[str, str], object]
 ) -> None:
     user_module("own_loss", "def squares(outputs, targets):\n    return (outputs**2).mean(1)\n")
@@ -223,7 +223,7 @@ def test_what_it_cannot_train_is_refused_by_name(
 
 
 @needs_kernels
-def test_an_optimiser_of_ones_own_is_refused(
+def test_a_custom_optimiser_is_refused(
     tiny: Callable[..., Experiment], user_module: Callable[[str, str], object]
 ) -> None:
     user_module("own_steps", "from fedgen.training.optimizers import Sgd\n\n\nclass Slow(Sgd):\n    pass\n")
@@ -232,13 +232,13 @@ def test_an_optimiser_of_ones_own_is_refused(
 
 
 @needs_kernels
-def test_kernels_of_other_sources_are_not_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernels_of_another_version_are_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     """As after an update without a new installation; the arguments may have changed."""
     monkeypatch.setattr(library, "VERSION", library.VERSION + 1)
     assert library.library.__wrapped__() is None
 
 
-def test_without_a_compiler_it_is_refused_with_the_fix(
+def test_without_compiled_kernels_the_native_engine_is_refused_with_the_fix(
     tiny: Callable[..., Experiment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(choose, "missing", lambda: "this installation has no compiled kernels: install ...")

@@ -61,7 +61,9 @@ def test_the_noise_has_the_size_that_the_ledger_counts(federation: Federation) -
     assert float(moved.std()) == pytest.approx(trainer.optimizer.lr * 3.0 * 0.5 / 16, rel=0.06)
 
 
-def test_each_client_pays_for_its_own_steps(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_each_client_is_charged_for_its_own_steps(
+    tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
     """What costs most is the client that is drawn most often; the method ditto trains two models."""
     training = {"method": "ditto", "steps": 2}
     result = run_in(tiny(training=training, privacy=PRIVATE, federation={"rounds": 4, "cohort": 3}), "ditto")
@@ -118,7 +120,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_cannot_keep_the_guarantee_is_refused(case: str, tiny: Callable[..., Experiment]) -> None:
+def test_settings_that_break_the_guarantee_are_refused(case: str, tiny: Callable[..., Experiment]) -> None:
     tables, message = REFUSED[case]
     privacy = PRIVATE | tables.get("privacy", {})
     with pytest.raises(SettingError, match=message):

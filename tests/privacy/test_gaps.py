@@ -107,7 +107,9 @@ GAPS: list[tuple[str, dict[str, Any]]] = [
 @pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize(("reason", "tables"), GAPS)
-def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, tables: Any, private: Tiny) -> None:
+def test_an_uncovered_leak_is_refused_with_a_target_epsilon_and_otherwise_noted(
+    reason: str, tables: Any, private: Tiny
+) -> None:
     for asking in (CLIENTS, {**CENTRAL, "epsilon_budget": 9.0}):
         with pytest.raises(SettingError, match=reason):
             check_federation(private(**tables, privacy=asking), begins=True)
@@ -126,7 +128,7 @@ def test_a_gap_is_refused_under_a_target_and_noted_under_a_release(reason: str, 
         ("shares of the noise", {"training": {"wrappers": [GGEUR]}, **attack("zeros")}),
     ],
 )
-def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny) -> None:
+def test_a_mechanism_reports_its_own_uncovered_leaks(reason: str, tables: Any, private: Tiny) -> None:
     (gap,) = Federation(private(**tables)).why_no_epsilon
     assert reason in gap
 
@@ -144,12 +146,14 @@ def test_a_mechanism_has_gaps_of_its_own(reason: str, tables: Any, private: Tiny
         {**attack("ipm", start=1), "training": {"wrappers": [GGEUR]}},
     ],
 )
-def test_what_the_noise_covers_keeps_its_epsilon(tables: Any, private: Tiny) -> None:
+def test_settings_that_the_noise_covers_keep_their_epsilon(tables: Any, private: Tiny) -> None:
     assert not check_federation(private(**tables), begins=True).why_no_epsilon
 
 
 @pytest.mark.parametrize("name", ["training.proximal", "dataset digits", "optimizer sgd.momentum"])
-def test_what_is_not_classified_has_no_epsilon(name: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclassified_settings_and_components_get_no_epsilon(
+    name: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(classification.TABLE, name)  # type: ignore[arg-type]
     with pytest.raises(SettingError, match=f"{name.split()[-1].split('.')[-1]}.* not classified"):
         check_federation(tiny(privacy=CLIENTS), begins=True)
@@ -162,7 +166,7 @@ def test_every_omniscient_attack_is_classified_as_one() -> None:
         assert (row is classification.OMNISCIENT) == registry.declared_class("attack", name).omniscient, name
 
 
-def test_a_run_with_a_gap_has_no_epsilon_and_a_stored_one_loses_it(
+def test_a_run_with_an_uncovered_leak_has_no_epsilon_and_a_stored_one_loses_it(
     private: Tiny, run_in: Callable[..., Result], tmp_path: Path
 ) -> None:
     run = run_in(private(**data(TABLE), privacy=LOCAL))

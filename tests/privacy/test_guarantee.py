@@ -42,7 +42,7 @@ def privacy_in(folder: Path) -> str:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("method", ["ditto", "fedrep"])
-def test_noise_of_the_server_guarantees_nothing_for_a_clients_own_model(
+def test_server_side_noise_guarantees_nothing_for_a_personal_model(
     method: str, tiny: Tiny, run_in: Callable[..., Result], tmp_path: Path
 ) -> None:
     run = run_in(
@@ -87,13 +87,13 @@ def test_noisy_statistics_guarantee_nothing_for_a_model_that_trains_on_without_n
     assert run.privacy is not None
     assert run.privacy["epsilon"]["sample"] == pytest.approx(3, rel=1e-3)  # type: ignore[index, call-overload]
     exported = fedgen.export(run.folder, tmp_path / "exported")
-    said = privacy_in(run.folder)
+    statement = privacy_in(run.folder)
     if rounds:
         assert card_of(exported)["privacy"] == "none"
-        assert not missing(said, "No epsilon holds", "without noise")
+        assert not missing(statement, "No epsilon holds", "without noise")
     else:
         assert card_of(exported)["privacy"]["epsilon"]["sample"] == pytest.approx(3, rel=1e-3)
-        assert "No epsilon" not in said
+        assert "No epsilon" not in statement
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +105,7 @@ def search(tmp_path_factory: pytest.TempPathFactory, tiny: Tiny) -> Study:
 
 
 @pytest.mark.extra
-def test_a_choice_among_runs_costs_what_all_of_them_cost(search: Study, tmp_path: Path) -> None:
+def test_selecting_among_runs_composes_the_privacy_cost_of_all(search: Study, tmp_path: Path) -> None:
     """Three runs of two rounds are six releases of the same participants."""
     (chosen,) = search.selected
     stored = json.loads((chosen.folder / "privacy.json").read_text())
@@ -114,9 +114,9 @@ def test_a_choice_among_runs_costs_what_all_of_them_cost(search: Study, tmp_path
     assert stored["epsilon"]["participant"] == pytest.approx(2, rel=2e-3)
     assert stored["search"]["runs"] == 3
     assert stored["search"]["epsilon"]["participant"] == pytest.approx(together)
-    said = f"epsilon is {together:.3g} for every participant, at delta 1e-05, and not that of one run"
-    assert said in str(search)
-    assert said in search.page.read_text()
+    statement = f"epsilon is {together:.3g} for every participant, at delta 1e-05, and not that of one run"
+    assert statement in str(search)
+    assert statement in search.page.read_text()
     exported = fedgen.export(chosen.folder, tmp_path / "exported")
     assert card_of(exported)["privacy"]["epsilon"]["participant"] == pytest.approx(together)
     assert "all 3 runs" in (exported / "README.md").read_text()
@@ -134,7 +134,7 @@ def test_a_chosen_run_that_continues_alone_still_counts_the_others(search: Study
 
 
 @pytest.mark.extra
-def test_no_epsilon_holds_for_a_choice_among_runs_of_which_one_had_no_noise(tiny: Tiny, tmp_path: Path) -> None:
+def test_selecting_among_runs_has_no_epsilon_if_one_had_no_noise(tiny: Tiny, tmp_path: Path) -> None:
     clip = {"clip": 1.0}
     grid = {"privacy.release": ["none", {"name": "central", "multiplier": 5.0, **clip}]}
     study = sweep(tiny(), out=tmp_path / "study", grid=grid, runs_at_once=1)
@@ -162,7 +162,7 @@ def test_the_best_of_several_noisy_scores_costs_more_than_one_and_at_most_all(ru
     assert epsilon(deviation, delta) < high < epsilon(deviation / sqrt(runs), delta)
 
 
-def test_what_earlier_versions_charged_half_is_charged_whole(tiny: Tiny, run_in: Callable[..., Result]) -> None:
+def test_costs_that_earlier_versions_halved_are_charged_in_full(tiny: Tiny, run_in: Callable[..., Result]) -> None:
     """Up to format 2 the noise of `central` was said to be over the length of one update."""
     run = run_in(tiny(privacy={"release": {"name": "central", "multiplier": 4.0}}))
     path = run.folder / "privacy.json"

@@ -25,7 +25,7 @@ DELTA = 1e-5
 
 @given(st.lists(st.floats(0.5, 50), min_size=1, max_size=5), st.integers(1, 9))
 @settings(max_examples=30, deadline=None)
-def test_gaussian_releases_are_together_one(multipliers: list[float], times: int) -> None:
+def test_gaussian_releases_compose_to_one_gaussian_release(multipliers: list[float], times: int) -> None:
     entries = [PrivacyCost("a mean", each, times=times) for each in multipliers]
     one = 1 / sqrt(times * sum(each**-2 for each in multipliers))
     assert epsilon_of(entries, DELTA) == pytest.approx(epsilon(one, DELTA), rel=1e-9)
@@ -41,7 +41,9 @@ def test_sample_level_noise_guarantees_nothing_to_a_participant() -> None:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("name", ["central", "local"])
-def test_a_release_is_charged_for_how_far_another_update_moves_it(name: str, tiny: Callable[..., Experiment]) -> None:
+def test_a_release_is_charged_for_its_sensitivity_to_replacing_one_update(
+    name: str, tiny: Callable[..., Experiment]
+) -> None:
     """Of one participant of 12, whose update points the other way."""
     release = Federation(tiny(privacy={"release": {"name": name, "clip": 3.0, "multiplier": 0.5}})).privacy_mechanism
     rows = torch.full((12, 4), 9.0)
@@ -75,7 +77,7 @@ def test_a_release_without_noise_is_no_privacy() -> None:
     assert epsilon_of([PrivacyCost("counts", 2.0), PrivacyCost("names", 0.0)], DELTA) == inf
 
 
-def test_who_has_paid_most_counts() -> None:
+def test_the_client_with_the_highest_cost_determines_epsilon() -> None:
     update = PrivacyCost("updates", 10.0, "participant")
     ledger = Ledger()
     for clients in ([0, 1], [1, 2], [3, 1]):

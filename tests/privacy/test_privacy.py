@@ -22,7 +22,7 @@ from fedgen.privacy.accountant import epsilon, multiplier_for
 from fedgen.privacy.noise import NoisySums
 
 
-def test_no_noise_is_no_privacy() -> None:
+def test_zero_noise_gives_an_infinite_epsilon() -> None:
     assert epsilon(0.0, 1e-5) == inf
 
 
@@ -57,7 +57,7 @@ def test_the_accountant_has_the_figures_of_dp_accounting(multiplier: float, delt
 
 @given(st.floats(0.1, 1e3), st.floats(1e-6, 0.4))
 @settings(max_examples=60, deadline=None)
-def test_epsilon_and_delta_are_of_one_curve(multiplier: float, delta: float) -> None:
+def test_epsilon_and_delta_lie_on_the_gaussian_privacy_curve(multiplier: float, delta: float) -> None:
     """Balle and Wang's delta at that epsilon, by plain normal laws where these still have digits."""
     spent = epsilon(multiplier, delta)
     near = 1 / (2 * multiplier) - spent * multiplier
@@ -85,14 +85,14 @@ def test_one_sample_moves_the_sums_by_no_more_than_the_noise_allows() -> None:
     assert (row / noise.deviations).norm() == pytest.approx(1 / noise.multiplier)
 
 
-def test_the_parts_of_all_participants_add_up_to_the_noise() -> None:
+def test_the_noise_shares_of_all_participants_add_up_to_the_full_noise() -> None:
     noise = noisy(participants=4)
     zeros = torch.zeros(4, 4_000, noise.sums.layout.size, dtype=torch.float64)
     total = torch.stack([noise.with_noise(own) for own in zeros]).sum(0)
     torch.testing.assert_close(total.std(0), noise.deviations, rtol=0.06, atol=0)
 
 
-def test_what_a_participant_sends_could_come_of_other_samples() -> None:
+def test_any_value_that_a_participant_sends_is_possible_with_other_samples() -> None:
     """Somebody knows all samples but one: each number that is sent can be sent without it, too."""
     noise = NoisySums(
         SumsUpload(3, 4, shared=True), epsilon=1.0, delta=1e-5, clip=2.0, participants=5, full_noise_each=True
@@ -133,12 +133,12 @@ def test_every_epsilon_works(wanted: float, tmp_path: Path) -> None:
     assert run(experiment(epsilon=wanted), tmp_path / "run").state == "completed"
 
 
-def test_the_table_of_privacy_leaves_the_identity_of_older_runs() -> None:
+def test_the_privacy_table_does_not_change_the_identity_of_older_runs() -> None:
     assert Experiment().identity == Experiment(privacy={"noise": "system"}).identity
     assert Experiment().identity != Experiment(privacy={"noise": "repeatable"}).identity
 
 
-def test_privacy_costs_accuracy_and_less_of_it_more(tmp_path: Path) -> None:
+def test_a_smaller_epsilon_costs_more_accuracy(tmp_path: Path) -> None:
     accuracies = [
         run(experiment(epsilon=wanted), tmp_path / str(wanted)).metrics["accuracy"] for wanted in (1e6, 8.0, 0.01)
     ]
@@ -147,7 +147,7 @@ def test_privacy_costs_accuracy_and_less_of_it_more(tmp_path: Path) -> None:
     assert accuracies[2] < accuracies[1]
 
 
-def test_epsilon_needs_sums() -> None:
+def test_epsilon_needs_sums_of_clipped_samples() -> None:
     for wrong in ({"clip": None}, {"precision": "float16"}, {"pooling": "bounded"}, {"prototypes": 3}):
         with pytest.raises(SettingError, match=r"epsilon = 8\.0 covers only sums of clipped samples"):
             Federation(experiment(**{"epsilon": 8.0, **wrong}))

@@ -45,7 +45,7 @@ def test_sampling_amplifies_as_dp_accounting_has_it(case: tuple[float, float, in
     assert found == pytest.approx(OF_DP_ACCOUNTING[case], rel=2e-3)
 
 
-def test_unlike_releases_add_up_as_in_dp_accounting() -> None:
+def test_different_releases_compose_as_in_dp_accounting() -> None:
     """1,000 of (1.0, 0.01), one of (2.0, 1) and 7 of (4.0, 0.3)."""
     entries = (
         PrivacyCost("a", 1.0, rate=0.01, times=1000),
@@ -57,7 +57,7 @@ def test_unlike_releases_add_up_as_in_dp_accounting() -> None:
 
 @given(st.floats(0.3, 30), st.floats(1e-3, 1), st.integers(1, 300), st.sampled_from([1e-3, 1e-6, 1e-12]))
 @settings(max_examples=10, deadline=None)
-def test_a_share_costs_less_than_the_whole_and_more_is_never_cheaper(
+def test_subsampling_lowers_epsilon_and_a_higher_rate_or_count_never_does(
     multiplier: float, rate: float, times: int, delta: float
 ) -> None:
     def cost(share: float, count: int) -> float:
@@ -69,7 +69,7 @@ def test_a_share_costs_less_than_the_whole_and_more_is_never_cheaper(
     assert found <= cost(rate, times + 1) * 1.001 + 1e-9
 
 
-def test_one_release_of_a_share_has_a_closed_form() -> None:
+def test_one_subsampled_release_matches_the_closed_form() -> None:
     """epsilon' = log(1 + q (e^epsilon - 1)) at delta q (Balle, Barthe and Gaboardi 2018, theorem 8)."""
     spent = epsilon(1.0, 1e-5)
     found = compose_epsilon((PrivacyCost("a mean", 1.0, rate=0.1),), 1e-6)
@@ -140,7 +140,7 @@ def _plainly(releases: Sequence[tuple[float, float, int]], delta: float, step: f
         (50.0, 1e-5, 1e-5, 10, 0.1003),
     ],
 )
-def test_the_noise_is_found_in_seconds_where_few_of_many_take_part(
+def test_noise_is_calibrated_in_seconds_at_small_sampling_rates(
     wanted: float, delta: float, rate: float, times: int, multiplier: float
 ) -> None:
     """Multipliers by a grid of losses with steps of a thousandth of a typical one, which took minutes."""

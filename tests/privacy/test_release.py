@@ -30,7 +30,7 @@ QUICK = quick(METHODS, *(name for name in METHODS if name != "servergen"))
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
 
 
-def played(
+def run_with_release(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], method: str, release: dict[str, Any], **tables: Any
 ) -> Result:
     """Two rounds of a method with that release."""
@@ -52,12 +52,12 @@ def of(method: str) -> dict[str, Any]:
 @pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("method", QUICK)
-def test_no_method_passes_the_noise_by(
+def test_no_method_bypasses_the_noise(
     method: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     """The same clients and clipping, without noise and with a huge one."""
     hashes = {
-        played(tiny, run_in, method, {"name": name, "clip": 0.5, "multiplier": multiplier}).sha256
+        run_with_release(tiny, run_in, method, {"name": name, "clip": 0.5, "multiplier": multiplier}).sha256
         for name in ("central", "local")
         for multiplier in (0.0, 1e3)
     }
@@ -101,7 +101,7 @@ def test_a_round_without_participants_is_indistinguishable(
 def test_peers_send_noisy_models(clock: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     gossip = {"federation": {"mode": "gossip", "rounds": 30}, "gossip": {"clock": clock}}
     hashes = {
-        played(tiny, run_in, "sgd", {"name": "local", "multiplier": multiplier}, **gossip).sha256
+        run_with_release(tiny, run_in, "sgd", {"name": "local", "multiplier": multiplier}, **gossip).sha256
         for multiplier in (0.0, 1e-3)
     }
     assert len(hashes) == 2
@@ -132,7 +132,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_would_stay_without_protection_is_refused(case: str, tiny: Callable[..., Experiment]) -> None:
+def test_settings_that_would_leave_data_unprotected_are_refused(case: str, tiny: Callable[..., Experiment]) -> None:
     tables, message = REFUSED[case]
     with pytest.raises(SettingError, match=message):
         Federation(tiny(**tables, privacy={"release": "central"}))
@@ -149,7 +149,7 @@ def test_rows_that_the_server_derives_are_clipped(tiny: Callable[..., Experiment
 
 
 @given(st.floats(0.01, 100), st.integers(0, 2**32))
-def test_no_row_is_longer_than_the_clip(length: float, seed: int) -> None:
+def test_no_update_norm_exceeds_the_clipping_bound(length: float, seed: int) -> None:
     rows = torch.randn(5, 7, generator=torch.Generator().manual_seed(seed)) * length
     short = clip_rows(rows, length)
     assert (short.norm(dim=1) <= length * 1.0001).all()

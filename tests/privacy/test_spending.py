@@ -37,7 +37,7 @@ def ledger_of(result: Result) -> Ledger:
 
 
 @pytest.mark.parametrize("release", ["central", "local"])
-def test_everyone_pays_for_the_rounds_that_it_took_part_in(
+def test_each_client_is_charged_for_the_rounds_that_it_took_part_in(
     release: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
     experiment = tiny(privacy={"release": {"name": release, "multiplier": 4.0}}, federation={"rounds": 5, "cohort": 4})
@@ -47,9 +47,9 @@ def test_everyone_pays_for_the_rounds_that_it_took_part_in(
     took_part = torch.tensor([client for line in lines if line["event"] == "admitted" for client in line["clients"]])
     clients, times = took_part.unique(return_counts=True)
     assert torch.equal(paid, torch.stack([clients, times]))
-    told = epsilon(2.0 / int(times.max()) ** 0.5, DELTA)  # another update is up to twice its length away
+    expected = epsilon(2.0 / int(times.max()) ** 0.5, DELTA)  # another update is up to twice its length away
     assert result.privacy is not None
-    assert result.privacy["epsilon"]["participant"] == pytest.approx(told)
+    assert result.privacy["epsilon"]["participant"] == pytest.approx(expected)
     assert (
         json.loads((result.folder / "privacy.json").read_text()) == result.privacy == Result.open(result.folder).privacy
     )
@@ -62,7 +62,7 @@ def test_a_run_without_noise_has_no_file(tiny: Callable[..., Experiment], run_in
     assert not (result.folder / "privacy.json").exists()
 
 
-def test_peers_pay_for_what_they_send(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_peers_are_charged_for_what_they_send(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
     privacy = {"release": {"name": "local", "multiplier": 5.0}}
     result = run_in(tiny(privacy=privacy, federation={"mode": "gossip", "rounds": 3}), "gossip")
     ((spent, paid),) = ledger_of(result).paid.items()
@@ -70,7 +70,7 @@ def test_peers_pay_for_what_they_send(tiny: Callable[..., Experiment], run_in: C
     assert paid[1].tolist() == [3] * paid.shape[1]
 
 
-def test_missing_participants_take_their_noise_along() -> None:
+def test_missing_participants_reduce_the_total_noise() -> None:
     noise = NoisySums(SumsUpload(3, 4, shared=True), epsilon=2.0, delta=DELTA, clip=2.0, participants=8)
     assert epsilon_of(noise.spent(8), DELTA) == pytest.approx(2.0, rel=1e-5)
     assert noise.spent(2)[0].multiplier == pytest.approx(noise.multiplier / 2)
@@ -96,7 +96,7 @@ def test_a_budget_ends_a_run_and_a_larger_one_lets_it_continue(
 
 
 @pytest.mark.extra
-def test_a_killed_run_has_one_ledger_of_all_noise(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_a_killed_and_resumed_run_is_charged_for_all_its_noise(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """Checkpoints follow every noisy round, and the exchange in which the run died counts again."""
     frugal = {"backend": "serial", "checkpoint_every": 100}
     tables = tiny(privacy=CENTRAL, federation={"rounds": 8, "cohort": 12}, runtime=frugal).model_dump()

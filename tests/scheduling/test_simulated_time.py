@@ -226,7 +226,7 @@ def test_seconds_become_ticks_in_asynchronous_gossip(tiny: Tiny, run_in: Run) ->
         ({"virtual_time": {"step_s": 1}, "runtime": {"sites": "sites.toml", "backend": "auto"}}, "outside simulations"),
     ],
 )
-def test_what_cannot_work_is_refused_with_the_reason(tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
+def test_unsupported_settings_are_refused_with_the_reason(tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=reason):
         check_federation(tiny(**tables))
 

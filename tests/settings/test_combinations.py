@@ -124,7 +124,7 @@ def module(monkeypatch: pytest.MonkeyPatch) -> str:
     return Path(__file__).stem
 
 
-def test_a_subclass_has_the_rows_of_its_base(tiny: Tiny, module: str) -> None:
+def test_a_subclass_inherits_the_conflicts_of_its_base(tiny: Tiny, module: str) -> None:
     lines = refusal(tiny, training={"method": f"{module}:Subclass", "proximal": 0.1})
     assert_one_line_each(lines, ("proximal", "Subclass", "alpha is the weight"))
 

@@ -160,7 +160,7 @@ def test_a_rule_is_not_given_the_learner(registered: Callable[..., Any]) -> None
         Federation(Experiment(aggregation={"rule": "curious"}))
 
 
-def test_a_rule_may_be_built_from_the_facts(registered: Callable[..., Any]) -> None:
+def test_a_rule_may_be_built_from_the_run_information(registered: Callable[..., Any]) -> None:
     registered("rule", "informed")(Informed)
     experiment = Experiment(aggregation={"rule": "informed"})
     assert Federation(experiment).rule.run_info.clients == 100  # type: ignore[attr-defined]
@@ -170,7 +170,7 @@ def test_a_rule_may_be_built_from_the_facts(registered: Callable[..., Any]) -> N
     ("cohort", "clients", "expected"),
     [(0.1, 100, 10), (0.1, 4, 1), (0.5, 5, 3), (0.25, 10, 3), (1.0, 7, 7), (1, 7, 1), (7, 7, 7), (0.001, 5, 1)],
 )
-def test_a_cohort_is_a_count_or_a_share_rounded_half_up(cohort: float, clients: int, expected: int) -> None:
+def test_a_cohort_is_a_count_or_a_fraction_rounded_half_up(cohort: float, clients: int, expected: int) -> None:
     experiment = Experiment(data={"clients": clients}, federation={"cohort": cohort})
     assert experiment.cohort_size == expected
 
@@ -198,7 +198,7 @@ def test_auto_is_resolved_from_model_and_cohort_alone(tiny: Callable[..., Experi
     assert elsewhere.identity == resolved.identity
 
 
-def test_what_is_given_is_kept(tiny: Callable[..., Experiment]) -> None:
+def test_resolving_keeps_explicit_settings(tiny: Callable[..., Experiment]) -> None:
     given = {"block": 5, "steps": 2, "engine": "reference"}
     resolved = Federation(tiny(training=given, aggregation={"slice": 128})).experiment
     assert resolved.training.model_dump(include=set(given)) == given
@@ -265,7 +265,7 @@ def test_every_decisive_key_changes_the_identity() -> None:
     ],
     ids=str,
 )
-def test_name_rounds_runtime_and_tracking_do_not(tables: dict[str, Any]) -> None:
+def test_name_rounds_runtime_and_tracking_do_not_change_the_identity(tables: dict[str, Any]) -> None:
     assert Experiment(**tables) != Experiment()
     assert Experiment(**tables).identity == Experiment().identity
 
@@ -365,7 +365,7 @@ def test_an_override_below_a_number_is_explained() -> None:
 # Files.
 
 
-def test_what_is_dumped_is_read_back() -> None:
+def test_a_dumped_experiment_parses_to_the_same_one() -> None:
     for tables in [{}, *DECISIVE, {"runtime": {"address": "127.0.0.1:1", "data_dir": "/a b/'c'"}}]:
         experiment = Experiment(**tables)
         assert parse_experiment(dump(experiment)) == experiment
@@ -468,7 +468,7 @@ def test_every_key_has_a_description_in_schema_and_table() -> None:
         assert section.__doc__, field
 
 
-def test_the_table_has_the_right_articles() -> None:
+def test_the_key_table_uses_a_and_an_correctly() -> None:
     assert not re.findall(r"\| a [aeiou][^|]*\|", key_table())
     assert "| `optimizer` | an optimizer |" in key_table()
     assert "| `rule` | a rule |" in key_table()
@@ -681,7 +681,7 @@ def test_an_error_is_named_with_its_setting_and_what_was_expected(mistake: str) 
     assert len(message.splitlines()) == 1, message
 
 
-def test_a_module_that_is_not_there_names_the_folders_of_ones_own_that_were_searched(
+def test_a_missing_module_error_names_the_user_folders_that_were_searched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -699,7 +699,7 @@ def test_a_module_that_is_not_there_names_the_folders_of_ones_own_that_were_sear
     assert "/home/me" not in str(caught.value)
 
 
-def test_two_errors_are_two_lines() -> None:
+def test_two_errors_are_reported_on_two_lines() -> None:
     with pytest.raises(SettingError) as caught:
         parse_experiment("[data]\nclients = 0\n[training]\nbatch_size = 0", "my.toml")
     first, second = str(caught.value).splitlines()
@@ -739,7 +739,7 @@ def test_python_arguments_are_checked_like_a_file() -> None:
         ("aggregation.rule.name", "median", "select"),
     ],
 )
-def test_a_part_is_replaced_by_its_name_alone(path: str, name: str, left: str) -> None:
+def test_a_component_is_replaced_by_its_name_alone(path: str, name: str, left: str) -> None:
     """Also in a file with every key, as `fedgen init` writes it."""
     text = starter().replace('{name = "mean"}', '{name = "multi_krum", select = 3}')
     section, part, *_ = path.split(".")
@@ -749,7 +749,7 @@ def test_a_part_is_replaced_by_its_name_alone(path: str, name: str, left: str) -
     assert left not in found.params
 
 
-def test_a_part_that_is_replaced_keeps_what_both_take_and_what_is_set() -> None:
+def test_a_replaced_component_keeps_common_and_explicit_parameters() -> None:
     text = '[model]\nname = "mlp"\nhidden = [7]\ndropout = 0.25\nnorm = "batch"\n'
     model = parse_experiment(text, overrides={"model.name": "cnn"}).model
     assert (model.name, model.params["hidden"], model.params["dropout"]) == ("cnn", 128, 0.25)
@@ -759,6 +759,6 @@ def test_a_part_that_is_replaced_keeps_what_both_take_and_what_is_set() -> None:
         parse_experiment(text + "hiden = 3", overrides={"model.name": "logistic"})
 
 
-def test_a_word_in_place_of_a_list_is_shown_as_one() -> None:
+def test_a_string_in_place_of_a_list_gets_an_example_of_the_list() -> None:
     with pytest.raises(SettingError, match=r'metrics: expected a list such as \["f1", "accuracy"\], got '):
         parse_experiment("", overrides={"model.metrics": "f1, accuracy"})

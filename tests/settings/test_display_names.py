@@ -36,7 +36,7 @@ def known_settings() -> set[str]:
     return found
 
 
-def test_what_has_a_name_exists() -> None:
+def test_every_setting_with_a_display_name_exists() -> None:
     assert not SETTINGS.keys() - known_settings()
 
 
@@ -86,13 +86,13 @@ def test_tables_and_legends_say_the_same(tmp_path: Path) -> None:
     assert "<td>sgd</td>" not in page
 
 
-def test_files_for_programs_keep_their_keys(tmp_path: Path) -> None:
+def test_machine_readable_files_keep_their_keys(tmp_path: Path) -> None:
     lines = [*csv.DictReader(as_csv(table()).splitlines())]
     found = [(line["data.partition.alpha"], line["training.method"]) for line in lines[:2]]
     assert found == [("0.1", "sgd"), ("0.1", "mine:two_steps")]
 
 
-def test_fedavg_is_not_what_another_server_optimiser_makes_of_it() -> None:
+def test_fedavg_gets_another_name_under_another_server_optimiser() -> None:
     """FedAdam alone on an axis; where the optimiser has an axis of its own, a method has one name."""
     runs = [run_of(alpha, method, 0, [alpha]) for alpha in (0.1, 0.2) for method in ("sgd", "scaffold")]
     servers = [{"name": name, "lr": 0.1, "momentum": mu} for name, mu in (("sgd", 0.0), ("sgd", 0.9), ("adam", 0.0))]
@@ -109,7 +109,7 @@ def test_fedavg_is_not_what_another_server_optimiser_makes_of_it() -> None:
     assert [*methods.words.values()] == ["local SGD", "SCAFFOLD"]
 
 
-def test_a_symbol_means_what_the_part_means_by_it() -> None:
+def test_the_label_of_a_parameter_depends_on_its_component() -> None:
     keys = ["data.partition.alpha", "data.partition.per_client"]
     law, classes = ({"data": {"partition": {"name": name}}} for name in ("quantity", "classes"))
     assert [*heads_of(keys, [law]).values()] == ["α", "per client"]

@@ -9,7 +9,7 @@ from fedgen.settings.experiment import Experiment, tables_of
 from fedgen.settings.names import check_names
 
 
-def told(text: str) -> str:
+def error_message(text: str) -> str:
     """What both checks say of an experiment file."""
     with pytest.raises(SettingError) as first:
         check_names(tables_of(text, "it"), Experiment)
@@ -40,7 +40,7 @@ def told(text: str) -> str:
     ],
 )
 def test_a_key_in_a_wrong_table_is_refused_with_its_own_table(line: str, advice: str):
-    assert told(line).endswith(f"; {advice}")
+    assert error_message(line).endswith(f"; {advice}")
 
 
 @pytest.mark.extra_cases
@@ -57,4 +57,4 @@ def test_a_key_in_a_wrong_table_is_refused_with_its_own_table(line: str, advice:
     ],
 )
 def test_a_component_in_a_wrong_table_is_refused_with_its_key(line: str, advice: str):
-    assert f" is not known: {advice}" in told(line)
+    assert f" is not known: {advice}" in error_message(line)

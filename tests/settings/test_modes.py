@@ -80,7 +80,7 @@ def test_a_setting_belongs_to_its_mode(path: str, mode: str) -> None:
     assert str(caught.value).endswith(f" has no effect outside {own}; set {HOW[own]}, or leave {path} out")
 
 
-def test_every_setting_of_a_table_of_one_mode_is_known_as_such() -> None:
+def test_every_mode_specific_setting_is_mapped_to_its_mode() -> None:
     expected = {
         **{f"gossip.{key}": "gossip" for key in GossipSection.model_fields},
         **{f"faults.{key}": "gossip" for key in FaultsSection.model_fields},
@@ -92,7 +92,7 @@ def test_every_setting_of_a_table_of_one_mode_is_known_as_such() -> None:
     assert set(MODE_OF) == {*VALUES, "gossip.hops", "gossip.signatures"}  # these two also need the method spsa
 
 
-def test_nothing_in_the_table_of_all_modes_speaks_of_peers() -> None:
+def test_descriptions_in_the_federation_table_do_not_mention_peers() -> None:
     described = {key: field.description or "" for key, field in FederationSection.model_fields.items()}
     assert {key for key, words in described.items() if re.search("gossip|neighbour|peer", words)} == {"mode"}
 
@@ -201,7 +201,7 @@ def test_features_of_large_numbers_are_noted() -> None:
 def test_targets_of_large_numbers_are_noted(tmp_path: Path) -> None:
     """Until they are divided as the note says."""
     area = np.random.default_rng(0).uniform(1, 9, 400)
-    told = []
+    all_notes = []
     for unit in (1, 1_000_000):
         prices = (area * 90_000 + 50_000) / unit
         rows = "".join(f"{size},{price}\n" for size, price in zip(area, prices, strict=True))
@@ -213,10 +213,10 @@ def test_targets_of_large_numbers_are_noted(tmp_path: Path) -> None:
             },
             model={"name": "logistic", "loss": "mean_squared_error", "metrics": ["r_squared"]},
         )  # fmt: skip
-        told += notes(Federation(experiment))
-    assert len(told) == 1
-    assert "column 'price', are of size 5" in told[0]
-    assert "divide them by 1,000,000" in told[0]
+        all_notes += notes(Federation(experiment))
+    assert len(all_notes) == 1
+    assert "column 'price', are of size 5" in all_notes[0]
+    assert "divide them by 1,000,000" in all_notes[0]
 
 
 def test_notes_are_logged_as_events(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
@@ -240,7 +240,7 @@ class Plain(LocalSgd):
     unused: ClassVar[dict[str, str]] = {"training.proximal": "it pulls nowhere"}
 
 
-def test_what_parts_of_released_states_list_is_found(tiny: Callable[..., Experiment]) -> None:
+def test_ineffective_settings_declared_by_released_components_are_reported(tiny: Callable[..., Experiment]) -> None:
     own = tiny(aggregation={"rule": {"name": f"{__name__}:Early", "select": 3}})
     (note,) = notes(Federation(own))
     for fact in (f"aggregation.rule '{__name__}:Early'", "select = 3", "no effect", "keep = 1", "keep = 2"):

@@ -86,7 +86,7 @@ def test_an_old_key_means_the_same_as_the_new_one(old: str) -> None:
     assert list(new.old.notes()) == []
 
 
-def test_parameters_of_a_part_may_be_set_below_either_key() -> None:
+def test_parameters_of_a_component_may_be_set_below_either_key() -> None:
     for path in ("federation.topology.degree", "gossip.topology.degree"):
         for table in ("federation", "gossip"):
             text = f'federation.mode = "gossip"\n{table}.topology = "k_regular"'
@@ -130,7 +130,7 @@ def test_a_renamed_key_can_be_written_and_read_by_its_old_name(old: str) -> None
         assert getattr(getattr(new, table), key) == value
 
 
-def test_an_old_key_of_another_mode_is_passed_over_until_the_mode_changes() -> None:
+def test_an_old_key_of_another_mode_is_ignored_until_the_mode_changes() -> None:
     """As in the states that had it; a new key of another mode is an error."""
     star = Experiment(federation={"topology": "ring", "delay": [0, 1]})
     assert star == Experiment()
@@ -162,11 +162,13 @@ def test_notes_report_old_keys_when_a_run_begins(tmp_path: Path, capsys: pytest.
         '[runtime]\nbackend = "serial"\n[tracking]\nreport = false\n'
     )
     assert main(["run", str(file), "--set", "federation.keep=0.25", "--out", str(tmp_path / "run")]) == 0
-    told = [f"{old} is now {MOVED[old]}; write it there" for old in ("federation.topology", "federation.keep")]
+    expected_notes = [
+        f"{old} is now {MOVED[old]}; write it there" for old in ("federation.topology", "federation.keep")
+    ]
     printed = capsys.readouterr().out
-    assert [printed.count(note) for note in told] == [1, 1]
+    assert [printed.count(note) for note in expected_notes] == [1, 1]
     events = [each["reason"] for each in read_lines(tmp_path / "run" / "events.jsonl") if each["event"] == "note"]
-    assert [reason for reason in events if " is now " in reason] == told
+    assert [reason for reason in events if " is now " in reason] == expected_notes
 
 
 def test_a_folder_with_old_keys_can_be_resumed(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
@@ -181,8 +183,8 @@ def test_a_folder_with_old_keys_can_be_resumed(tiny: Callable[..., Experiment], 
 
 
 def test_a_cohort_of_gossip_is_noted(tiny: Callable[..., Experiment]) -> None:
-    told = notes(Federation(tiny(federation={"mode": "gossip", "cohort": 0.5})))
-    (note,) = told
+    run_notes = notes(Federation(tiny(federation={"mode": "gossip", "cohort": 0.5})))
+    (note,) = run_notes
     assert not missing(note, "federation.cohort = 0.5", "no effect in gossip")
 
 
@@ -241,7 +243,7 @@ def test_a_study_of_an_experiment_with_old_keys_keeps_their_values() -> None:
     assert (peers.gossip.topology.name, peers.gossip.self_weight) == ("ring", 0.25)
 
 
-def test_old_faults_count_in_a_star_whose_clients_receive_everything() -> None:
+def test_old_fault_keys_apply_to_spsa_with_a_server() -> None:
     written = Experiment(training={"method": "spsa"}, federation={"loss": 0.25})
     assert written == Experiment(training={"method": "spsa"}, faults={"loss": 0.25})
     assert Experiment(federation={"loss": 0.25}) == Experiment()

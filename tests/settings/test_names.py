@@ -82,19 +82,19 @@ def test_wrong_values_do_not_hide_wrong_names():
         "[faults]\nloss = 0.1\n[data]\nclients = 1",
     ],
 )
-def test_what_needs_the_parts_is_left_to_the_full_check(text: str):
+def test_checks_that_need_the_components_are_left_to_the_full_check(text: str):
     check_names(tables_of(text, "it"), Experiment)
 
 
 def test_no_error_hides_another_one():
     text = '[model]\nname = "mpl"\nhidden = 3\nloss = "l3"\nmetrics = ["acuracy", "f2"]\ninit = "x"'
-    with pytest.raises(SettingError) as told:
+    with pytest.raises(SettingError) as caught:
         Experiment(**tables_of(text, "it"))
-    keys = [line.partition(":")[0] for line in str(told.value).splitlines()]
+    keys = [line.partition(":")[0] for line in str(caught.value).splitlines()]
     assert sorted(keys) == ["model", "model.init", "model.loss", "model.metrics.0", "model.metrics.1"]
-    with pytest.raises(SettingError) as told:
+    with pytest.raises(SettingError) as caught:
         Experiment(data={"clients": 4}, federation={"cohort": 8}, byzantine={"clients": 5}, gossip={"self_weight": 0.1})
-    assert len(str(told.value).splitlines()) == 3
+    assert len(str(caught.value).splitlines()) == 3
 
 
 def test_torch_is_not_imported_for_a_misspelt_name(tmp_path: Path):

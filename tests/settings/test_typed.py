@@ -144,7 +144,7 @@ except SettingError as error:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("case", LARGE)
-def test_what_is_too_large_or_deep_is_refused_in_little_memory(case: str, tmp_path: Path) -> None:
+def test_oversized_or_deeply_nested_input_is_refused_with_bounded_memory(case: str, tmp_path: Path) -> None:
     name, content, message = LARGE[case]
     most = 6 << 30  # of addresses, of which torch alone takes two
     printed = subprocess.run(

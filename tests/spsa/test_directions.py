@@ -139,7 +139,7 @@ def test_numba_takes_over_once_its_compilation_pays(monkeypatch: pytest.MonkeyPa
     assert directions.implementation_for(weights) is by_numpy
 
 
-def test_numba_compiles_where_it_can_keep_nothing() -> None:
+def test_numba_compiles_without_a_cache_folder() -> None:
     """As for a function without a file, whose machine code has no folder."""
     made: dict[str, Any] = {}
     exec("def twice(x): return 2 * x", made)

@@ -199,7 +199,7 @@ def test_every_backend_gives_the_same_bits(backend, flooded, run_in):
         ({"training": {"method": "sgd"}, "gossip": {"hops": 2}}, "gossip.hops"),
     ],
 )
-def test_what_flooding_cannot_do_is_refused(tables, message, flooded, run_in):
+def test_settings_that_flooding_does_not_support_are_refused(tables, message, flooded, run_in):
     with pytest.raises(SettingError, match=message):
         run_in(flooded(**tables))
 

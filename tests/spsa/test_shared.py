@@ -65,7 +65,7 @@ def assert_agree(result, honest):
     assert replay(result.folder).confirmed
 
 
-def test_the_code_follows_from_shared_and_older_files_keep_their_identity():
+def test_the_default_encoding_depends_on_shared_and_older_files_keep_their_identity():
     assert experiment().training.method.params["code"] == "log8"
     own = Experiment(training={"method": "spsa"})
     assert own.decisive["training"]["method"]["code"] == "int8"
@@ -335,7 +335,7 @@ class Remembering(Median):
         ("gossip", {"aggregation": {**FLAG, "f": 3}}, "needs 7 messages.*only 4 of the 7"),
     ],
 )
-def test_what_shared_directions_cannot_do_is_refused(mode, tables, message, run_in):
+def test_settings_that_shared_directions_do_not_support_are_refused(mode, tables, message, run_in):
     with pytest.raises(SettingError, match=message):
         run_in(experiment(mode, **tables))
 
@@ -346,10 +346,10 @@ def test_a_custom_rule_with_memory_fails_in_gossip(run_in):
 
 
 def test_the_bound_f_counts_all_peers_and_not_the_neighbours(run_in):
-    def said(**aggregation):
+    def notes_for(**aggregation):
         tables = {"gossip": {"topology": "ring"}, "byzantine": {"clients": [0, 3], "attack": "ipm"}}
         return " ".join(notes(Federation(experiment("gossip", aggregation=aggregation, **tables))))
 
-    assert "set aggregation.f = 2" in said(rule="median", f=1)
-    assert "withstands none" in said()
-    assert "with f = 1" in said(rule="auto")
+    assert "set aggregation.f = 2" in notes_for(rule="median", f=1)
+    assert "withstands none" in notes_for()
+    assert "with f = 1" in notes_for(rule="auto")

@@ -144,9 +144,12 @@ def test_a_log_of_another_run_is_refused(tmp_path: Path) -> None:
         run(experiment(experiment={"seed": seed}, training={"method": {"name": "spsa", "samples": samples}}), path)
         for path, seed, samples in ((tmp_path / "a", 0, 1), (tmp_path / "b", 1, 1), (tmp_path / "c", 0, 2))
     )
-    for source, told in ((other, "another model than the run had after round 11"), (longer, "samples=2, .*samples=1")):
+    for source, message in (
+        (other, "another model than the run had after round 11"),
+        (longer, "samples=2, .*samples=1"),
+    ):
         (here.folder / "updates.log").write_bytes((source.folder / "updates.log").read_bytes())
-        with pytest.raises(FedgenError, match=told):
+        with pytest.raises(FedgenError, match=message):
             fedgen.replay(here.folder)
     with pytest.raises(SettingError, match="--step -1: the first round is 0"):
         fedgen.replay(here.folder, step=-1)
@@ -167,7 +170,7 @@ def test_hashes_can_be_compared_in_every_round(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", ["int8", "int4", "log8", "sign"])
-def test_a_loss_that_is_not_finite_moves_nothing_far(
+def test_a_non_finite_loss_cannot_move_the_weights_far(
     code: str, tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
     user_module("diverged", CHANGING.format(condition="False").replace("x.flatten(1))", "x.flatten(1)) * torch.nan"))
@@ -227,7 +230,7 @@ def test_settings_without_effect_are_refused(changes: dict[str, Any], told: str,
     assert not (tmp_path / "run").exists()
 
 
-def test_faults_of_a_star_are_for_replicas_only() -> None:
+def test_faults_with_a_server_are_only_for_replicated_methods() -> None:
     for key in ("loss", "late", "churn"):
         assert experiment(faults={key: 0.5})
         with pytest.raises(SettingError, match=f"faults.{key} = 0.5 has no effect outside gossip"):
@@ -341,7 +344,7 @@ def test_clients_learn_by_single_bytes(tmp_path: Path) -> None:
     assert not [line for line in read_lines(wrapped.folder / "events.jsonl") if line["event"] == "failed"]
 
 
-def test_the_report_shows_derivatives_by_those_of_the_last_step() -> None:
+def test_the_report_shows_the_derivatives_of_the_last_step() -> None:
     form = LogFormat(clients=4, samples=1, code="int8", hash_every=0)
     received = Received(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
     rows = last_step(form, form.encode(Record(0, received), b"")).rows

@@ -47,7 +47,7 @@ def signs(step: int, number: int, size: int = SIZE) -> Array:
 
 
 @pytest.mark.parametrize("distribution", ["signs", "normal"])
-def test_measuring_leaves_every_bit_and_gives_the_directional_derivative(distribution: str) -> None:
+def test_measuring_restores_the_weights_exactly_and_gives_the_directional_derivative(distribution: str) -> None:
     replica = begun(recipe(distribution=distribution, code=CODES["float32"], samples=3))
     before = replica.weights.clone()
     numbers, loss = replica.measure(5, 2, lambda: bowl(replica, 2))
@@ -107,7 +107,7 @@ def test_weight_decay_is_unbiased_on_the_grid() -> None:
     assert torch.equal(replica.weights, replica.grid.snap(replica.weights))
 
 
-def test_the_grid_bounds_weights_and_knows_no_negative_zero() -> None:
+def test_the_grid_bounds_weights_and_has_no_negative_zero() -> None:
     grid = Grid.around(0.7)
     snapped = grid.snap(torch.tensor([-0.0, 0.7, 1e9, -1e9]))
     assert snapped.tolist() == [0.0, pytest.approx(0.7, abs=grid.unit), grid.limit, -grid.limit]
@@ -121,7 +121,7 @@ def test_the_grid_bounds_weights_and_knows_no_negative_zero() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(st.sampled_from(sorted(CODES)), st.integers(-40, 40), st.integers(0, 17), st.integers(0, 99))
-def test_numbers_cross_the_wire_and_derivatives_keep_their_size(name: str, level: int, count: int, seed: int) -> None:
+def test_codes_survive_packing_and_preserve_the_derivatives(name: str, level: int, count: int, seed: int) -> None:
     code = CODES[name]
     slopes = np.random.default_rng(seed).normal(size=count) * size_of(level) * 3
     numbers = code.encode(slopes, level)
@@ -172,7 +172,7 @@ def test_scales_and_steps_stay_within_bounds() -> None:
         assert float(replica.weights.abs().max()) <= replica.grid.limit
 
 
-def play(replicas: list[Replica], form: LogFormat, steps: int, away: dict[int, set[int]] | None = None) -> bytes:
+def run_steps(replicas: list[Replica], form: LogFormat, steps: int, away: dict[int, set[int]] | None = None) -> bytes:
     """The log of a training in which every client has a replica of its own; away: {step: who is not there}."""
     log, data = form.header, b""
     for step in range(steps):
@@ -194,7 +194,7 @@ def test_clients_that_leave_and_join_follow_the_log() -> None:
     replicas = [begun(chosen) for _ in range(8)]
     form = LogFormat(8, 1, "int8", 10)
     late = {step: {3, 6} if step < 12 else {3} for step in range(20)}
-    log = play(replicas, form, 20, late)
+    log = run_steps(replicas, form, 20, late)
     assert len({replicas[client].digest() for client in range(8) if client not in (3, 6)}) == 1
     for client, missed in {3: 0, 6: 0}.items():
         joining = begun(chosen)
@@ -233,10 +233,11 @@ def test_a_log_ends_at_a_torn_record_and_names_a_damaged_one(code: str) -> None:
         try:
             read = len(list(records(flipped)))
         except Damaged as error:
-            told = str(error)
+            message = str(error)
         else:
-            told = f"after step {last}:" if whole and read == whole else ""  # taken for a torn end, in so short a log
-        assert (f"after step {last}:" if whole else "at its first step") in told or read == whole == 0
+            # Taken for a torn end, in so short a log.
+            message = f"after step {last}:" if whole and read == whole else ""
+        assert (f"after step {last}:" if whole else "at its first step") in message or read == whole == 0
     with pytest.raises(Damaged, match="first line"):
         list(records(b"{}\n" + log))
 

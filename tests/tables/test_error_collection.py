@@ -33,8 +33,8 @@ def lines(folder: Path, **parameters: object) -> list[str]:
 def test_unknown_columns_empty_cells_and_texts_among_numbers(tmp_path: Path) -> None:
     changed = {3: "old,60,A,2024-01-01,n", 5: "30,heavy,B,,y", 6: "31,fat,B,2024-01-02,y"}
     write(tmp_path, "table.csv", [HEAD, *(changed.get(line, row) for line, row in enumerate(ROWS, 2))])
-    told = lines(tmp_path, categorical=["wrad"], ignore=["x"])
-    assert [line.partition(";")[0] for line in told] == [
+    errors = lines(tmp_path, categorical=["wrad"], ignore=["x"])
+    assert [line.partition(";")[0] for line in errors] == [
         "data.dataset.categorical: table.csv has no column 'wrad'",
         "data.dataset.ignore: table.csv has no column 'x'",
         "table.csv, line 5: column 'since' has no value (''), as 1 of 20 rows",
@@ -50,8 +50,8 @@ def test_ragged_lines_hide_no_cell_errors(tmp_path: Path, given: dict[str, str])
     rows = [HEAD, *(changed.get(line, row) for line, row in enumerate(ROWS, 2))]
     write(tmp_path, "table.csv", rows)
     write(tmp_path, "it.toml", SCHEMA)
-    told = lines(tmp_path, **given)
-    assert [line[: line.index("has")] for line in told] == [
+    errors = lines(tmp_path, **given)
+    assert [line[: line.index("has")] for line in errors] == [
         "table.csv, line 3, ",
         "table.csv, line 7, ",
         "table.csv, line 5: column 'weight' ",
@@ -83,8 +83,8 @@ def test_a_text_among_few_numbers_with_decimal_commas(tmp_path: Path) -> None:
     rows = ["70,1;a", "80;b", "x;a", "64,5;b", "71,3;a", "90;b", "66,6;a"]
     write(tmp_path, "table.csv", ["weight;sick", *rows])
     for given in ({}, {"decimal": ","}):
-        (told,) = lines(tmp_path, **given)
-        assert told.startswith("table.csv, line 4: column 'weight' has 'x'")
+        (message,) = lines(tmp_path, **given)
+        assert message.startswith("table.csv, line 4: column 'weight' has 'x'")
 
 
 def test_all_schema_violations_are_reported(tmp_path: Path) -> None:
@@ -92,12 +92,12 @@ def test_all_schema_violations_are_reported(tmp_path: Path) -> None:
     rows = [HEAD, *(changed.get(line, row) for line, row in enumerate(ROWS, 2))]
     write(tmp_path, "table.csv", [f"{row},{'colour' if row == HEAD else 'red'}" for row in rows])
     write(tmp_path, "it.toml", SCHEMA + 'height = { type = "number" }\n')
-    told = "\n".join(lines(tmp_path, schema="it.toml"))
+    message = "\n".join(lines(tmp_path, schema="it.toml"))
     for part in ("'colour'", "'height'", "3: column 'age' has 'old'", "5: column 'age' has '300'", "has 'heavy'"):
-        assert part in told
-    assert "3: column 'ward' has 'C'" in told
-    assert "3: column 'since' has 'soon'" in told
-    assert len(told.splitlines()) == 7
+        assert part in message
+    assert "3: column 'ward' has 'C'" in message
+    assert "3: column 'since' has 'soon'" in message
+    assert len(message.splitlines()) == 7
 
 
 def test_all_errors_in_a_schema_and_in_new_rows_are_reported(tmp_path: Path) -> None:
@@ -121,8 +121,8 @@ def test_a_dozen_of_many_errors_are_reported(tmp_path: Path) -> None:
     rows = [row if each < 30 else f"x{each},1,A,2024-01-01,n" for each, row in enumerate(ROWS * 3)]
     write(tmp_path, "table.csv", [HEAD, *rows])
     write(tmp_path, "it.toml", SCHEMA)
-    told = lines(tmp_path, schema="it.toml")
-    assert (len(told), told[-1]) == (13, "and 18 more errors")
+    errors = lines(tmp_path, schema="it.toml")
+    assert (len(errors), errors[-1]) == (13, "and 18 more errors")
 
 
 def test_errors_can_be_passed_between_processes() -> None:

@@ -64,9 +64,9 @@ def test_every_undeclared_label_is_named_with_its_line(server: Dataset, tmp_path
     rows[1][label] = rows[4][label] = "perhaps"
     rows[3][label] = ""
     path = write(tmp_path / "own.csv", [HEAD, *map(",".join, rows)])
-    with pytest.raises(SettingError) as said:
+    with pytest.raises(SettingError) as caught:
         read(server, path)
-    first, second = str(said.value).splitlines()
+    first, second = str(caught.value).splitlines()
     assert f"{path}, line 3 and 1 more: column" in first
     assert not missing(first, "'perhaps'", "none of the classes")
     assert f"{path}, line 5: column" in second
@@ -78,9 +78,9 @@ def test_every_cell_that_does_not_fit_is_named_at_once(tmp_path: Path) -> None:
     server = OwnTable(path=str(path)).load(tmp_path)
     wrong = {3: "21,X,n", 4: "old,A,y", 5: "22,Y,n", 6: "23,X,y", 7: "24,,n", 8: ",B,n", 9: "25,A,perhaps"}
     lines = ["age,ward,sick", *(wrong.get(line, row) for line, row in enumerate(rows, 2))]
-    with pytest.raises(SettingError) as said:
+    with pytest.raises(SettingError) as caught:
         read(server, write(tmp_path / "own.csv", lines))
-    assert [line.partition(";")[0].replace(f"{tmp_path}/", "") for line in str(said.value).splitlines()] == [
+    assert [line.partition(";")[0].replace(f"{tmp_path}/", "") for line in str(caught.value).splitlines()] == [
         "own.csv, line 4: column 'age' has 'old'",
         "own.csv, line 8: column 'age' has no value ('')",
         "own.csv, line 3 and 1 more: column 'ward' has 'X'",

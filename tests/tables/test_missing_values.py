@@ -128,10 +128,10 @@ def test_imputation_matches_numpy(rows: list[tuple[float | None, bool]], mean: b
             impute_missing(x, [column], training, "it")
         return
     expected = (np.mean if mean else np.median)(known)
-    found, (told,) = impute_missing(x, [column], training, "it")
+    found, (imputed_column,) = impute_missing(x, [column], training, "it")
     np.testing.assert_allclose(found[:, 0], [expected if value is None else value for value, _ in rows])
-    assert told.filling is not None
-    assert told.filling.cells == sum(value is None for value, _ in rows)
+    assert imputed_column.filling is not None
+    assert imputed_column.filling.cells == sum(value is None for value, _ in rows)
 
 
 def test_an_exported_model_imputes_alike(tiny: Callable[..., Any], tmp_path: Path) -> None:

@@ -174,8 +174,8 @@ REFUSED: dict[str, tuple[list[str], str]] = {
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_what_cannot_be_one_column_of_numbers_is_named(case: str, tmp_path: Path) -> None:
-    cells, said = REFUSED[case]
-    with pytest.raises(SettingError, match=f"column 'value' has .*{said}"):
+    cells, message = REFUSED[case]
+    with pytest.raises(SettingError, match=f"column 'value' has .*{message}"):
         first(tmp_path, table("value", cells))
 
 
@@ -206,9 +206,9 @@ def test_a_missing_value_code_is_reported_and_treated_as_missing(tmp_path: Path)
     data = load(tmp_path, "table", label="label")
     assert data.x[:, 0].max() < 80
     assert {*data.x[:, 1].tolist()} == {0.0, 1.0}
-    (said,) = (remark for remark in data.remarks if "999" in remark)
+    (note,) = (remark for remark in data.remarks if "999" in remark)
     settings = {"same": {"score": {"999": "999"}}}
-    assert 'same = { score = { 999 = "999" } }' in said
+    assert 'same = { score = { 999 = "999" } }' in note
     assert load(tmp_path, "table", label="label", **settings).x[:, 0].max() == 999
 
 
@@ -237,14 +237,14 @@ def test_the_first_days_of_a_century_are_births_among_others(tmp_path: Path) -> 
 
 def test_a_weight_of_zero_gets_a_remark(tmp_path: Path) -> None:
     weights = [*(str(weight) for weight in range(50, 120, 4)), "0", "0"]
-    (said,) = load_remarks(tmp_path, table("weight", weights))
-    assert 'same = { weight = { 0 = "" } }' in said
+    (note,) = load_remarks(tmp_path, table("weight", weights))
+    assert 'same = { weight = { 0 = "" } }' in note
 
 
 def test_future_dates_are_reported(tmp_path: Path) -> None:
     births = [*(f"{year}-03-01" for year in range(1950, 1999)), f"{NOW + 9}-01-02"]
-    (said,) = load_remarks(tmp_path, table("birth", births))
-    assert f'same = {{ birth = {{ {NOW + 9}-01-02 = "" }} }}' in said
+    (note,) = load_remarks(tmp_path, table("birth", births))
+    assert f'same = {{ birth = {{ {NOW + 9}-01-02 = "" }} }}' in note
     assert not load_remarks(tmp_path, table("next_visit", births))
 
 
@@ -288,14 +288,14 @@ SAME: dict[str, tuple[list[str], Any, list[str]]] = {
 def test_spellings_of_one_category_are_reported_with_a_replacement(case: str, tmp_path: Path) -> None:
     cells, same, categories = SAME[case]
     write(tmp_path, "table.csv", table("what", cells))
-    (said,) = load(tmp_path, "table", label="label").remarks
-    assert 'same = { what = "letters" }' in said
+    (note,) = load(tmp_path, "table", label="label").remarks
+    assert 'same = { what = "letters" }' in note
     assert [*first(tmp_path, table("what", cells), same={"what": same}).categories] == categories
 
 
 def test_abbreviations_of_categories_are_reported(tmp_path: Path) -> None:
-    (said,) = load_remarks(tmp_path, table("sex", ["m", "female", "male", "f"]))
-    assert said.endswith('same = { sex = { f = "female", m = "male" } }')
+    (note,) = load_remarks(tmp_path, table("sex", ["m", "female", "male", "f"]))
+    assert note.endswith('same = { sex = { f = "female", m = "male" } }')
     column = first(tmp_path, table("sex", ["m", "female", "male", "f"]), same={"sex": {"f": "female", "m": "male"}})
     assert column.categories == ("female", "male")
     assert not load_remarks(tmp_path, table("blood", ["A", "B", "AB", "0"]))
@@ -306,8 +306,8 @@ def test_a_missing_value_code_is_recognised_in_any_notation(zero: str, tmp_path:
     """By the line that the remark gives, and by that of a draft."""
     cells = [*(f"{weight},{weight % 10} kg" for weight in range(50, 100)), *[zero] * 5]
     path = write(tmp_path, "table.csv", table("weight", cells, ";"))
-    (said,) = load(tmp_path, "table", label="label").remarks
-    same = re.search('set same = { weight = { "?(.*?)"? = "" } }', said)
+    (note,) = load(tmp_path, "table", label="label").remarks
+    same = re.search('set same = { weight = { "?(.*?)"? = "" } }', note)
     assert same is not None
     settings = {"label": "label", "missing": "mark", "same": {"weight": {same[1]: ""}}}
     assert load(tmp_path, "table", **settings).x[:, 0].min() > 49
@@ -402,17 +402,17 @@ def test_months_of_years_are_dates(tmp_path: Path) -> None:
 def test_outliers_get_a_remark(tmp_path: Path) -> None:
     weights = ["0", *map(str, range(50, 90))]
     write(tmp_path, "table.csv", table("weight", weights))
-    (said,) = load(tmp_path, "table", label="label").remarks
-    assert not messages.missing(said, "0 in 2 rows", 'same = { weight = { 0 = "" } }')
+    (note,) = load(tmp_path, "table", label="label").remarks
+    assert not messages.missing(note, "0 in 2 rows", 'same = { weight = { 0 = "" } }')
     assert not load(tmp_path, "table", label="label", same={"weight": {"0": "0"}}).remarks
     assert not load(tmp_path, "table", label="label", same={"weight": {"0": ""}}, missing="mean").remarks
 
 
 @pytest.mark.parametrize("case", ["blood pressures", "feet and inches", "two units"])
 def test_a_draft_says_why_it_leaves_numbers_out(case: str, tmp_path: Path) -> None:
-    cells, said = REFUSED[case]
+    cells, message = REFUSED[case]
     write(tmp_path, "table.csv", table("value", cells))
-    assert re.search(f'value = {{ type = "text" }}  # left out: .*{said}', str(draft_schema(tmp_path / "table.csv")))
+    assert re.search(f'value = {{ type = "text" }}  # left out: .*{message}', str(draft_schema(tmp_path / "table.csv")))
 
 
 def test_the_report_has_the_remarks_of_an_earlier_run(tmp_path: Path) -> None:
@@ -431,10 +431,10 @@ def test_the_report_has_the_remarks_of_an_earlier_run(tmp_path: Path) -> None:
         federation={"rounds": 1, "cohort": 1.0},
         runtime={"backend": "serial"},
     )
-    told = []
+    noted = []
     for name in ("first", "second"):
         listening = Listening()
         result = run(experiment, tmp_path / "runs" / name, observers=[listening])
-        told.append(any("999 in" in note for note in listening.notes))
+        noted.append(any("999 in" in note for note in listening.notes))
         assert "999 in" in result.report.read_text()
-    assert told == [True, False]
+    assert noted == [True, False]

@@ -55,12 +55,12 @@ def test_warnings_come_before_the_draft(tmp_path: Path, capsys: pytest.CaptureFi
     ]
     path = write(tmp_path, "odd.csv", ["age;sex;income;temperature;crp;born;wound;sick", *rows])
     assert main(["describe", str(path)]) == 0
-    said = capsys.readouterr().err
-    remarks = [line for line in said.splitlines() if line.startswith("note: ")]
+    output = capsys.readouterr().err
+    remarks = [line for line in output.splitlines() if line.startswith("note: ")]
     assert [remark.split("'")[1] for remark in remarks] == [*ANSWERS]
     assert [remark.rpartition(" set ")[2] for remark in remarks] == [*ANSWERS.values()]
     data = load(tmp_path, "table", path="odd.csv", ignore=["wound"], missing="mark")
-    assert {*lines(data.overview)} <= {*said.replace("wound        nothing", "").splitlines()}, "as before a run"
+    assert {*lines(data.overview)} <= {*output.replace("wound        nothing", "").splitlines()}, "as before a run"
 
 
 ANSWERS = {
@@ -79,15 +79,15 @@ def test_a_file_is_explained_once(table: Path, tmp_path: Path, capsys: pytest.Ca
         '[data]\ndataset = { name = "table", path = "table.csv" }\nclients = 2\npartition = "iid"\n'
         '[model]\nname = "logistic"\n[federation]\nrounds = 1\n[runtime]\nbackend = "serial"\n',
     )
-    said = []
+    outputs = []
     for name in ("first", "second"):
         assert main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "runs" / name)]) == 0
         printed = capsys.readouterr()
-        said.append(printed.out + printed.err)
-    assert "heart 40 %, lung 40 %, day 20 %" in said[0]
-    assert "999 in 6 rows" in said[0]
-    assert "999" not in said[1]
-    assert "heart" not in said[1]
+        outputs.append(printed.out + printed.err)
+    assert "heart 40 %, lung 40 %, day 20 %" in outputs[0]
+    assert "999 in 6 rows" in outputs[0]
+    assert "999" not in outputs[1]
+    assert "heart" not in outputs[1]
     report = (tmp_path / "runs" / "first" / "report.html").read_text("utf-8")
     assert "&lt;b&gt;ward" in report
     assert "heart 40 %, lung 40 %, day 20 %" in report
@@ -97,7 +97,7 @@ def test_another_file_with_the_same_samples_is_explained(tmp_path: Path, capsys:
     """A line of totals, which is left out, also where it has come into a file since."""
     rows = ["age,days,ill", *(f"{20 + row * 7 % 60},{1 + row * row % 11},{'ny'[row % 2]}" for row in range(60))]
     total = f"{sum(20 + row * 7 % 60 for row in range(60))},{sum(1 + row * row % 11 for row in range(60))},Total"
-    said = []
+    outputs = []
     for name, file_lines in (("a", rows), ("a", rows), ("b", rows), ("a", [*rows, total]), ("a", [*rows, total])):
         write(tmp_path, f"{name}.csv", file_lines)
         write(
@@ -106,11 +106,13 @@ def test_another_file_with_the_same_samples_is_explained(tmp_path: Path, capsys:
             f'[data]\ndataset = {{ name = "table", path = "{name}.csv", label = "ill" }}\nclients = 2\n'
             'partition = "iid"\n[model]\nname = "logistic"\n[federation]\nrounds = 1\n[runtime]\nbackend = "serial"\n',
         )
-        assert main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "runs" / str(len(said)))]) == 0
+        assert (
+            main(["run", str(tmp_path / "experiment.toml"), "--out", str(tmp_path / "runs" / str(len(outputs)))]) == 0
+        )
         printed = capsys.readouterr()
-        said.append(printed.out + printed.err)
-    assert ["whole number" in each for each in said] == [True, False, True, True, False]
-    assert ["line 62" in each for each in said] == [False, False, False, True, False]
+        outputs.append(printed.out + printed.err)
+    assert ["whole number" in each for each in outputs] == [True, False, True, True, False]
+    assert ["line 62" in each for each in outputs] == [False, False, False, True, False]
 
 
 def test_an_accuracy_is_shown_beside_the_majority_baseline(table: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -98,14 +98,14 @@ def test_a_participant_sets_the_minimum_group_size(tmp_path: Path) -> None:
     (tmp_path / "test.csv").write_text(PATIENTS.read_text())
     table = {"name": "table", "path": str(tmp_path / "test.csv")}
 
-    def told(**question: Any) -> Any:
+    def reported(**question: Any) -> Any:
         method = {"name": "question", **question}
         offer = sites.offer_to(sites.NAMES, table, training={"method": method}, model={})
         there = sites.site(tmp_path, "basel", data="test.csv")
         return there.answer(bundle({"kind": "offer", "offer": offer.record()}, {}), {"client": 0}).reply
 
-    assert told()["samples"] == 240
-    assert not missing(told(smallest=9)["refused"], "9 rows", "allow.smallest_group = 10")
+    assert reported()["samples"] == 240
+    assert not missing(reported(smallest=9)["refused"], "9 rows", "allow.smallest_group = 10")
 
 
 @pytest.mark.parametrize(

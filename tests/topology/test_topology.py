@@ -114,17 +114,17 @@ def test_metropolis_hastings_keeps_the_mean(network: Callable[..., GossipNetwork
     assert network("scale_free", mixing="metropolis_hastings").matrix(0).sum(0) == pytest.approx(np.ones(PEERS))
 
 
-def test_metropolis_hastings_refuses_directions(network: Callable[..., GossipNetwork]) -> None:
+def test_metropolis_hastings_refuses_directed_graphs(network: Callable[..., GossipNetwork]) -> None:
     with pytest.raises(SettingError, match="push_pull"):
         network("exponential", mixing="metropolis_hastings").matrix(0)
 
 
-def test_keep_is_of_uniform_mixing() -> None:
+def test_self_weight_is_only_for_uniform_mixing() -> None:
     with pytest.raises(SettingError, match=r"leave gossip\.self_weight out"):
         Experiment(federation={"mode": "gossip"}, gossip={"mixing": "metropolis_hastings", "self_weight": 0.3})
 
 
-def test_protocols_are_directions(network: Callable[..., GossipNetwork]) -> None:
+def test_push_and_pull_set_the_direction_of_edges(network: Callable[..., GossipNetwork]) -> None:
     push, pull, both = (
         network("epidemic", protocol=protocol).graph(5).in_weights.toarray()
         for protocol in ("push", "pull", "push_pull")
@@ -156,7 +156,7 @@ def test_large_graphs_are_estimated(monkeypatch: pytest.MonkeyPatch, network: Ca
     assert effective_neighbours(mixing) == pytest.approx(exact[1], rel=0.05)
 
 
-def test_one_direction_is_enough_to_receive() -> None:
+def test_a_directed_edge_is_enough_to_receive() -> None:
     mixing = matrix(UniformMixing(0.0), Graph.of(nx.DiGraph([(0, 1)]), 2)).toarray()
     assert mixing.tolist() == [[1.0, 0.0], [1.0, 0.0]]
 
@@ -184,7 +184,7 @@ def test_impossible_graphs_are_refused(peers: int, topology: object, words: str)
         ).graph(0)
 
 
-def test_files(tmp_path: Path) -> None:
+def test_graphs_are_read_from_edge_lists_and_graphml(tmp_path: Path) -> None:
     def graph(name: str, text: str, peers: int) -> Graph:
         (tmp_path / name).write_text(text)
         choice = {"name": "file", "path": str(tmp_path / name)}
@@ -262,7 +262,7 @@ def test_listed_edges_are_undirected_unless_they_are_declared_directed() -> None
 
 @pytest.mark.parametrize("peers", [2, 12, 16, 30])
 @pytest.mark.parametrize("keep", [0.0, 0.5, 0.8])
-def test_graphs_that_take_turns_mix_as_their_product(
+def test_time_varying_graphs_mix_as_the_product_of_their_matrices(
     network: Callable[..., GossipNetwork], peers: int, keep: float
 ) -> None:
     """The product of the rounds' matrices, made by hand; a power of two of peers that keep half agree in one period."""
@@ -286,12 +286,12 @@ def test_the_command_draws_and_describes_the_graph(
     file.write_text('[data]\nclients = 16\n[federation]\nmode = "gossip"\n[gossip]\ntopology = "ring"\n')
     picture = tmp_path / f"ring.{ending}"
     assert main(["topology", str(file), "--out", str(picture)]) == 0
-    told = dict(line.rsplit("  ", 1) for line in capsys.readouterr().out.splitlines())
-    told = {name.strip(): value.strip() for name, value in told.items()}
+    output = dict(line.rsplit("  ", 1) for line in capsys.readouterr().out.splitlines())
+    output = {name.strip(): value.strip() for name, value in output.items()}
     expected = 0.5 + 0.5 * np.cos(2 * np.pi / 16)
-    assert told["degree"] == "2"
-    assert float(told["|lambda_2|"]) == pytest.approx(expected, rel=1e-3)
-    assert float(told["spectral gap"]) == pytest.approx(1 - expected, rel=1e-3)
-    assert float(told["effective neighbours"]) > 1
+    assert output["degree"] == "2"
+    assert float(output["|lambda_2|"]) == pytest.approx(expected, rel=1e-3)
+    assert float(output["spectral gap"]) == pytest.approx(1 - expected, rel=1e-3)
+    assert float(output["effective neighbours"]) > 1
     assert picture.read_bytes()[:5] in (b"<?xml", b"\x89PNG\r")
     assert main(["topology", str(file), "--out", str(tmp_path / "ring.jpg")]) == 2

@@ -71,7 +71,7 @@ def received() -> Iterator[socket.socket]:
         yield receiver
 
 
-def told(receiver: socket.socket) -> list[str]:
+def receive_all(receiver: socket.socket) -> list[str]:
     """All that has come."""
     found = []
     while True:
@@ -86,7 +86,7 @@ def test_a_new_exporter_is_one_file(received: socket.socket, tiny: Callable[...,
     port = received.getsockname()[1]
     experiment = tiny(tracking={"report": False, "observers": [{"name": "statsd", "port": port}]})
     result = run(experiment, tmp_path / "run")
-    lines = told(received)
+    lines = receive_all(received)
     assert [line for line in lines if "accuracy" in line] == [
         f"fedgen.accuracy:{value}|g" for value in result.history["accuracy"].tolist()
     ]

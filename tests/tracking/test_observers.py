@@ -115,7 +115,7 @@ def whole(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFact
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("error", [ValueError("no room"), SystemExit(7), GeneratorExit(), BrokenPipeError()], ids=repr)
 @pytest.mark.parametrize("at", CALLS)
-def test_one_that_raises_is_dropped_and_the_run_stays_what_it_is(
+def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(
     at: str, error: BaseException, whole: Result, tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
     before, bad, after = Listening(), Listening(at, error), Listening()
@@ -139,7 +139,7 @@ def test_one_that_raises_is_dropped_and_the_run_stays_what_it_is(
 LINE = next(n for n, line in enumerate(Path(__file__).read_text().splitlines(), 1) if "raise self.error" in line)
 
 
-def test_all_may_be_dropped_and_the_last_is_reported(
+def test_all_observers_may_be_dropped_and_the_last_is_logged(
     tiny: Callable[..., Experiment], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     bad = [Listening("round", ValueError("one")), Listening("note", ValueError("two"))]
@@ -197,7 +197,7 @@ def test_a_second_ctrl_c_ends_at_once(
 
 
 @pytest.mark.extra
-def test_the_last_one_ends_first(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_observers_end_in_reverse_order(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """A view, which comes first, still says what the others' ends raised."""
     bad, view = Listening("end", ValueError("late")), Listening()
     run(tiny(), tmp_path / "run", observers=[view, bad])
@@ -229,7 +229,7 @@ class Fails:
 """
 
 
-def test_one_of_your_own_is_named_with_its_parameters(
+def test_a_custom_observer_is_named_with_its_parameters(
     user_module: Callable[[str, str], Path], tiny: Callable[..., Experiment], tmp_path: Path
 ) -> None:
     """It need not inherit, decides nothing of the result, and its source may change."""
@@ -255,7 +255,7 @@ def test_one_of_your_own_is_named_with_its_parameters(
         (["own_watch:Fails"], r"observer 'own_watch:Fails' cannot be made .*own_watch\.py:\d+: OSError: no such"),
     ],
 )
-def test_one_that_does_not_fit_is_refused_before_anything_is_written(
+def test_an_invalid_observer_is_refused_before_anything_is_written(
     observers: list[Any], message: str, user_module: Callable[[str, str], Path], tiny: Any, tmp_path: Path
 ) -> None:
     user_module("own_watch", OWN)
@@ -264,7 +264,7 @@ def test_one_that_does_not_fit_is_refused_before_anything_is_written(
     assert not (tmp_path / "run").exists()
 
 
-def test_one_that_is_passed_is_checked_too(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_an_observer_passed_as_an_argument_is_checked_too(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     with pytest.raises(SettingError, match=r"observer 'builtins:object' lacks 'start'"):
         run(tiny(), tmp_path / "run", observers=[object()])  # type: ignore[list-item]
     with pytest.raises(SettingError, match=r"Listening.*instance.*Listening\(\)"):
@@ -301,7 +301,7 @@ def test_workers_need_no_module_of_an_observer(
 
 
 @pytest.mark.extra
-def test_a_command_whose_output_nobody_takes_still_ends_well(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_a_command_with_a_closed_stdout_still_succeeds(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     path = tmp_path / "experiment.toml"
     path.write_text(dump(tiny(federation={"rounds": 3})))
     command = [sys.executable, "-m", "fedgen.server", "run", str(path), "--out", str(tmp_path / "run")]
@@ -310,10 +310,10 @@ def test_a_command_whose_output_nobody_takes_still_ends_well(tiny: Callable[...,
     process.stdout.close()
     assert process.wait(timeout=120) == 0
     assert process.stderr is not None
-    said = process.stderr.read()
+    output = process.stderr.read()
     process.stderr.close()
-    assert "PlainView is dropped" in said
-    assert "Exception ignored" not in said
+    assert "PlainView is dropped" in output
+    assert "Exception ignored" not in output
     assert [event["observer"] for event in dropped(tmp_path / "run")] == ["fedgen.server.screen.run_view:PlainView"]
 
 
@@ -348,7 +348,7 @@ def test_views_receive_how_many_clients_are_done(tiny: Callable[..., Experiment]
 
 
 @pytest.mark.extra
-def test_a_run_is_forecast_before_its_first_round(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_the_round_time_is_estimated_before_the_first_round(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """Short runs, and those whose rounds do more than train, are not."""
 
     def forecast(name: str, **tables: Any) -> float:

@@ -48,16 +48,18 @@ def test_a_scrape_finds_the_numbers_of_the_rounds(tiny: Callable[..., Experiment
     page = scraper.pages[-1]
 
     def value(name: str, **labels: str) -> float:
-        told = ",".join(f'{key}="{text}"' for key, text in sorted({"run": "scraped", **labels}.items()))
-        return page[f"fedgen_{name}{{{told}}}"]
+        label_text = ",".join(f'{key}="{text}"' for key, text in sorted({"run": "scraped", **labels}.items()))
+        return page[f"fedgen_{name}{{{label_text}}}"]
 
-    played = result.records[:2]
+    finished_rounds = result.records[:2]
     rejected = sum(record.clients.rejected for record in result.records)  # events of the third round have been written
     assert value("rounds_total") == value("last_round") + 1 == 2
-    assert value("metric", metric="accuracy", split="test") == played[-1].metrics["accuracy"]
-    assert value("client_updates_total", outcome="admitted") == sum(record.clients.admitted for record in played)
+    assert value("metric", metric="accuracy", split="test") == finished_rounds[-1].metrics["accuracy"]
+    assert value("client_updates_total", outcome="admitted") == sum(
+        record.clients.admitted for record in finished_rounds
+    )
     assert value("rejections_total", reason="not_finite") == value("events_total", event="rejected") == rejected > 0
-    assert value("traffic_bytes_total", direction="up") == sum(record.bytes.up for record in played)
+    assert value("traffic_bytes_total", direction="up") == sum(record.bytes.up for record in finished_rounds)
     assert value("memory_bytes") > 1e7
     assert value("memory_bytes") == pytest.approx(page["process_resident_memory_bytes"], rel=0.1)
 
@@ -78,7 +80,9 @@ class Later(Observer):
             self.inner.round(record)
 
 
-def test_a_taken_port_costs_the_metrics_and_not_the_run(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_a_port_in_use_drops_the_exporter_but_the_run_completes(
+    tiny: Callable[..., Experiment], tmp_path: Path
+) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -176,7 +180,9 @@ def test_a_gateway_that_hangs_holds_up_no_round(tiny: Callable[..., Experiment],
     assert 'fedgen_running{run="pushed"} 0.0' in last
 
 
-def test_a_gateway_that_is_away_is_named_and_costs_no_run(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+def test_an_unreachable_gateway_is_reported_and_the_run_completes(
+    tiny: Callable[..., Experiment], tmp_path: Path
+) -> None:
     notes: list[str] = []
 
     class Listening(Observer):

@@ -63,7 +63,7 @@ def test_a_line_says_its_version_and_leaves_out_what_is_empty() -> None:
     }
 
 
-def test_numbers_that_are_not_finite_are_read_from_their_words() -> None:
+def test_non_finite_numbers_are_parsed_from_their_strings() -> None:
     line = {**PLAIN.to_json(), "metrics": {"loss": "NaN", "odd": "-Infinity"}, "peers": {"loss": [1.0, "NaN"]}}
     record = RoundRecord.from_json(line)
     assert math.isnan(record.metrics["loss"] or 0.0)
@@ -93,7 +93,9 @@ def test_fields_that_a_later_fedgen_adds_are_ignored() -> None:
         ("merged", [1], "merged should be an integer"),
     ],
 )
-def test_what_is_no_round_is_refused_by_field_and_line(field: str, value: Any, message: str, tmp_path: Path) -> None:
+def test_an_invalid_record_is_refused_with_its_field_and_line(
+    field: str, value: Any, message: str, tmp_path: Path
+) -> None:
     """The report, which reads folders while they are written, and resume say the same."""
     line = {name: item for name, item in {**PLAIN.to_json(), field: value}.items() if (name, item) != ("version", None)}
     with pytest.raises(ValueError, match=f"^{re.escape(message)}"):
@@ -106,7 +108,7 @@ def test_what_is_no_round_is_refused_by_field_and_line(field: str, value: Any, m
 
 
 @pytest.mark.parametrize("name", ["round", "evaluated", "metrics", "clients", "skipped", "bytes", "seconds"])
-def test_a_field_that_every_line_has_is_missed_by_name(name: str) -> None:
+def test_a_missing_required_field_is_named(name: str) -> None:
     line = PLAIN.to_json()
     del line[name]
     with pytest.raises(ValueError, match=f"it has no '{name}'"):

@@ -93,7 +93,7 @@ def tracked(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest
     """tracked(observer) -> the result of a run with a report that was killed, resumed, and made longer."""
     monkeypatch.chdir(tmp_path)
 
-    def play(observer: str | dict[str, str]) -> Result:
+    def run_tracked(observer: str | dict[str, str]) -> Result:
         name = observer if isinstance(observer, str) else observer["name"]
         pytest.importorskip(PACKAGES[name], reason=f"needs {PACKAGES[name]}: pip install 'fedgen[track]'")
         experiment = tiny(
@@ -109,7 +109,7 @@ def tracked(tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest
         assert "observer_dropped" not in events, events
         return result
 
-    return play
+    return run_tracked
 
 
 @pytest.mark.track
@@ -149,9 +149,7 @@ def test_mlflow_has_one_run_with_every_round_once(tracked: Callable[..., Result]
 
 @pytest.mark.track
 @pytest.mark.filterwarnings("ignore")
-def test_an_experiment_that_mlflow_has_deleted_is_named_with_the_ways_out(
-    tiny: Callable[..., Experiment], tmp_path: Path
-) -> None:
+def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     pytest.importorskip("mlflow")
     from mlflow import MlflowClient
 
@@ -165,10 +163,10 @@ def test_an_experiment_that_mlflow_has_deleted_is_named_with_the_ways_out(
         run(tiny(tracking={"observers": [observer]}), tmp_path / name)
         return (tmp_path / name / "events.jsonl").read_text()
 
-    told = dropped("first")
-    assert "experiment 'gone' is deleted" in told
-    assert f"mlflow experiments restore --experiment-id {number}" in told
-    assert "choose another `experiment`" in told
+    events = dropped("first")
+    assert "experiment 'gone' is deleted" in events
+    assert f"mlflow experiments restore --experiment-id {number}" in events
+    assert "choose another `experiment`" in events
     client.restore_experiment(number)
     assert "observer_dropped" not in dropped("second")
 

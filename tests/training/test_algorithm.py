@@ -115,7 +115,7 @@ def test_two_functions_agree_with_a_plain_loop_across_a_resume(run_in):
 
 
 @pytest.mark.extra
-def test_on_a_gpu(on_both):
+def test_fit_and_server_functions_run_on_a_gpu(on_both):
     on_both(training={"fit": "random_user_code:sending_fit", "server": "random_user_code:noisy_server"})
 
 

@@ -142,7 +142,7 @@ def test_frozen_layers_are_cached_only_in_evaluation(
 
 @pytest.mark.extra
 @pytest.mark.parametrize("engine", ["sequential", "vmap"])
-def test_a_gpu_waits_no_more_for_more_steps(engine: str, tiny: Tiny) -> None:
+def test_gpu_syncs_do_not_grow_with_the_steps(engine: str, tiny: Tiny) -> None:
     def syncs(steps: int) -> int:
         data = {"augment": ["crop", "flip", "cutout"], "standardise": True}
         with Tracer() as tracer:
@@ -164,7 +164,7 @@ def test_sites_refuse_augmentation() -> None:
     assert "it is for simulations" in refusal
 
 
-def test_what_cannot_be_augmented_is_refused(tiny: Tiny) -> None:
+def test_unsuitable_augmentations_are_refused(tiny: Tiny) -> None:
     table = {"name": "table", "path": str(Path(__file__).parents[2] / "examples" / "patients.csv")}
     with pytest.raises(SettingError, match=r"data\.augment.*images.*'patients'.*\[\d+\]"):
         Federation(tiny(data={"dataset": table, "augment": ["flip"]}))

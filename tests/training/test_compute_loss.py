@@ -152,7 +152,7 @@ class Graph:
         return Graph(device)
 
 
-def test_everything_with_a_method_to_is_moved():
+def test_every_object_with_a_to_method_is_moved():
     moved = to_device({"graphs": [Graph()], "pair": (torch.ones(1), "text")}, torch.device("meta"))
     assert moved["graphs"] == [Graph(torch.device("meta"))]
     assert (moved["pair"][0].is_meta, moved["pair"][1]) == (True, "text")
@@ -248,7 +248,7 @@ def failing(model, batch):
         ({"training": {"micro_batch_size": 2}}, ["micro_batch_size", "whole batch"]),
     ],
 )
-def test_what_cannot_work_is_refused_before_training(tables, facts, tmp_path):
+def test_unsupported_settings_are_refused_before_training(tables, facts, tmp_path):
     with pytest.raises(SettingError) as refusal:
         fedgen.run(task(**tables), tmp_path / "run")
     assert not missing(str(refusal.value), *facts)

@@ -223,7 +223,7 @@ class Net(torch.nn.Module):
 
 
 @pytest.mark.parametrize("source", ["numpy", "python"])
-def test_random_numbers_that_do_not_restart_are_refused(
+def test_modules_that_use_numpy_or_python_randomness_are_refused(
     source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own("noisy", tmp_path, NUMPYS, monkeypatch)
@@ -241,7 +241,7 @@ class Net(torch.nn.Module):
 """
 
 
-def test_what_a_client_draws_does_not_depend_on_its_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_clients_random_numbers_do_not_depend_on_its_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own("functional", tmp_path, SHARED_DRAWS, monkeypatch)
     settings = {"model": {"name": "functional:Net"}}
     together, alone = (
@@ -316,7 +316,7 @@ def scalar(outputs, targets):
 """
 
 
-def test_own_losses_are_what_is_trained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_custom_loss_is_used_for_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own("measures", tmp_path, MEASURES, monkeypatch)
     squared = run(experiment(model={"name": "logistic", "loss": "measures:Squared"}), tmp_path / "squared")
     assert 0.05 < squared.metrics["loss"] < 0.3
@@ -332,7 +332,7 @@ def test_own_losses_are_what_is_trained(tmp_path: Path, monkeypatch: pytest.Monk
         ({"loss": "mean_squared_error"}, r"model.loss 'mean_squared_error' must give one number per sample"),
     ],
 )
-def test_measures_that_do_not_fit_are_refused(
+def test_invalid_losses_and_metrics_are_refused(
     table: dict[str, Any], named: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own("measures", tmp_path, MEASURES, monkeypatch)

@@ -67,7 +67,7 @@ def test_the_callers_random_numbers_are_left_alone(tiny, run_in):
     assert np.random.rand() == np.random.RandomState(0).rand()
 
 
-def test_the_loader_and_the_context(tiny, run_in):
+def test_fit_receives_the_loader_and_the_context(tiny, run_in):
     SEEN.clear()
     tables = {"data": {"clients": 2}, "training": {"fit": watching, "steps": None}, "federation": {"cohort": 2}}
     run_in(tiny(**tables))
@@ -84,7 +84,7 @@ def test_the_loader_and_the_context(tiny, run_in):
 
 
 @pytest.mark.extra
-def test_on_a_gpu(on_both):
+def test_a_training_function_runs_on_a_gpu(on_both):
     on_both(training={"fit": plain})
 
 

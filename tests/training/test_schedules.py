@@ -55,7 +55,9 @@ def test_rounds_that_train_nothing_are_named(
     assert f"learning rate of 0 in round {first}, and federation.rounds = 12" in note
 
 
-def test_a_lengthened_run_trains_on(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
+def test_an_extended_run_keeps_training_unless_its_schedule_has_ended(
+    tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
     federation = {"rounds": 3, "cohort": 4}
     spanning = run_in(tiny(training={"schedule": "cosine"}, federation=federation), "spanning")
     longer = resume(spanning.folder, rounds=6)
@@ -94,7 +96,7 @@ def test_spsa_refuses_an_eps_of_zero(tiny: Callable[..., Experiment]) -> None:
     assert min(recipe.eps(step) for step in range(9)) > 0
 
 
-def test_momentum_of_one_update_is_this_update(tiny: Callable[..., Experiment]) -> None:
+def test_worker_momentum_is_a_bias_corrected_moving_average(tiny: Callable[..., Experiment]) -> None:
     """After t updates the client sends sum_s beta^(t - s) g_s / sum_s beta^(t - s), whenever it took part."""
     federation = Federation(tiny(training={"wrappers": ["worker_momentum"]}))
     plain = Federation(tiny())

@@ -52,7 +52,7 @@ def assert_alike(one: TrainedBlock, other: TrainedBlock) -> None:
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 @pytest.mark.parametrize("model", [{}, {"dropout": 0.5}], ids=["plain", "dropout"])
-def test_the_sum_is_that_of_written_rows(
+def test_the_sum_equals_that_of_materialised_updates(
     weights: str, model: dict[str, Any], engine: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     federation = adding(tiny, engine, aggregation={"weights": weights})
@@ -62,7 +62,7 @@ def test_the_sum_is_that_of_written_rows(
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_client_is_rejected_as_if_its_row_were_written(
+def test_a_client_is_rejected_as_if_its_update_were_materialised(
     engine: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lengths = trained(adding(tiny, engine), summed=False).chunks
@@ -85,7 +85,7 @@ WRITTEN: dict[str, dict[str, Any]] = {
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("case", WRITTEN)
-def test_rows_are_written_where_somebody_needs_them(
+def test_updates_are_materialised_where_they_are_needed(
     case: str, engine: str, tiny: Tiny, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     federation = adding(tiny, engine, **WRITTEN[case])

@@ -103,7 +103,7 @@ def test_clients_keep_their_own_state_also_after_a_resume(tmp_path):
         (optim.Adam, {"engine": "reference"}, "auto"),
     ],
 )
-def test_what_cannot_be_right_is_refused(optimizer, training, words, tmp_path):
+def test_unsupported_optimiser_settings_are_refused(optimizer, training, words, tmp_path):
     with pytest.raises(SettingError, match=words):
         run(experiment(optimizer, **training), tmp_path)
 

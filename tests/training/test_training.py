@@ -98,7 +98,7 @@ class Viewing(nn.Module):
         return self.layers[1](self.layers[0](x).view(-1, 72))  # type: ignore[no-any-return]
 
 
-def test_images_come_channels_last_to_modules_that_take_them_so() -> None:
+def test_images_are_channels_last_for_modules_that_support_it() -> None:
     images, labels = torch.rand(2, 2, 6, 4), torch.tensor([0, 1])
     convolution = Model(lambda: nn.Sequential(nn.Conv2d(2, 3, 1), nn.Flatten(), nn.Linear(72, 3)), cross_entropy, {})
     assert takes_channels_last(convolution, images, labels)
@@ -315,7 +315,7 @@ def test_server_sgd_of_lr_1_is_federated_averaging() -> None:
 
 @given(st.integers(1, 4), st.integers(1, 9), st.sampled_from([0.0, 0.5]), st.integers(0, 99))
 @settings(max_examples=25)
-def test_server_sgd_gives_one_holder_and_many_the_same_bits(
+def test_server_sgd_gives_the_same_bits_for_stacked_and_single_models(
     holders: int, size: int, momentum: float, seed: int
 ) -> None:
     generator = torch.Generator().manual_seed(seed)
@@ -342,7 +342,7 @@ class Normalised(torch.nn.Module):
         return self.layers(x)  # type: ignore[no-any-return]
 
 
-def test_running_statistics_travel_in_the_row() -> None:
+def test_running_statistics_are_sent_in_the_update() -> None:
     """Mean and variance of BatchNorm are columns behind the parameters; gradients and weight decay leave them alone."""
     model = Model(Normalised, registry.find("loss", "cross_entropy"), {})
     assert model.layout.size == model.parameters.size + 8

@@ -345,7 +345,7 @@ def test_a_trial_leaves_no_trace(name: str) -> None:
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("name", ZOO)
-def test_what_is_saved_is_what_the_module_loads(name: str) -> None:
+def test_the_saved_state_dict_loads_strictly_into_the_module(name: str) -> None:
     """With strict = True, and computes what was evaluated."""
     specimen = ZOO[name]
     model = model_of(specimen)
@@ -360,7 +360,7 @@ def test_what_is_saved_is_what_the_module_loads(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ZOO)
-def test_the_fewest_samples_of_a_step_are_measured(name: str) -> None:
+def test_the_minimum_batch_size_is_measured(name: str) -> None:
     specimen = ZOO[name]
     x, y = samples_of(specimen, 1, 8)
     assert smallest_batch(model_of(specimen), x[0], y[0]) == 1 + specimen.pairs

@@ -86,8 +86,8 @@ def test_the_command_attacks_the_columns_that_are_named(
 ) -> None:
     command = ["audit", str(exact.folder), "--out", str(tmp_path), "--column", "age", "--column", "ward", "--json"]
     assert main(command) == 0
-    told = json.loads(capsys.readouterr().out.splitlines()[-1])
-    secrets = {finding["secret"].split()[0] for finding in told["findings"] if finding["attack"] == "inference"}
+    output = json.loads(capsys.readouterr().out.splitlines()[-1])
+    secrets = {finding["secret"].split()[0] for finding in output["findings"] if finding["attack"] == "inference"}
     assert secrets == {"diabetes", "age", "ward"}
 
 
@@ -239,10 +239,10 @@ def test_the_page_says_first_what_is_released_and_what_follows(run_in: Callable[
     found = fedgen.audit(run_in(experiment(epsilon=10.0)).folder)
     page = found.page.read_text()
     head = re.sub(r"<[^>]+>", " ", page.partition("<header>")[2].partition("</header>")[0])
-    told = " ".join(head.split())
-    assert "any number, with 5 columns: age, pressure, smoker, ward, diabetes" in told
-    assert re.search("epsilon 10 .*weak.*every row.*1e-05", told)
-    assert told.index("only the rows") < told.index("also see the sums")
+    summary = " ".join(head.split())
+    assert "any number, with 5 columns: age, pressure, smoker, ward, diabetes" in summary
+    assert re.search("epsilon 10 .*weak.*every row.*1e-05", summary)
+    assert summary.index("only the rows") < summary.index("also see the sums")
     assert [page.index(f'id="{each}"') for each in ("singling-out", "linkability", "inference")]
     assert found.planted is not None
     assert f"can show an epsilon of up to {found.planted.visible:.1f}" in page

@@ -110,9 +110,9 @@ def test_noise_changes_the_rows_and_is_charged_as_asked(run_in: Callable[..., Re
     for result, epsilon in ((loud, 0.5), (quiet, 100.0)):
         spent = generators_of_run(result.folder).run_state.ledger.epsilon(1e-5, "sample")
         assert 0.8 * epsilon < spent <= epsilon + 1e-6
-    said = [event["reason"] for event in read_lines(loud.folder / "events.jsonl") if event["event"] == "note"]
-    assert any("few for epsilon = 0.5" in each for each in said)
-    assert any(re.fullmatch(r"\w+ and \w+: -?\.\d\d in your rows, -?\.\d\d in these", each) for each in said)
+    run_notes = [event["reason"] for event in read_lines(loud.folder / "events.jsonl") if event["event"] == "note"]
+    assert any("few for epsilon = 0.5" in each for each in run_notes)
+    assert any(re.fullmatch(r"\w+ and \w+: -?\.\d\d in your rows, -?\.\d\d in these", each) for each in run_notes)
     card = load_generator(fedgen.export(loud.folder, loud.folder / "own")).card
     assert card["data"] == {"dataset": "patients", "sha256": None}  # a hash tells whether a row was there
 
