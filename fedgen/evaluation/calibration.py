@@ -36,8 +36,8 @@ class CalibrationError(Measure):
         confidence, predicted = outputs.double().softmax(-1).max(-1)
         return torch.stack([confidence, (predicted == targets).double()], dim=-1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        confidence, right = said.unbind(-1)
+    def finish(self, values: Tensor) -> Tensor:
+        confidence, right = values.unbind(-1)
         if not confidence.isfinite().all():
             return confidence.sum()
         bins = (confidence * BINS).ceil().long() - 1  # (0, 1/15], (1/15, 2/15], ...

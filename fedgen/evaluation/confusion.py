@@ -32,19 +32,19 @@ class OfConfusion(Measure):
         """Return [b, 2]: the target and the predicted class."""
         return torch.stack([targets, outputs.argmax(-1)], dim=-1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        return self.of_matrix(self._matrix(said))
+    def finish(self, values: Tensor) -> Tensor:
+        return self.of_matrix(self._matrix(values))
 
     @abstractmethod
     def of_matrix(self, confusion: Tensor) -> Tensor:
         """Compute the metric from the confusion matrix float64[c, c]."""
 
-    def tally(self, said: Tensor) -> Tensor | None:
-        return self._matrix(said) if self.targets.kind == "classes" else None
+    def tally(self, values: Tensor) -> Tensor | None:
+        return self._matrix(values) if self.targets.kind == "classes" else None
 
-    def _matrix(self, said: Tensor) -> Tensor:
+    def _matrix(self, values: Tensor) -> Tensor:
         classes = self.targets.classes
-        target, predicted = said.long().unbind(-1)
+        target, predicted = values.long().unbind(-1)
         return torch.bincount(target * classes + predicted, minlength=classes**2).view(classes, classes).double()
 
     def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
@@ -121,8 +121,8 @@ class OfCounts(OfConfusion):
         pixels = torch.stack(each, dim=1)
         return torch.stack([(pixels == label).sum(-1) for label in range(self.targets.classes)], dim=-1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        return super().finish(said) if self.targets.kind == "classes" else self.of_counts(*said.sum(0))
+    def finish(self, values: Tensor) -> Tensor:
+        return super().finish(values) if self.targets.kind == "classes" else self.of_counts(*values.sum(0))
 
     def of_matrix(self, confusion: Tensor) -> Tensor:
         return self.of_counts(confusion.diagonal(), confusion.sum(0), confusion.sum(1))

@@ -36,11 +36,11 @@ class Measure:
     lower_is_better: ClassVar[bool | None] = None
     takes_logits: ClassVar[bool] = False
 
-    def finish(self, said: Tensor) -> Tensor | float:
+    def finish(self, values: Tensor) -> Tensor | float:
         """Reduce the values float64[s, ...] of a set to the metric, by default their mean; NaN if it is undefined."""
-        return mean(said)
+        return mean(values)
 
-    def tally(self, said: Tensor) -> Tensor | None:
+    def tally(self, values: Tensor) -> Tensor | None:
         """Summarise the values of a set for `exhibits`, or return None. Tallies of several models are summed."""
         return None
 
@@ -59,19 +59,20 @@ class Adapted(Measure):
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return self._call(outputs, targets)
 
-    def finish(self, said: Tensor) -> Tensor | float:
-        return self.inner.finish(said)
+    def finish(self, values: Tensor) -> Tensor | float:
+        return self.inner.finish(values)
 
-    def tally(self, said: Tensor) -> Tensor | None:
-        return self.inner.tally(said)
+    def tally(self, values: Tensor) -> Tensor | None:
+        return self.inner.tally(values)
 
     def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
         return self.inner.exhibits(tally)
 
 
-def mean(said: Tensor) -> Tensor:
+@with_old_names
+def mean(values: Tensor) -> Tensor:
     """Average the values [s], summing block by block."""
-    return sum((part.mean() * len(part) for part in said.split(BLOCK)), said.new_zeros(())) / len(said)
+    return sum((part.mean() * len(part) for part in values.split(BLOCK)), values.new_zeros(())) / len(values)
 
 
 def is_mean(measure: object) -> bool:
@@ -104,9 +105,10 @@ def finish_metrics(measure: object, values: Tensor, targets: Tensor) -> list[flo
     return means
 
 
-def tally_of(measure: object, said: Tensor) -> Tensor | None:
+@with_old_names
+def tally_of(measure: object, values: Tensor) -> Tensor | None:
     """Return the measure's tally, or None for a plain function."""
-    return measure.tally(said) if isinstance(measure, Measure) else None
+    return measure.tally(values) if isinstance(measure, Measure) else None
 
 
 def exhibits_of(measure: object, tally: Tensor) -> Sequence[ReportItem]:

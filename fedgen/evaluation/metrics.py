@@ -55,8 +55,8 @@ class Perplexity(Measure):
         tokens = tokens_of(targets)
         return torch.stack([token_cross_entropy(outputs, targets) * tokens, tokens], dim=-1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        losses, tokens = said.unbind(-1)
+    def finish(self, values: Tensor) -> Tensor:
+        losses, tokens = values.unbind(-1)
         return (mean(losses) / mean(tokens)).exp()
 
 
@@ -118,10 +118,10 @@ class RSquared(Measure):
         b = len(outputs)
         return torch.stack([targets.reshape(b, -1), outputs.reshape(b, -1)], dim=1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        if len(said) < 2:
-            return said.new_tensor(torch.nan)
-        targets, outputs = said.unbind(1)
+    def finish(self, values: Tensor) -> Tensor:
+        if len(values) < 2:
+            return values.new_tensor(torch.nan)
+        targets, outputs = values.unbind(1)
         left = (targets - outputs).square().sum(0)
         whole = (targets - targets.mean(0)).square().sum(0)
         constant = torch.where(left == 0, 1.0, 0.0).to(left)

@@ -42,10 +42,10 @@ class Auc(Measure):
             return torch.stack([outputs, targets.double()], dim=-2)
         return torch.stack([outputs.softmax(-1), functional.one_hot(targets, outputs.shape[-1]).double()], dim=-2)
 
-    def finish(self, said: Tensor) -> float:
-        scores, truths = said.unbind(1)
+    def finish(self, values: Tensor) -> float:
+        scores, truths = values.unbind(1)
         samples = truths.sum(0)
-        known = ((samples > 0) & (samples < len(said))).nonzero().flatten()
+        known = ((samples > 0) & (samples < len(values))).nonzero().flatten()
         areas = [_area(scores[truths[:, one] > 0, one], scores[truths[:, one] == 0, one]) for one in known.tolist()]
         return sum(areas) / len(areas) if areas else torch.nan
 

@@ -126,8 +126,8 @@ class _WeightedMean(Measure):
         weights = self._weigh(targets).double()
         return torch.stack([self._metric(outputs, targets) * weights, weights], dim=-1)
 
-    def finish(self, said: Tensor) -> Tensor:
-        return said[:, 0].sum() / said[:, 1].sum()
+    def finish(self, values: Tensor) -> Tensor:
+        return values[:, 0].sum() / values[:, 1].sum()
 
 
 def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:

@@ -407,9 +407,9 @@ def _left_out(rows: Sequence[Row], side: str) -> list[str]:
     if not rows:
         return []
     lines = f"line {rows[0][0]}" if len(rows) == 1 else f"lines {rows[0][0]} to {rows[-1][0]}"
-    said = next(cell.strip() for cell in rows[0][1] if cell.strip())
+    first = next(cell.strip() for cell in rows[0][1] if cell.strip())
     remedy = IS_SAMPLE if side == "below" else ""
-    return [f"{lines} {side} the table ({said[:30]!r}{', ...' if len(rows) > 1 else ''}) left out{remedy}"]
+    return [f"{lines} {side} the table ({first[:30]!r}{', ...' if len(rows) > 1 else ''}) left out{remedy}"]
 
 
 def _even(rows: Sequence[Row], width: int, path: Path, errors: ErrorCollector) -> Sequence[Row]:

@@ -42,6 +42,6 @@ class Viewed(Observer):
         self._notify("end", result.to_json(), "" if result.report is None else str(result.report))
         self.entered.close()
 
-    def _notify(self, name: str, *said: object) -> None:
+    def _notify(self, name: str, *arguments: object) -> None:
         if hasattr(self.view, name):
-            getattr(self.view, name)(*said)
+            getattr(self.view, name)(*arguments)

@@ -45,7 +45,7 @@ class Module:
                 yield from global_names(symtable(FUTURE + text, name, "exec"))
 
     def excerpt(self, names: set[str]) -> str:
-        """The source of these names; what is said below a value goes with it."""
+        """The source of these names; a docstring below a value is included."""
         imports = defaultdict[str, list[str]](list)
         for name in sorted(names & self.imports.keys()):
             module, original = self.imports[name]

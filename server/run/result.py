@@ -89,7 +89,7 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             state = "degraded" if event.get("degrades") else "completed"
         if kind == BUDGET_SPENT:
             spent = str(event["reason"])
-        if kind == "resumed":  # what was said of the end, before more rounds were run
+        if kind == "resumed":  # the notes on the end of the run, from before more rounds were run
             spent = ""
             for outdated in ("collapsed", "not_learned", "hardly_learned"):
                 reasons.pop(outdated, None)
