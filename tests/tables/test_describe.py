@@ -98,8 +98,8 @@ def test_a_sample_of_cells_gives_the_same_draft_as_all(tmp_path: Path, monkeypat
     path = write(tmp_path, "people.csv", lines)
     whole = str(draft_schema(path, "sick"))
     assert 'price = { type = "number"' in whole
-    monkeypatch.setattr(describe, "MANY", 10)
-    monkeypatch.setattr(describe, "SOME", 5)
+    monkeypatch.setattr(describe, "SAMPLING_THRESHOLD", 10)
+    monkeypatch.setattr(describe, "SAMPLE_SIZE", 5)
     assert str(draft_schema(path, "sick")) == whole
 
 

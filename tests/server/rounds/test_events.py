@@ -187,7 +187,6 @@ NETWORK = network_of(ticking()).matrix(0)
 
 
 def test_peers_merge_in_pull_mode(run_in: Callable[..., Result]) -> None:
-    """With one asker in a star, only the asker ever merges."""
     result = run_in(ticking("pull", federation={"rounds": 60}))
     assert sum(record["merged"] for record in records(result)) > PEERS
 

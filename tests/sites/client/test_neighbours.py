@@ -291,7 +291,7 @@ class Server:
         body = unbundle(answer.message)[1][BODY].numpy().tobytes()
         model = verify_and_decrypt(body, key, signature, self.keys[1], public, 1, f"{context} 0")
         peer = Peer(self.gate.federation, 0)
-        layout = peer.layout(peer.first(), round)
+        layout = peer.layout(peer.initial_state(), round)
         row = torch.zeros(layout.size).index_fill(0, torch.tensor([0]), ask.weight or 0.0)
         bodies, sent = {}, {}
         for sender in range(1, 1 + ask.others):

@@ -171,7 +171,7 @@ KEYS = [ec.derive_private_key(number, ec.SECP384R1()) for number in (11, 22, 33)
 
 
 @settings(max_examples=20, deadline=None)
-@given(st.binary(max_size=100), st.sampled_from(["body", "key", "signature", "sender", "receiver", "about"]))
+@given(st.binary(max_size=100), st.sampled_from(["body", "key", "signature", "sender", "receiver", "context"]))
 def test_only_its_receiver_can_decrypt_a_message(message: bytes, changed: str) -> None:
     sender, receiver, other = KEYS
     sealed = encrypt_and_sign(message, sender, {1: receiver.public_key(), 2: other.public_key()}, "round 3")
@@ -182,7 +182,7 @@ def test_only_its_receiver_can_decrypt_a_message(message: bytes, changed: str) -
         "private": receiver,
         "sender": sender.public_key(),
         "receiver": 1,
-        "about": "round 3",
+        "context": "round 3",
     }
     assert verify_and_decrypt(**given) == message
     wrong = {
@@ -191,7 +191,7 @@ def test_only_its_receiver_can_decrypt_a_message(message: bytes, changed: str) -
         "signature": sealed.signature[:-1],
         "sender": other.public_key(),
         "receiver": 2,
-        "about": "round 4",
+        "context": "round 4",
     }
     with pytest.raises(Malformed, match="authentication failed"):
         verify_and_decrypt(**{**given, changed: wrong[changed]})
