@@ -73,6 +73,7 @@ def own_images(tmp_path_factory):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_ray_cluster_gives_the_same_hashes_and_a_page(own_images, tmp_path):
     _, words, alone = own_images
     # At Ray's default priority, its workers get almost no CPU time beside other tests.

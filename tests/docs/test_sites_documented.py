@@ -90,7 +90,7 @@ def test_the_documented_commands_of_server_and_sites_work(study: Followed) -> No
     for name in NAMES:
         study.start(name, *study.command("site", "join", f"{name}.toml"))
     study.start("played", *study.command(*playing[1:]))
-    wait(lambda: "accept" in study.said("basel"), study.said("played"))
+    wait(lambda: "fedgen site accept" in study.said("basel"), study.said("played"))
     printed = study.said("basel").splitlines()
     assert [line for line in joining[1:] if not any(alike(line, each) for each in printed)] == []
     (digest,) = {*DIGEST.findall(study.said("basel"))}

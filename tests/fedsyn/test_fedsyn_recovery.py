@@ -65,7 +65,7 @@ def hashes(result: Result) -> tuple[str, str | None]:
 
 
 @pytest.mark.slow
-@pytest.mark.short(method="fedsyn")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS)
 def test_a_worker_killed_during_a_round_does_not_change_the_generator(
     method: str, tmp_path: Path, cluster: None

@@ -26,7 +26,7 @@ TABLE = ROOT / "tests" / "costs.json"
 QUICK_BUDGET_S = 1.0
 """The CPU time per test function with the marker `extra_cases` in `make test`."""
 
-CI_BUDGET_S = 2.0
+CI_BUDGET_S = 1.5
 """The CPU time per test function in `make test` and `make extratest` together, unless a marker sets another."""
 
 

@@ -88,7 +88,7 @@ RULES = {
     "krum under an attack with a memory": case(KEPT, rule("krum"), attacked(REMEMBERING), in_ci=""),
     "auto": case(rule("auto", f=2), attacked({"name": "sign_flip", "scale": 3.0}), EVERYONE),
     "fldetector": case(rule({"name": "fldetector", "start": 3, "window": 2}, f=2), attacked("gaussian"), EVERYONE),
-    "root update": case(rule({"name": "fltrust", "root_samples": 40}, "arc"), attacked(SEARCHED_ALIE), in_ci="ray"),
+    "root update": case(rule({"name": "fltrust", "root_samples": 40}, "arc"), attacked(SEARCHED_ALIE)),
 }
 
 ATTACKS = {
@@ -166,7 +166,7 @@ LOSSY = {"faults": {"loss": 0.2, "churn": 0.2, "away": 1}}
 DELAYED = {"virtual_time": {"delay": [0, 5]}, "faults": {"churn": 0.05, "away": 3}}
 DELTA_SUM = {"name": "delta_sum", "scale": 0.5}, "variance_correction"
 DELTAS = {
-    "delta sum": case(GOSSIP, LOSSY, rule("mean", *DELTA_SUM, f=0), in_ci="ray"),
+    "delta sum": case(GOSSIP, LOSSY, rule("mean", *DELTA_SUM, f=0)),
     "delta sum, median": case(GOSSIP, LOSSY, rule("median", *DELTA_SUM, f=0), in_ci=""),
     "delta sum in ticks": case(EVENTS, DELAYED, rule("mean", *DELTA_SUM, f=0), in_ci=""),
     "delta sum in ticks, median": case(EVENTS, DELAYED, rule("median", *DELTA_SUM, f=0)),
@@ -219,7 +219,6 @@ CLOCKS = {
     "timed buffer": timed(
         federation={"buffer": 1, "concurrency": 6, "selection": "power_of_choice"},
         training={"method": "scaffold", "compression": "power_sgd"},
-        in_ci="processes ray",
     ),
     "timed buffer under alie": timed(
         BATCH_NORM,
@@ -283,7 +282,7 @@ GENERATORS = {
     "fedsyn, LoRA": case(gan(GAUSSIAN, "fedsyn"), model={"trained": "lora"}, federation={"rounds": 2}),
     "fedsyn, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), federation={"rounds": 2}, in_ci=""),
     "servergen, Gaussian start": case(gan(GAUSSIAN, "servergen"), federation={"rounds": 2}),
-    "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}, in_ci="ray"),
+    "fedsyn in gossip, Gaussian start": case(gan(GAUSSIAN, "fedsyn"), RING, federation={"rounds": 2}),
 }
 
 SHARED = {"training": {**SPSA["training"], "method": {"name": "spsa", "shared": True, "samples": 80}}}
@@ -298,7 +297,7 @@ SHARED_DIRECTIONS = {
         rule("flag"),
         attacked("alie", per_neighbour=True),
         federation={"mode": "gossip"},
-        in_ci="ray collective",
+        in_ci="collective",
     ),
 }
 

@@ -93,7 +93,8 @@ def test_the_table_has_the_notes_below_it() -> None:
     assert lines[4:6] == ["- GPU 0: H100, driver 580", "- GPU 0, spsa: no Triton"]
 
 
-@pytest.mark.extra
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_gpu_of_ray_is_examined_once_by_a_process_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     tests = str(Path(pretended.__file__).parent)
 

@@ -174,6 +174,7 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_workers_come_and_go_with_nodes(tmp_path: Path, serial: Callable[[ClusterRun, int], str]) -> None:
     """One node, joined late by two others, of which one is cut off the network and one is killed.
 
@@ -324,6 +325,7 @@ def test_every_port_of_a_cluster_asks_for_the_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_without_a_head_fails_and_can_be_resumed(
     tmp_path: Path, serial: Callable[[ClusterRun, int], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,7 @@ BUDGETS = {"mean": 3.5, "flag": 2.5, "median": 2.5, "auto": 2.5, "gossip": 0.2, 
 Ray's heartbeats alone exceed SPSA's 0.01 when a busy machine makes rounds slow: `test_data_path.py` holds that budget.
 """
 
-IN_CI = ("mean", "auto", "gossip")
+IN_CI = ("mean", "gossip")
 
 QUICK_TO_NOTICE = {
     "RAY_health_check_initial_delay_ms": "0",

@@ -244,8 +244,9 @@ def test_spsa_continues_from_the_replica_of_a_survivor(tmp_path):
     assert outcome(folder) == serial(chosen, tmp_path)
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.ray
-@pytest.mark.extra
 def test_a_worker_that_joins_gets_its_share_of_the_state(tmp_path, monkeypatch):
     form, late, sizes = ray_group.RayGroup.form, [], []
 

@@ -153,7 +153,8 @@ def assert_one_client_lost(result: Result, reason: str) -> None:
     assert [line["clients"]["admitted"] for line in read_lines(result.folder / "metrics.jsonl")] == [3, 3]
 
 
-@pytest.mark.extra
+@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.ray
 def test_block_that_kills_its_worker_ends_as_that_blocks_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -211,6 +212,7 @@ def test_a_block_may_take_longer_than_a_worker_may_be_silent() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_stuck_block_is_given_up_and_stays_so_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stuck = with_deed(tmp_path, "time.sleep(3600)", monkeypatch, block_timeout_s=20.0)
     result = run(stuck, tmp_path / "run", search_path=(str(tmp_path),))
@@ -359,6 +361,7 @@ def read_file(federation: Federation, shared: None, path: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_worker_that_dies_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pool_of(1, in_first_worker(tmp_path, "os._exit(1)", monkeypatch), tmp_path) as (pool, _):
         assert (tmp_path / "marker").exists()

@@ -277,6 +277,8 @@ for seed in range(3):
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.notebook
 @pytest.mark.filterwarnings("ignore")
 def test_a_notebook_defines_custom_components_and_can_be_interrupted(tmp_path: Path) -> None:
