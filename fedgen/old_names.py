@@ -152,6 +152,7 @@ _FIELDS = {
     "RunInfo": {"apart": "cross_silo", "fewest_summed": "min_clients_per_sum", "held": "class_counts"},
     "TrainedGenerator": {"law": "label_distribution"},
     "Traits": {"in_turns": "alternating", "once": "one_shot"},
+    "Tables": {"judge": "evaluate"},
 }
 """Dataclass -> old name of a field -> its new name."""
 

@@ -13,6 +13,7 @@ from fedgen.basics.file_form import Format
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.old_parts import old_question
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 
 Where = str | Sequence[str] | Mapping[str, object] | None
@@ -97,6 +98,7 @@ def question_of(method: object) -> str:
     return method.question if isinstance(method, TableQuery) else old_question(method)
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Tables:
     """The functions of the table plug-in. See `fedgen/tables/interface.py`."""

@@ -14,7 +14,7 @@ from fedgen.attacks.base import BaseAttack, Distort, Scaled
 from fedgen.attacks.sign_flip import SignFlip
 from fedgen.contracts import Aggregation, AttackContext, Broadcast, Context, Evaluator, Inbox, Layout, Traits
 from fedgen.contracts.generators import StandaloneGenerator
-from fedgen.contracts.table import TableInfo, question_of
+from fedgen.contracts.table import TableInfo, Tables, question_of
 from fedgen.data.partition import Iid
 from fedgen.evaluation.measure import Measure, declared_traits
 from fedgen.federation import Federation
@@ -265,3 +265,11 @@ def test_other_subclasses_override_and_set_old_names():
     assert Mechanism().fixed_divisor == 8
     assert Message(torch.zeros(2), LAYOUT).uses_aggregator is False
     assert Generator().label_distribution.tolist() == [1, 1]
+
+
+def test_the_interface_of_tables_keeps_its_earlier_field():
+    members = {field.name: field.name for field in fields(Tables) if field.name != "evaluate"}
+    with pytest.warns(FutureWarning, match="evaluate"):
+        tables = Tables(**members, judge=len)
+    with pytest.warns(FutureWarning, match="evaluate"):
+        assert tables.judge is tables.evaluate is len
