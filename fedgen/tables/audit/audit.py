@@ -26,9 +26,10 @@ from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.tables.audit.counts import CountsRelease, NoiseLevels, attack_counts, secrets_of
 from fedgen.tables.audit.findings import MODEL, AttackFinding, Copies, copies, of_membership
+from fedgen.tables.audit.groups import Groups, People
 from fedgen.tables.audit.membership_inference import nearness
 from fedgen.tables.audit.page import render
-from fedgen.tables.audit.record import FEW, Attacked, Audit, Groups, People, Released
+from fedgen.tables.audit.record import FEW, Attacked, Audit, Released
 from fedgen.tables.audit.releases import measured_noise
 from fedgen.tables.schema import Schema, schema_of
 from fedgen.tables.synthetic.counts import Budget, Counting

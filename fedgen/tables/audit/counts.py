@@ -30,6 +30,7 @@ from fedgen.tables.audit.findings import (
     of_membership,
     of_secret,
 )
+from fedgen.tables.audit.groups import Groups, People
 from fedgen.tables.audit.membership_inference import (
     Coded,
     Density,
@@ -41,7 +42,7 @@ from fedgen.tables.audit.membership_inference import (
     of_pairs,
     within_bins,
 )
-from fedgen.tables.audit.record import Attacked, Groups, People
+from fedgen.tables.audit.record import Attacked
 from fedgen.tables.synthetic.bins import Pairs
 from fedgen.tables.synthetic.counts import PAIRS, Deviations, SumRelease
 from fedgen.tables.synthetic.fit import FitSettings, MixtureTask, fit_mixture

@@ -7,14 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-import torch
-from torch import Tensor
-
-from fedgen.basics.duplicates import fingerprints
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
-from fedgen.errors import SettingError
-from fedgen.federation import Federation
 from fedgen.server.words import format_count, join_words, upper_first
 from fedgen.tables.audit.findings import AttackFinding, Copies, MeasuredNoise, Planted
 from fedgen.tables.audit.membership_inference import NeighbouringDatasets
@@ -225,59 +219,8 @@ class Audit:
         }
 
 
-MIN_NON_MEMBERS = 40
-"""The minimum number of non-members for an audit."""
-
 MAX_DUPLICATES = 0.25
 """The largest fraction of non-members that may equal a member for the two groups to be comparable."""
 
 FEW = 1000
 """The number of non-members below which weak leaks go undetected."""
-
-
-@dataclass(frozen=True)
-class People:
-    """Samples x[n, ...] in the units of the data, with their labels y[n]."""
-
-    x: Tensor
-    y: Tensor
-
-    def __len__(self) -> int:
-        return len(self.y)
-
-    def at(self, rows: Tensor) -> People:
-        return People(self.x[rows], self.y[rows])
-
-
-@dataclass(frozen=True)
-class Groups:
-    """The training samples (`members`), and non-members that the attacker knows or is tested on (`others`)."""
-
-    members: People
-    known: People
-    others: People
-
-    @property
-    def duplicates(self) -> float:
-        """The fraction of `others` whose inputs equal those of a member."""
-        return float(torch.isin(fingerprints(self.others.x), fingerprints(self.members.x)).double().mean())
-
-    @classmethod
-    def of(cls, federation: Federation, seed: int = 0) -> Groups:
-        """Split all samples that no client trained on into two halves. Raises SettingError if they are too few."""
-        dataset = federation.dataset
-        trained_on = torch.zeros(len(dataset.y), dtype=torch.bool)
-        trained_on[torch.cat([*federation.shards]).unique()] = True
-        x = torch.cat([dataset.test_x, dataset.x[~trained_on]])
-        y = torch.cat([dataset.test_y, dataset.y[~trained_on]])
-        if len(y) < MIN_NON_MEMBERS:
-            raise SettingError(
-                f"an audit needs at least {MIN_NON_MEMBERS} samples that were not trained on, and this run held out "
-                f"only {len(y)}; set data.validation = 0.2, or run with a larger test set"
-            )
-        order = torch.randperm(len(y), generator=torch.Generator().manual_seed(seed))
-        restored = dataset.scaling.restored if dataset.scaling else torch.clone
-        non_members = People(restored(x), y)
-        half = len(y) // 2
-        members = People(restored(dataset.x[trained_on]), dataset.y[trained_on])
-        return cls(members, non_members.at(order[:half]), non_members.at(order[half:]))

@@ -24,8 +24,9 @@ from fedgen.settings.experiment import Experiment
 from fedgen.tables.audit.audit import refit_mixture
 from fedgen.tables.audit.counts import CountsRelease, NoiseLevels
 from fedgen.tables.audit.findings import AttackFinding, Guessed, Planted, copies, of_membership, of_secret
+from fedgen.tables.audit.groups import Groups, People, match_class_shares
 from fedgen.tables.audit.page import render
-from fedgen.tables.audit.record import Audit, Groups, People, Released
+from fedgen.tables.audit.record import Audit, Released
 from fedgen.tracking.result import Result
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -207,6 +208,41 @@ def test_a_secure_sum_has_the_noise_of_all_who_are_in_it(
     (noise,) = secure.noise
     assert noise.found == pytest.approx(noise.charged, rel=0.02)
     assert noise.charged > 1.05 * plain.noise[0].charged  # as two thirds of them are enough for the epsilon
+
+
+def test_other_class_shares_in_the_test_set_are_no_leak(run_in: Callable[..., Result], tmp_path: Path) -> None:
+    random = np.random.default_rng(0)
+    y_train, y_test = random.choice(3, 1500, p=[0.8, 0.15, 0.05]), random.choice(3, 1500)
+    x_train, x_test = (random.normal(np.eye(3)[y]).astype(np.float32) for y in (y_train, y_test))
+    np.savez(tmp_path / "data.npz", x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test)
+    imbalanced = Experiment(
+        data={"dataset": {"name": "features", "path": str(tmp_path / "data.npz")}, "clients": 2, "partition": "iid"},
+        model={"name": "logistic"},
+        training={"steps": 30},
+        federation={"rounds": 2, "cohort": 2},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    [finding] = fedgen.audit(run_in(imbalanced).folder).findings
+    assert not finding.leak
+    assert finding.members == pytest.approx(0.5, abs=finding.margin)
+
+
+@pytest.mark.parametrize(
+    ("members", "others", "kept"),
+    [
+        ([300, 300, 0], [100, 120, 100], [100, 100, 0]),
+        ([400, 100, 100], [100, 100, 100], [100, 25, 25]),
+        ([300, 150, 150], [100, 100, 0], [100, 50, 0]),
+        ([310, 290, 300], [95, 110, 100], [95, 110, 100]),
+        ([300, 0, 0], [100, 0, 0], [100, 0, 0]),
+        ([300, 0, 0], [0, 100, 0], [0, 0, 0]),
+    ],
+)
+def test_non_members_get_the_class_shares_of_members(members: list[int], others: list[int], kept: list[int]) -> None:
+    members_y, y = (torch.repeat_interleave(torch.tensor(counts)) for counts in (members, others))
+    mask = match_class_shares(y, members_y, torch.Generator().manual_seed(0))
+    assert y[mask].bincount(minlength=3).tolist() == kept
 
 
 @pytest.mark.extra
