@@ -105,7 +105,7 @@ def _heat_map(
     labels: tuple[Sequence[str], Sequence[str]],
     settings: tuple[str, str],
 ) -> HeatMap:
-    """Build a heat map from {(row, column): row}. An empty cell says why, and makes its row's worst value a bound."""
+    """Build a heat map from {(row, column): row}. A cell without a value makes its row's worst value a bound."""
     names, columns = labels
     factor = 100 if is_share(metric) else 1
     values = np.full((len(names), len(columns)), np.nan)
@@ -117,9 +117,8 @@ def _heat_map(
             words[place] = "no value" if any(run.is_usable for run in row.runs) else states_in(row.runs)
     if len(columns) > 1:
         bound = (np.fmax if lower else np.fmin).reduce(values, axis=1)
-        for number in sorted({number for number, _ in words}):
-            if not np.isnan(bound[number]):
-                words[number, len(columns)] = f"{'≥' if lower else '≤'} {_format_cell(bound[number])}"
+        for number in np.flatnonzero(np.isnan(values).any(1) & ~np.isnan(bound)).tolist():
+            words[number, len(columns)] = f"{'≥' if lower else '≤'} {_format_cell(bound[number])}"
         values = np.column_stack([values, bound])
     worst = [WORST] if len(columns) > 1 else []
     return HeatMap(values, names, [*columns, *worst], len(columns), *settings, words)

@@ -167,6 +167,12 @@ def test_a_heat_map_says_what_is_missing_and_bounds_the_worst() -> None:
     assert texts(heat_map.canvas, "middle")[-6:] == ["20.0", "20.0", "20.0", "50.0", "refused", "≤ 50.0"]
 
 
+def test_a_skipped_case_makes_the_worst_of_its_row_a_bound() -> None:
+    runs = [run_of(lr, 0, lr, method=method) for lr in (0.3, 0.6) for method in "ab"][:3]
+    [heat_map] = figures(table_of(with_settings(runs)), [("training.lr",), ("training.method",)])
+    assert texts(heat_map.canvas, "middle")[-1] == "≤ 50.0"
+
+
 @pytest.mark.extra
 def test_refused_runs_are_rows_of_their_study(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
