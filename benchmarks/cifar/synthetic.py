@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -16,6 +17,7 @@ from fedgen import Experiment, Result
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.judging.baselines import OWN_AXES, SHARED_AXES, sample_gaussians
+from fedgen.server.samples.trained import generators_of_run
 from fedgen.settings.sections import SyntheticSection
 
 RATES = [{"optimizer": {"lr": lr}} for lr in (0.05, 0.1, 0.2)]
@@ -60,9 +62,10 @@ def placeholder(tiny: bool, seed: int) -> Result:
 
 
 def gaussian_pool(section: SyntheticSection, dataset: Dataset, seed: int) -> SyntheticPool:
-    """Draw the pool from the Gaussian baseline, which is fitted to the training and validation images."""
+    """Draw the pool from the Gaussian baseline, which is fitted to the images of the generator's clients."""
+    held = generators_of_run(Path(str(section.generator))).federation.real_numbers
     classes = dataset.y.unique()
-    x, y = sample_gaussians(dataset.x, dataset.y, 2 * section.samples, seed)
+    x, y = sample_gaussians(dataset.x[held], dataset.y[held], 2 * section.samples, seed)
     pool = torch.cat([x[y == label][: section.samples // len(classes)] for label in classes])
     return SyntheticPool(pool, classes, x[0].nbytes * (len(classes) * (1 + OWN_AXES) + SHARED_AXES))
 
@@ -113,6 +116,6 @@ def synthetic(seeds: list[int], tiny: bool) -> str:
 
 
 def synthetic_gaussian(seeds: list[int], tiny: bool) -> str:
-    """The same, with samples of the Gaussian baseline instead of the generator's, at the rate selected for those."""
+    """The same, with samples of the Gaussian baseline instead of the generator's."""
     with patch("fedgen.server.samples.synthetic.draw_pool", gaussian_pool):
-        return table(HEADS, [tuned_row(seeds, tiny, "FedAvg, half Gaussian baseline", 0.5, RATES[-1:], placeholder)])
+        return table(HEADS, [tuned_row(seeds, tiny, "FedAvg, half Gaussian baseline", 0.5, RATES, placeholder)])
