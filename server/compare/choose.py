@@ -13,7 +13,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, is_within, key_of
-from fedgen.server.compare.labels import heads_of, labels_of, named_value, names_in
+from fedgen.server.compare.labels import LABEL, heads_of, labels_of, named_value, names_in
 from fedgen.server.compare.runs import Run, heads_in, labels_in, with_names, with_settings
 from fedgen.server.selection import complaint
 from fedgen.server.store.stored_run import TO_HONEST, Index
@@ -115,11 +115,11 @@ def _label_chosen(
     keys = [key for key in runs[0].settings if any(is_within(key, one) for one in over)] if runs else []
     keys += [one for one in over if not any(is_within(key, one) for key in keys)]
     words = {(key, key_of(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
-    configs = {run.folder: run.config for run in chosen}
+    configs = {(run.folder, get(run.config, LABEL)): run.config for run in chosen}
     shown = []
     for run in with_settings([_with_unset(run, over) if run.folder in undecided else run for run in chosen], keys):
         labels = {key: words.get((key, key_of(run.settings[key])), label) for key, label in run.labels.items()}
-        shown.append(replace(run, config=configs[run.folder], labels=labels))
+        shown.append(replace(run, config=configs[run.folder, get(run.config, LABEL)], labels=labels))
     return tuple(with_names(shown))
 
 
@@ -239,13 +239,11 @@ ROUNDS = "federation.rounds"
 def choice_in(index: Index, runs: Sequence[Run]) -> RunSelection:
     """Return the runs that a study has selected, with all of their rounds."""
     assert index.select is not None
-    on = str(index.select["on"])
-    over = list(index.select["over"])
     selection_rounds = index.base.get(ROUNDS)
     varies = any(ROUNDS in point for point in index.runs.values())
     if varies or not isinstance(selection_rounds, int) or all(rounds_of(run) <= selection_rounds for run in runs):
-        return choice_of(runs, on, over)
-    choice = choice_of(with_settings([_truncated(run, selection_rounds) for run in runs]), on, over)
+        return _choice_by_label(index, runs)
+    choice = _choice_by_label(index, with_settings([_truncated(run, selection_rounds) for run in runs]))
     final = index.select.get("rounds")
     if final is None:
         return choice
@@ -259,6 +257,22 @@ def choice_in(index: Index, runs: Sequence[Run]) -> RunSelection:
         others=tuple(run for run in runs if run.folder in others),
         sentences=(f"{summary.removesuffix('.')}, after {selection_rounds} of {final} rounds.", *remarks),
     )
+
+
+def _choice_by_label(index: Index, runs: Sequence[Run]) -> RunSelection:
+    """Select among the runs of a study. A run with several labels competes under each, but counts as tried once."""
+    assert index.select is not None
+    on, over = str(index.select["on"]), list(index.select["over"])
+
+    def other_labels(run: Run) -> tuple[str, ...]:
+        return index.other_labels.get(run.folder.name, ())
+
+    def without_copies(runs: Sequence[Run]) -> tuple[Run, ...]:
+        return tuple(run for run in runs if get(run.config, LABEL) not in other_labels(run))
+
+    copies = [replace(run, config=put(run.config, LABEL, label)) for run in runs for label in other_labels(run)]
+    choice = choice_of(with_settings([*runs, *copies]) if copies else runs, on, over)
+    return replace(choice, tried=without_copies(choice.tried), others=without_copies(choice.others))
 
 
 def rounds_of(run: Run) -> int:

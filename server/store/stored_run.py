@@ -220,6 +220,7 @@ class Index:
         longer: {id of a planned run: name}, for runs that began with fewer rounds.
         labels: {dotted key, its suffix, or KEY.values.VALUE: display text}.
         metrics, against, target: What the tables and plots show, as in [sweep].
+        other_labels: By run, the labels under which it is also a candidate of the selection.
         variables: By run, {name: hash} of the variables that its custom code read when it began.
     """
 
@@ -241,6 +242,7 @@ class Index:
     metrics: tuple[str, ...] = ()
     against: tuple[str, ...] = ()
     target: float | None = None
+    other_labels: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def folders(self) -> list[Path]:
@@ -274,6 +276,7 @@ class Index:
                 metrics=tuple(map(str, contents.get("metrics", ()))),
                 against=tuple(map(str, contents.get("against", ()))),
                 target=None if contents.get("target") is None else float(contents["target"]),
+                other_labels={str(name): tuple(each) for name, each in contents.get("other_labels", {}).items()},
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

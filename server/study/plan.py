@@ -104,12 +104,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Planned:
-    """One run of a study. Its folder's `name` ends in `id`, the hash of all settings that decide its result."""
+    """One run of a study. Its folder's `name` ends in `id`, the hash of all settings that decide its result.
+
+    `other_labels` are the labels of the identical runs that were merged into it.
+    """
 
     id: str
     name: str
     point: Point
     experiment: Experiment
+    other_labels: tuple[str, ...] = ()
 
     def with_label(self) -> Planned:
         """Return the same run with a short name of its label and seed."""
@@ -123,7 +127,9 @@ def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[P
     runs: dict[str, Planned] = {}
     for name, point, experiment in _build_runs(tables, list(points(sweep, common)), sweep, source, experiment_of):
         id = id_of(experiment, experiment.federation.rounds)
-        runs.setdefault(id, Planned(id, f"{_folder_prefix(name)}{id}", point, experiment))
+        run = runs.setdefault(id, Planned(id, f"{_folder_prefix(name)}{id}", point, experiment))
+        if (label := experiment.experiment.label) not in (run.experiment.experiment.label, *run.other_labels):
+            runs[id] = replace(run, other_labels=(*run.other_labels, label))
     check_conditions(sweep, common, (run.experiment for run in runs.values()), source)
     check_labels(sweep, common, (run.experiment for run in runs.values()), source)
     if not runs:

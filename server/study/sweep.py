@@ -365,6 +365,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
         metrics=table.metrics,
         against=table.against,
         target=table.target,
+        other_labels={run.name: run.other_labels for run in runs if run.other_labels},
     )
     if not (folder / file_names.STUDY).exists():
         run_folder.choose(folder, name)  # refuses the folder of a run
@@ -393,6 +394,7 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
         runs={**old.runs, **known},
         refused=old.refused,
         variables=old.variables,
+        other_labels={**{run: each for run, each in old.other_labels.items() if run not in known}, **new.other_labels},
         unlike={**others, **new.unlike},
         longer={**old.longer, **{run.id: run.name for run in runs if not run.name.endswith(run.id)}},
     )

@@ -137,3 +137,17 @@ def test_invalid_numbers_of_rounds_are_refused(tmp_path: Path) -> None:
     select = {"over": OVER, "rounds": 9}
     with pytest.raises(SettingError, match=r"federation\.rounds varies"):
         parse_sweep({"grid": {**GRID, "federation.rounds": [1, 2]}, "select": select}, "file")
+
+
+def test_a_run_that_two_labels_share_is_a_candidate_under_both(tmp_path: Path) -> None:
+    found = sweep(
+        EXPERIMENT,
+        out=tmp_path,
+        grid={"label": ["published", "tuned"], "training.optimizer.lr": [0.0001, 0.2]},
+        when=[{"case": {"label": "published"}, "set": {"training.optimizer.lr": 0.2}}],
+        select={"over": OVER},
+    )
+    published, tuned = found.table().rows
+    assert [row.labels[0] for row in (published, tuned)] == ["published", "tuned"]
+    assert tuned.estimates == published.estimates
+    assert "2 runs: 2 completed; 1 not chosen" in str(found)
