@@ -86,16 +86,25 @@ def cases_of(name):
 @pytest.mark.all_cases
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("name", STUDIES)
-def test_all_cases_are_valid_and_the_small_study_has_rows_of_the_full_one(name):
+def test_all_cases_are_valid_and_the_small_study_has_the_rows_of_the_full_one(name):
     full, small = (
         {
-            (*run.experiment.experiment.label.split(", ")[:2], run.experiment.aggregation.rule.name)
+            (label, run.experiment.aggregation.rule.name)
             for run in cases_of(file)
+            for label in (run.experiment.experiment.label, *run.other_labels)
         }
         for file in (name, f"{name}-small")
     )
-    assert small <= full
-    assert len(small) >= max(3, len(full) - 1)
+    assert small == full
+
+
+def test_a_client_alone_has_two_classes_of_the_subset(tmp_path):
+    subset = {"name": "subset:Subset", "dataset": images(tmp_path, (28, 28)), "train": 200}
+    alone = {"name": "one_client:OneClient", "number": 3}
+    federation = checked("fedsyn-small", tmp_path, {"data.dataset": subset, "data.clients": 1, "data.partition": alone})
+    [shard] = federation.shards
+    assert len(federation.dataset.y) == 200
+    assert len(federation.dataset.y[shard].unique()) == 2
 
 
 def one_case(name, folder, settings, **sweep):
