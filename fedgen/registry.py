@@ -113,8 +113,11 @@ LOOPS = {
 """Trait of a method -> mode -> the loop that runs such a method in place of the usual one."""
 
 TABLES = (".csv", ".tsv", ".xlsx", ".parquet")
-DATA_FILES = (*TABLES, ".npz", ".npy", ".pt", ".json", ".jsonl", ".txt", ".xls", ".gz", ".zip", ".tar", ".xz", ".py")
 """Suffixes of files that the data set "table" reads."""
+
+ARRAYS = (".npz", ".npy", ".pt", ".pth", ".pkl", ".h5", ".hdf5", ".mat", ".arrow")
+DATA_FILES = (*TABLES, *ARRAYS, ".json", ".jsonl", ".txt", ".xls", ".gz", ".tgz", ".zip", ".tar", ".xz", ".py")
+"""Suffixes that distinguish a file from a name on the Hub."""
 
 INJECTED = ("run_info", FACTS, "learner", "inner", "targets", "planned_rounds", "find_last_layer", "pretrained")
 """Fields that `build` supplies; every other field of a registered dataclass is a parameter of the experiment file."""
@@ -213,7 +216,14 @@ def is_hub_dataset(name: str) -> bool:
     if not is_pretrained(name) or name.lower().endswith(DATA_FILES):
         return False
     folder = local_folder(name) if name != HUB else None
-    return folder is None or any(any(folder.glob(pattern)) for pattern in ("README.md", "*.parquet", "*/*.parquet"))
+    return folder is None or _has_hub_layout(folder)
+
+
+def _has_hub_layout(folder: Path) -> bool:
+    """Return whether a folder has a data set card, which starts with YAML front matter, or Parquet files."""
+    card = folder / "README.md"
+    has_card = card.is_file() and card.read_bytes().lstrip().startswith(b"---")
+    return has_card or any(any(folder.glob(pattern)) for pattern in ("*.parquet", "*/*.parquet"))
 
 
 def local_folder(name: str) -> Path | None:
@@ -249,13 +259,30 @@ def find(kind: str, name: str) -> Maker:
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> SettingError:
     module, dot, last = name.rpartition(".")
-    if kind == "dataset" and f"{dot}{last}" in TABLES:
-        return SettingError(f'dataset {name!r} is a file; write {{ name = "table", path = "{name}" }}')
     if kind == "dataset" and "/" in name and local_folder(name):
-        advice = f'for a folder of images, write {{ name = "images", path = "{name}" }}'
+        advice = advice_for_folder(name)
         return SettingError(f"dataset {name!r} is not known, and is no folder in the layout of the Hub; {advice}")
+    if kind == "dataset" and ("/" in name or name.endswith(DATA_FILES)):
+        return SettingError(f"dataset {name!r} is a file; {_advice_for_file(name)}")
     near = f"did you mean '{module}:{last}'?" if dot and last else advice_for(kind, name) or _suggest_name(name, known)
     return SettingError(f"{kind} {name!r} is not known: {near}; a custom component is written 'module:Class'")
+
+
+def advice_for_folder(path: str) -> str:
+    """Say how to name a local folder of data, for an error message."""
+    return f"write {_spell('images', path)} for a folder of images, or {_spell('table', path)} for one of tables"
+
+
+def _advice_for_file(path: str) -> str:
+    if path.lower().removesuffix(".gz").endswith(TABLES):
+        return f"write {_spell('table', path)}"
+    if path.lower().endswith(".npz"):
+        return f"write {_spell('features', path)} for feature vectors, or {_spell('images', path)} for images"
+    return "name a data set that reads it (see `fedgen list dataset`), or a custom one as 'module:Class'"
+
+
+def _spell(dataset: str, path: str) -> str:
+    return f'{{ name = "{dataset}", path = "{path}" }}'
 
 
 def _suggest_name(name: str, known: Iterable[str]) -> str:

@@ -23,6 +23,16 @@ def dataset_revision(name: str, revision: str | None) -> str:
         return digest
     if revision and COMMIT.fullmatch(revision):
         return revision
+    try:
+        return _commit_of(name, revision)
+    except SettingError as error:
+        if revision:
+            raise
+        advice = registry.advice_for_folder(name)
+        raise SettingError(f"{error}. There is no local folder {name!r}; if you meant one, {advice}") from error
+
+
+def _commit_of(name: str, revision: str | None) -> str:
     hub = package("huggingface_hub")
     try:
         try:  # unlike a request for the commit, this falls back on the cache

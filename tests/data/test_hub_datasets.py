@@ -31,14 +31,35 @@ def load(name, **parameters):
     return registry.build("dataset", name, parameters).load(None)
 
 
-def test_files_and_other_folders_are_not_mistaken_for_hub_data_sets(tmp_path):
-    with pytest.raises(SettingError, match=r'is a file; write \{ name = "table"'):
-        Experiment(data={"dataset": "data/patients.csv"})
-    with pytest.raises(SettingError, match="is not known"):
-        Experiment(data={"dataset": "data/digits.npz"})
-    (tmp_path / "cats").mkdir()
-    with pytest.raises(SettingError, match=r'is not known.*name = "images"'):
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("data/patients.csv", 'is a file; write { name = "table"'),
+        ("patients.tsv.gz", 'is a file; write { name = "table"'),
+        ("data.npz", '{ name = "features", path = "data.npz" }'),
+        ("data/x.NPZ", '{ name = "images", path = "data/x.NPZ" }'),
+        ("data/x.h5", "is a file; .*fedgen list dataset"),
+        ("loaders.CSV", "'loaders:CSV'"),
+    ],
+)
+def test_files_are_not_mistaken_for_hub_data_sets(name, advice):
+    with pytest.raises(SettingError, match=advice):
+        Experiment(data={"dataset": name})
+
+
+@pytest.mark.parametrize("card", ["README.md", "train.parquet"])
+def test_a_folder_needs_a_card_with_front_matter_or_parquet_files(tmp_path, card):
+    (tmp_path / "README.md").write_text("# Photos\n\n---\n")
+    with pytest.raises(SettingError, match=r'is not known.*name = "images".*name = "table"'):
         Experiment(data={"dataset": str(tmp_path)})
+    (tmp_path / card).write_text("---\nlicense: mit\n---\n")
+    assert registry.is_hub_dataset(str(tmp_path))
+
+
+@pytest.mark.parametrize("name", ["./absent", "/absent/photos", "~/absent"])
+def test_a_missing_folder_gets_advice_for_local_images(name):
+    with pytest.raises(SettingError, match=f'no local folder.*name = "images", path = "{name}"'):
+        load(name)
 
 
 @pytest.mark.transformers
