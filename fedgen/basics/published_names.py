@@ -84,6 +84,9 @@ ADVICE: Mapping[str, Mapping[str, str]] = {
         "csv": "did you mean 'table'?",
         **dict.fromkeys(("emnist", "kmnist"), CUSTOM_IMAGES),
         "cifar100": f"name 'uoft-cs/cifar100' of the Hugging Face Hub, or {CUSTOM_IMAGES}",
+        "tinyimagenet": f"name 'zh-plus/tiny-imagenet' of the Hugging Face Hub, or {CUSTOM_IMAGES}",
+        "pacs": f"name 'flwrlabs/pacs' of the Hugging Face Hub, or {CUSTOM_IMAGES}",
+        "officehome": f"name 'flwrlabs/office-home' of the Hugging Face Hub, or {CUSTOM_IMAGES}",
     },
     "loss": {"nll": "did you mean 'cross_entropy'?", "l2": "did you mean 'mean_squared_error'?"},
 }

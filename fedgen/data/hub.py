@@ -174,13 +174,18 @@ def local_revision(
 ) -> tuple[Path, str] | None:
     """Return the folder of a model or data set and the hash of its files, or None for a name on the hub.
 
-    Raises SettingError if `revision` is a hash that the folder does not have.
+    Raises SettingError if `revision` is not the hash of the folder.
     """
     folder = registry.local_folder(name)
     if folder is None:
         if revision and DIGEST.fullmatch(revision):
             raise SettingError(f"the {kind} folder {name!r} does not exist on this machine; copy it to the same path")
         return None
+    if revision and not DIGEST.fullmatch(revision):
+        raise SettingError(
+            f"revision = {revision!r}: the {kind} {name!r} is a local folder, which has no branches, tags or commits; "
+            "leave revision out"
+        )
     digest = _digest_of(folder, files_in(folder))
     if revision not in (None, digest):
         raise SettingError(

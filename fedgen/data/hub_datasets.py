@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,11 @@ def _commit_of(name: str, revision: str | None) -> str:
             return Path(hub.hf_hub_download(name, "README.md", repo_type="dataset", revision=revision)).parent.name
         except hub.errors.RemoteEntryNotFoundError:
             return str(hub.dataset_info(name, revision=revision).sha)
+        except hub.errors.LocalEntryNotFoundError:
+            with suppress(hub.errors.LocalEntryNotFoundError):  # a data set without a card may be cached all the same
+                cached = {"repo_type": "dataset", "allow_patterns": "README.md", "local_files_only": True}
+                return Path(hub.snapshot_download(name, revision=revision, **cached)).name
+            raise
     except Exception as error:  # from the hub, the network or the disk
         raise SettingError(f"data.dataset {name!r} {explain_failure(error, name, revision, 'data set')}") from error
 

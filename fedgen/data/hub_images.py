@@ -152,7 +152,7 @@ class HubImages(Source):
         if self.test is None:
             label = self._label_column(splits[self.train])
             candidates = [split for split in TEST_SPLITS if split in splits and split != self.train]
-            tests = [split for split in candidates if _count_unlabelled(splits[split], label) < len(splits[split])]
+            tests = [split for split in candidates if _is_labelled(splits[split], label)]
         return revision, {split: splits[split] for split in [self.train, *tests[:1]]}
 
     def _reader(self, revision: str, splits: Mapping[str, Any]) -> HubImageReader:
@@ -210,6 +210,11 @@ class HubImages(Source):
 
 def _has_names(feature: object) -> bool:
     return isinstance(feature, package("datasets").ClassLabel)
+
+
+def _is_labelled(table: Any, column: str) -> bool:
+    """Return whether a split has labels. Plain integers may include -1, but are withheld if they are all -1."""
+    return column in table.features and any(cell not in (None, -1) for cell in table.data.column(column).to_pylist())
 
 
 def _count_unlabelled(table: Any, column: str) -> int:

@@ -81,7 +81,10 @@ class Domains(Partition):
         self, labels: Labels, clients: int, generator: np.random.Generator, domain: Labels | None = None
     ) -> Shards:
         if domain is None:
-            raise SettingError("data.partition 'domains' needs a data set with domains, such as office_caltech10")
+            raise SettingError(
+                "data.partition 'domains' needs a data set with domains, such as office_caltech10; for one from the "
+                "Hugging Face Hub, name the column of domains in data.dataset.domain"
+            )
         if self.beta is not None and (labels.ndim > 1 or not np.issubdtype(labels.dtype, np.integer)):
             raise SettingError("data.partition 'domains': beta is skew of classes, which the data have none of")
         generator = generator if self.seed is None else np.random.default_rng(self.seed)

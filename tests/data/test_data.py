@@ -252,7 +252,7 @@ def test_domain_clients_get_their_dirichlet_fraction_of_every_class() -> None:
 
 
 def test_domains_need_domains_and_a_client_for_each() -> None:
-    with pytest.raises(SettingError, match="needs a data set with domains"):
+    with pytest.raises(SettingError, match=r"needs a data set with domains.*data\.dataset\.domain"):
         Domains().split(np.zeros(4, np.int64), 2, np.random.default_rng(0))
     with pytest.raises(SettingError, match=r"data\.clients = 1 is less than the 2 domains"):
         Domains().split(np.zeros(4, np.int64), 1, np.random.default_rng(0), np.arange(4) % 2)

@@ -83,6 +83,13 @@ def test_an_unlabelled_test_split_gives_way_to_the_validation_split(save):
 
 
 @pytest.mark.transformers
+def test_integer_labels_are_withheld_only_if_all_are_minus_one(save):
+    splits = {"train": THREE * 2, "test": [0], "validation": THREE}
+    name = save(splits, labels=(), label=lambda row: [-1, 1][row % 2])
+    assert load(name).test_y.tolist() == [0, 1, 0]
+
+
+@pytest.mark.transformers
 def test_writers_become_clients_and_domains_are_found(save, tmp_path):
     columns = {"writer_id": lambda row: f"f{row // 10}", "domain": lambda row: ["photo", "sketch"][row % 2]}
     name = save({"train": THREE * 10}, labels=("character",), **columns)
@@ -105,6 +112,7 @@ def test_wrong_splits_and_columns_are_named(save):
         ({"label": "boxes"}, "'boxes' must have one name or number"),
         ({"config": "large"}, "'large'"),
         ({"revision": "0" * 64}, "has changed"),
+        ({"revision": "main"}, "'main'.*local folder"),
     ]:
         with pytest.raises(SettingError, match=message):
             load(name, **wrong)
@@ -133,7 +141,7 @@ def test_a_run_predicts_from_image_files(save, tmp_path):
 
 SCRIPT = """
 import json
-import fedgen
+import datasets, fedgen, huggingface_hub
 
 def experiment(name, **parameters):
     return fedgen.Experiment(
@@ -156,6 +164,7 @@ found["resumed"] = described(fedgen.resume(first.folder, rounds=2).folder)
 study = fedgen.sweep(experiment("lab/insects"), out="study", seeds=2, runs_at_once=1)
 found["study"] = [described(run.folder) for run in study.runs]
 found["new"] = described(fedgen.run(experiment("lab/insects"), "new").folder)
+fedgen.run(experiment("lab/no-card"), "no card")
 for key, wrong in {
     "script": experiment("lab/script"),
     "absent": experiment("lab/absent"),
@@ -168,6 +177,8 @@ for key, wrong in {
 print("ready", flush=True)
 input()
 found["offline"] = described(fedgen.run(experiment("lab/insects", revision="a" * 40), "offline").folder)
+datasets.config.HF_HUB_OFFLINE = huggingface_hub.constants.HF_HUB_OFFLINE = True  # saves the retries
+found["no card"] = described(fedgen.run(experiment("lab/no-card"), "no card offline").folder)
 print(json.dumps(found))
 """
 
@@ -178,6 +189,8 @@ def test_a_run_keeps_its_commit_and_runs_no_code_of_the_data_set(save, tmp_path)
     scripted = save_dataset(tmp_path / "scripted", {"train": THREE * 2})
     (scripted / "script.py").write_text(f"open({str(tmp_path / 'was run')!r}, 'w')")
     repositories = {"lab/insects": {"a" * 40: tmp_path / old}, "lab/script": {"c" * 40: scripted}}
+    repositories["lab/no-card"] = {"d" * 40: save_dataset(tmp_path / "bare", {"train": THREE, "test": THREE})}
+    (tmp_path / "bare" / "README.md").unlink()
     with serving(repositories) as address:
         environment = os.environ | {"HF_ENDPOINT": address, "HF_HOME": str(tmp_path / "home"), "HF_HUB_OFFLINE": "0"}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -190,9 +203,11 @@ def test_a_run_keeps_its_commit_and_runs_no_code_of_the_data_set(save, tmp_path)
     assert found["resumed"] == found["offline"] == ["a", 6]
     assert found["study"] == [["a", 6], ["a", 6]]
     assert found["new"] == ["b", 12]
+    assert found["no card"] == ["d", 3]
     assert "script" in found["script"]
     assert not (tmp_path / "was run").exists()
     assert "neither a folder nor a hub data set" in found["absent"]
+    assert '{ name = "images", path = "lab/absent" }' in found["absent"]
     assert "no revision 'v9'" in found["tag"]
 
 

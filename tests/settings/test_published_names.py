@@ -129,6 +129,9 @@ def test_a_component_that_a_user_registers_takes_precedence(monkeypatch: pytest.
         ("method", "fedper", "choose from ditto, "),
         ("method", "fedsny", "did you mean 'fedsyn'?"),
         ("partition", "non-iid", "label skew is 'dirichlet', 'classes' or 'shards'"),
+        ("dataset", "pacs", "name 'flwrlabs/pacs'"),
+        ("dataset", "office_home", "name 'flwrlabs/office-home'"),
+        ("dataset", "tiny_imagenet", "name 'zh-plus/tiny-imagenet'"),
     ],
 )
 def test_an_ambiguous_name_is_explained(kind: str, name: str, advice: str) -> None:
