@@ -3,6 +3,8 @@
 Round 1: every node sends statistics of its samples; the server pools them and computes a head without training.
 Round 2: every node receives head and geometry, adds generated samples, and trains; the server averages the heads.
 
+The ridge head and the samples around the pooled class means are fedgen's own form, not the published method.
+
 python examples/flower_ggeur.py
 """
 

@@ -61,8 +61,8 @@ class Ggeur(GgeurParameters):
     `privacy.noise` says that it is simulated.
 
     Source: Y. Ma, W. Dai, W. Huang, J. Chen, arXiv 2503.06457 (2025), equations 1, 4, 5 and algorithms 1 and 2.
-    "code" follows the standard deviations of its implementation; centred samples as in M. Luo et al., CCVR, arXiv
-    2106.05001 (2021), but drawn by the participants.
+    "code" follows the standard deviations of its implementation. "centred" is fedgen's own form, with samples as in
+    M. Luo et al., CCVR, arXiv 2106.05001 (2021), but drawn by the participants.
     """
 
     recall: Recall = field(default_factory=Recall, init=False, repr=False, compare=False)
