@@ -116,7 +116,7 @@ def synthetic(seeds: list[int], tiny: bool) -> str:
 
 
 def synthetic_gaussian(seeds: list[int], tiny: bool) -> str:
-    """The same, with samples of the Gaussian baseline instead of the generator's: tuned, and at the generator's rate."""
+    """The same, with samples of the Gaussian baseline: tuned, and at the rate selected for the generator."""
     row = partial(tuned_row, seeds, tiny, "FedAvg, half Gaussian baseline", 0.5, source=placeholder)
     with patch("fedgen.server.samples.synthetic.draw_pool", gaussian_pool):
         return table(HEADS, [row(RATES), row(RATES[-1:])])
