@@ -30,6 +30,10 @@ class Source(ABC):
         """Return the number of clients if the data come as one data set or file for each, and otherwise 0."""
         return 0
 
+    def count_custom_clients(self, folder: Path) -> int:
+        """Return the number of clients in the data set of `load_custom`, like `count_clients`."""
+        return self.count_clients(folder)
+
     def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
         """Load the data set for `training.compute_loss`. label(sample) gives the labels for the partition."""
         return self.load(folder)

@@ -63,9 +63,9 @@ class Encoded(Source):
     revision: Revision = None
     norm: Norm = 10.0
     reading: Annotated[
-        Literal[0, 1, 2, 3, 4],
-        Field(description="version of the rules for reading samples; 0 to 3 reproduce older runs"),
-    ] = 4
+        Literal[0, 1, 2, 3, 4, 5],
+        Field(description="version of the rules for reading samples; 0 to 4 reproduce older runs"),
+    ] = 5
 
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
@@ -117,8 +117,8 @@ class Encoded(Source):
     def _inner(self, **defaults: object) -> Any:
         table = defaults | self._table()
         source = find("dataset", str(table["name"]))
-        if self.reading < 4 and getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
-            table = {"reading": 3} | table
+        if self.reading < 5 and getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
+            table = {"reading": max(3, self.reading)} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
     @staticmethod

@@ -24,7 +24,15 @@ from fedgen.data.images import as_displayed, pixels_of, stored_images, unify_ima
 from fedgen.data.on_demand import DatasetReader
 from fedgen.data.records import TARGETS, array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
-from fedgen.data.splits import Splits, all_samples, is_indexed, splits_by_position, splits_of, with_indexed_sets
+from fedgen.data.splits import (
+    Splits,
+    all_samples,
+    is_indexed,
+    splits_by_position,
+    splits_of,
+    with_clients_of_lists,
+    with_indexed_sets,
+)
 from fedgen.data.targets import imported_targets, owners, owners_as_read
 from fedgen.data.user_generators import RandomStates
 from fedgen.errors import SettingError
@@ -37,9 +45,10 @@ FOLDER = ("folder", "root")
 OURS = (*FOLDER, "train", "name")
 """Arguments that are no parameters of the experiment file."""
 
-READING = 4
+READING = 5
 """The current version of the rules for reading. Versions 1 and 2 read every sample once, before the run. Up to
-version 3, splits were recognised by their positions, and a validation set was ignored."""
+version 3, splits were recognised by their positions, and a validation set was ignored. Up to version 4, labels were
+renumbered and bytes scaled for every model, and test samples were held out beside a validation set."""
 
 _COUNTED: dict[str, tuple[Any, int]] = {}
 """The calls whose clients were counted since data were last loaded: {arguments: (function, clients)}."""
@@ -66,17 +75,20 @@ def source_of(maker: Any) -> Any:
 
         def __init__(self, **arguments: object) -> None:
             reading = arguments.pop("reading", READING) if ours else READING
-            if reading not in (1, 2, 3, 4):
-                raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2, 3 or 4")
+            if reading not in range(1, READING + 1):
+                raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2, 3, 4 or 5")
             self.reading = int(reading)
             self.arguments = arguments
 
-        def _call(self, folder: Path) -> MakerCall:
+        def _call(self, folder: Path, is_custom: bool = False) -> MakerCall:
             known = self.arguments | {name: folder for name in FOLDER if name in accepted}
-            return MakerCall(maker, known, "train" in accepted, self.reading)
+            return MakerCall(maker, known, "train" in accepted, self.reading, is_custom)
 
         def count_clients(self, folder: Path) -> int:
             return self._call(folder).count_clients()
+
+        def count_custom_clients(self, folder: Path) -> int:
+            return self._call(folder, is_custom=True).count_clients()
 
         def load(self, folder: Path) -> Dataset:
             call = self._call(folder)
@@ -85,7 +97,7 @@ def source_of(maker: Any) -> Any:
                 return data if isinstance(data, Dataset) else _dataset(call, data)
 
         def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
-            call = self._call(folder)
+            call = self._call(folder, is_custom=True)
             with call.with_seeds():
                 data = call.result()
                 if isinstance(data, Dataset):
@@ -106,12 +118,16 @@ def _is_plain(default: object) -> bool:
 
 @dataclass(frozen=True)
 class MakerCall:
-    """A call of a user's function or class. `twice` is set if it has an argument `train`."""
+    """A call of a user's function or class.
+
+    `twice` is set if it has an argument `train`, and `is_custom` if its samples are for `training.compute_loss`.
+    """
 
     maker: Any
     arguments: Mapping[str, object]
     twice: bool
     reading: int
+    is_custom: bool = False
 
     @contextmanager
     def with_seeds(self) -> Iterator[None]:
@@ -122,7 +138,7 @@ class MakerCall:
 
     def count_clients(self) -> int:
         """Return the number of data sets of clients. The experiments of a sweep share one call."""
-        key = repr((self.maker, self.arguments))
+        key = repr((self.maker, self.arguments, self.reading, self.is_custom))
         _MADE.clear()
         if self.reading > 3 and key not in _COUNTED:
             with self.with_seeds():
@@ -145,7 +161,9 @@ class MakerCall:
             data = self.maker(**self.arguments)
         if isinstance(data, Dataset):
             return data
-        splits = (splits_of if self.reading > 3 else splits_by_position)(name, data)
+        if self.reading > 4 and not self.is_custom:  # a custom sample may itself be a list of pairs
+            data = with_clients_of_lists(data)
+        splits = splits_of(name, data, self.reading) if self.reading > 3 else splits_by_position(name, data)
         is_joined = (
             len((*splits.train.sets, *splits.validation.sets)) > 1 or splits.train.clients or splits.test.clients
         )

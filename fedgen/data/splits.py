@@ -14,6 +14,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
 from fedgen.data.image_folders import split_of
+from fedgen.data.records import TARGETS
 from fedgen.data.test_part import draw_test_mask
 from fedgen.errors import SettingError
 
@@ -75,11 +76,11 @@ class Splits:
         return np.pad(is_test, (0, self.validation.size))
 
 
-def splits_of(name: str, data: Any) -> Splits:
+def splits_of(name: str, data: Any, reading: int) -> Splits:
     """Recognise the splits by their keys. The only roles that follow from positions are those of a pair."""
     where = f"data.dataset {name!r}"
     if isinstance(data, Mapping):
-        splits = _of_mapping(where, data)
+        splits = _of_mapping(where, data, reading)
     elif is_pair(data):
         splits = _of_pair(where, data)
     elif isinstance(data, tuple) and _are_data_sets(data):
@@ -92,6 +93,23 @@ def splits_of(name: str, data: Any) -> Splits:
         remark = f"{where} gives a list of {len(train.sets)} data sets, which are taken as one for each client"
         splits = Splits(train, remarks=(remark,) if train.clients else ())
     return _checked(where, splits)
+
+
+def with_clients_of_lists(data: Any) -> Any:
+    """Replace each list of clients that are plain lists of samples by a dictionary of these clients.
+
+    >>> with_clients_of_lists({"train": [[([0.5], 1)], [([0.7], 0)]], "test": [([0.6], 1)]})
+    {'train': {0: [([0.5], 1)], 1: [([0.7], 0)]}, 'test': [([0.6], 1)]}
+    """
+
+    def by_client(split: Any) -> Any:
+        return dict(enumerate(split)) if _are_lists_of_samples(split) else split
+
+    if isinstance(data, Mapping):
+        return {key: by_client(each) if split_of(str(key)) else each for key, each in data.items()}
+    if is_pair(data):
+        return type(data)(map(by_client, data)) if type(data) in (list, tuple) else data
+    return {"train": by_client(data)} if isinstance(data, list) and _are_lists_of_samples(data) else data
 
 
 def splits_by_position(name: str, data: Any) -> Splits:
@@ -160,15 +178,20 @@ def _of_pair(where: str, data: Sequence[Any]) -> Splits:
     return Splits(_split(where, data[0]), test=_split(where, data[1]), remarks=(remark,) if may_be_clients else ())
 
 
-def _of_mapping(where: str, data: Mapping[Any, Any]) -> Splits:
+def _of_mapping(where: str, data: Mapping[Any, Any], reading: int) -> Splits:
     given = {key: each for key, each in data.items() if each is not None}
     keys = {role: key for role in ROLES if (key := _key_of(where, given, role)) is not None}
     named = ", ".join(map(repr, [*data][:12])) + (", ..." if len(data) > 12 else "")
     if "train" in keys:
         splits = {ROLES[role]: _split(where, data[key]) for role, key in keys.items()}
         unused = note_unused(where, "keys", [key for key in data if key not in keys.values()])
-        drawn = f"{where} has no key 'test', so {TEST_SHARE:.0%} of {keys['train']!r} are held out as the test set"
-        return Splits(**splits, remarks=(*unused, *[drawn] * ("val" in keys and "test" not in keys)))
+        if "test" in keys or "val" not in keys:
+            return Splits(**splits, remarks=unused)
+        if reading > 4:
+            splits["test"], instead = splits.pop("validation"), f"{keys['val']!r} is"
+        else:
+            instead = f"{TEST_SHARE:.0%} of {keys['train']!r} are held out as"
+        return Splits(**splits, remarks=(*unused, f"{where} has no key 'test', so {instead} the test set"))
     if keys or not data or any(_is_array(each) or isinstance(each, Mapping) for each in data.values()):
         raise SettingError(f"{where} gives a dictionary without the key 'train' ({named or 'it is empty'}); {FORM}")
     if len(data) == 1:
@@ -216,6 +239,20 @@ def _checked(where: str, splits: Splits) -> Splits:
 
 def _is_array(data: object) -> bool:
     return isinstance(data, Tensor | np.ndarray)
+
+
+def _are_lists_of_samples(items: object) -> bool:
+    """Return whether the items are lists of pairs (x, y) or of records. Some may be empty."""
+
+    def is_sample(item: Any) -> bool:
+        if isinstance(item, Mapping):
+            return any(key in item for key in TARGETS)
+        return is_pair(item) and not isinstance(item[0], int | float | str)
+
+    if not isinstance(items, list | tuple) or not all(isinstance(item, list) for item in items):
+        return False
+    # A sample [x, y] is a list too, but its target is no sample.
+    return any(items) and all(is_sample(item[0]) and is_sample(item[-1]) for item in items if item)
 
 
 def _are_data_sets(items: Sequence[object]) -> bool:

@@ -23,9 +23,11 @@ def with_data_defaults(tables: Mapping[str, object]) -> Table:
     with suppress(Exception):  # validation and loading report what is wrong, with its setting
         choice = PartKind("dataset").complete(Choice.model_validate(data["dataset"]))
         source = registry.build("dataset", choice.name, choice.params)
-        if source.has_custom_samples and _value(tables, "training", "compute_loss") and not data.get("label"):
+        is_custom = source.has_custom_samples and _value(tables, "training", "compute_loss")
+        if is_custom and not data.get("label"):
             defaults["partition"] = "iid"
-        if clients := source.count_clients(data_folder(_value(tables, "runtime", "data_dir"))):
+        count = source.count_custom_clients if is_custom else source.count_clients
+        if clients := count(data_folder(_value(tables, "runtime", "data_dir"))):
             defaults |= {"clients": clients, "partition": "natural"}
     return {**tables, "data": {**defaults, **data}}
 

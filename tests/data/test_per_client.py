@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
+from fedgen.federation.samples import load_dataset
 
 GIVEN = {}
 
@@ -58,7 +59,6 @@ def test_clients_validation_and_local_test_sets_follow_from_the_keys():
     [
         ({"north": part(1), "south": part(2)}, {"north": [1], "south": [2]}, "'south'"),
         ([part(1), part(2), Stream()], {"0": [1], "1": [2], "2": [7]}, "one for each client"),
-        ({"train": [part(1), part(2)], "validation": part(3)}, {"0": [1], "1": [2]}, "20%"),
     ],
 )
 def test_without_a_test_set_every_client_holds_out_a_fraction(data, clients, noted):
@@ -66,6 +66,31 @@ def test_without_a_test_set_every_client_holds_out_a_fraction(data, clients, not
     assert of_clients(federation) == clients
     assert marks(federation.dataset.test_x) == [mark for (mark,) in clients.values()]
     assert any(noted in note for note in notes(federation))
+
+
+@pytest.mark.parametrize(
+    ("reading", "test", "validation", "samples", "noted"), [(5, [3], 2, 18, "'val' is the"), (4, [1, 2], 10, 16, "20%")]
+)
+def test_without_a_test_set_val_is_the_test_set(reading, test, validation, samples, noted):
+    federation = federation_of({"train": [part(1), part(2)], "val": part(3)}, {"name": given, "reading": reading})
+    assert marks(federation.dataset.test_x) == test
+    assert (len(federation.validation), int(federation.counts.sum())) == (validation, samples)
+    assert any(noted in note for note in notes(federation))
+
+
+@pytest.mark.parametrize("sample", [tuple, list, lambda pair: {"x": pair[0], "label": pair[1]}])
+def test_clients_may_be_lists_of_samples(sample):
+    first, second, third = ([*map(sample, part(mark))] for mark in (1, 2, 3))
+    for data in ({"train": [first, second], "test": third}, ([first, second], [third, third])):
+        federation = federation_of(data)
+        assert (of_clients(federation), marks(federation.dataset.test_x)) == ({"0": [1], "1": [2]}, [3])
+    assert of_clients(federation_of([first, second, third])) == {"0": [1], "1": [2], "2": [3]}
+
+
+def test_a_custom_sample_may_be_a_list_of_pairs():
+    data = {"train": [[*part(mark)] for mark in range(12)], "test": [[*part(1)]]}
+    experiment = Experiment(data=data, model=torch.nn.Linear(1, 1), training={"compute_loss": lambda model, batch: 0})
+    assert len(load_dataset(experiment).dataset.x) == 12
 
 
 @pytest.mark.parametrize("data", [(part(1), part(2)), [part(1), part(2)], {"testset": part(2), "training": part(1)}])
