@@ -61,7 +61,7 @@ class FunctionRule(BaseRule):
             "f": context.f,
             "round": context.round,
             "shapes": parameter_shapes(layout),
-            "clients": context.clients.clone(),
+            "clients": context.clients.to(matrix.device, copy=True),
             "weights": (weights / weights.sum()).to(matrix),
         }
         seed = context.streams.seed_for("rule.function", 0, context.round)

@@ -17,7 +17,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.errors import SettingError
-from fedgen.machine.device import on_host
+from fedgen.machine.device import HOST, on_host
 from fedgen.registry import register
 from fedgen.settings.idle import unless
 from fedgen.streams import Streams
@@ -81,14 +81,14 @@ class Augmented(BaseAttack):
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
         chosen = drawn_samples(block, byzantine, self.share, "augmented")
-        where = self._lookup.to(byzantine.device)
+        lookups = {HOST: self._lookup, byzantine.device: self._lookup.to(byzantine.device)}
 
         def warp_images(x: Tensor, places: Tensor) -> Tensor:
             noise = self._noise(block.streams, on_host(places)).to(x.device)
             if self.run_info.scaling is None:
-                return sample_bilinear(x, where) + noise
+                return sample_bilinear(x, lookups[x.device]) + noise
             scaling = self.run_info.scaling.on(x.device)
-            return scaling.scaled(sample_bilinear(scaling.restored(x), where) + noise)
+            return scaling.scaled(sample_bilinear(scaling.restored(x), lookups[x.device]) + noise)
 
         return replace(block, samples=block.samples.changed(chosen, Change(x=warp_images)))
 

@@ -13,6 +13,7 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Block
 from fedgen.contracts.samples import Making
+from fedgen.machine.device import HOST
 from fedgen.registry import register
 
 
@@ -45,9 +46,10 @@ class DistributedBackdoor(Backdoor):
         of_clients = ((attackers.cumsum(0)[block.clients] - 1) % parts).to(chosen.device)
         of_samples = torch.zeros(len(block.samples.pool_y), dtype=torch.int64, device=chosen.device)
         of_samples[block.samples.index[chosen]] = of_clients[:, None].expand_as(chosen)[chosen]
+        lookups = {HOST: of_samples.cpu(), chosen.device: of_samples}  # `loader.dataset` reads on the host
 
         def stamp_parts(x: Tensor, places: Tensor) -> Tensor:
-            part = of_samples[places].view(-1, *[1] * (x.dim() - 1))
+            part = lookups[x.device][places].view(-1, *[1] * (x.dim() - 1))
             result = x
             for number, trigger in enumerate(triggers):
                 result = torch.where(part == number, trigger.stamp(x), result)

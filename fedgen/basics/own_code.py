@@ -136,9 +136,27 @@ class Description(str):
         return Description, (str(self), self.trace)
 
 
+WRONG_DEVICE = (
+    "on the same device",
+    "(torch.cuda.",  # a convolution names the types of its input and its weight
+    "is on cpu",
+    "are not at the same device",
+    "No CUDA GPUs are available",
+    "Torch not compiled with CUDA",
+)
+"""Parts of torch's errors about tensors on two devices, or on a GPU that this process lacks."""
+
+DEVICE_ADVICE = (
+    "fedgen puts the model and the batches on training.device: put other tensors on context.device, or on x.device of "
+    "an input, as a variable of your script may name another device where the code runs"
+)
+
+
 def describe_exception(error: BaseException) -> Description:
     """Describe an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
     text = ": ".join([*filter(None, [place_of(error)]), type(error).__name__, str(error)])
+    if any(words in text for words in WRONG_DEVICE) and DEVICE_ADVICE not in text:
+        text = f"{text.rstrip('.')}; {DEVICE_ADVICE}"
     return Description(text, Trace.of(error))
 
 

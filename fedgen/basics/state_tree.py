@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.errors import FedgenError
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, device_name, device_of
 from fedgen.parameters import Tensors
 
 PREFIX = "custom."
@@ -53,17 +53,17 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
         return name
 
     for row, tree in enumerate(trees):
-        packed = zlib.compress(json.dumps(_describe(tree, "state", partial(keep, row))).encode())
+        packed = zlib.compress(json.dumps(_describe(tree, "state", partial(keep, row), device)).encode())
         if len(packed) > STRUCTURE_BYTES:
             raise FedgenError(f"the state has over {STRUCTURE_BYTES:,} bytes beside its tensors; keep data in tensors")
         state[STRUCTURE][row, : len(packed)] = as_tensor(packed)
     return state
 
 
-def encode_tree(tree: object, where: str) -> bytes:
+def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
     """Encode a dictionary as a line of JSON and the bytes of its tensors, or as b"" if it is empty.
 
-    `where` names it in errors.
+    `where` names it in errors. Tensors that are not on the training `device` remember where they are.
 
     >>> decode_tree(encode_tree({"sums": {3: torch.ones(2)}, "count": 2}, "context.send"))
     {'sums': {3: tensor([1., 1.])}, 'count': 2}
@@ -81,11 +81,11 @@ def encode_tree(tree: object, where: str) -> bytes:
         )
         return [str(tensor.dtype).removeprefix("torch."), first, *tensor.shape]
 
-    return json.dumps(_describe(tree, where, keep), separators=(",", ":")).encode() + b"\n" + payload
+    return json.dumps(_describe(tree, where, keep, device), separators=(",", ":")).encode() + b"\n" + payload
 
 
 def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
-    """Return a new copy of what `encode_tree` was given, with its tensors on the device."""
+    """Return a new copy of what `encode_tree` was given, with the tensors of the sender's device on this one."""
     if not data:
         return {}
     structure, _, payload = data.partition(b"\n")
@@ -109,22 +109,24 @@ def as_bytes(tensor: Tensor) -> bytes:
     return tensor.cpu().numpy().tobytes()
 
 
-def _describe(node: Any, where: str, keep: Callable[[Tensor, str], object]) -> Any:
+def _describe(node: Any, where: str, keep: Callable[[Tensor, str], object], device: torch.device) -> Any:
     """Return the JSON of a tree, in which each tensor is replaced by what keep(tensor, its path) returns."""
+    describe = partial(_describe, keep=keep, device=device)
     match node:
         case Tensor() if node.layout == torch.strided:
-            return {"tensor": keep(node, where)}
+            is_elsewhere = (node.device == HOST) != (device == HOST)
+            return {"tensor": keep(node, where), **({"on_host": node.device == HOST} if is_elsewhere else {})}
         case Tensor():
             raise FedgenError(f"{where} is a sparse tensor; store its indices and values, or call to_dense()")
         case np.ndarray() if node.dtype.kind in "biuf":
-            return {"array": _describe(torch.from_numpy(node.copy()), where, keep)}
+            return {"array": {"tensor": keep(torch.from_numpy(node.copy()), where)}}
         case np.number() | np.bool_():
-            return _describe(node.item(), where, keep)
+            return describe(node.item(), where)
         case Mapping():
             items = ((_key(key, where), value) for key, value in node.items())
-            return {"dict": [(key, _describe(value, f"{where}[{key!r}]", keep)) for key, value in items]}
+            return {"dict": [(key, describe(value, f"{where}[{key!r}]")) for key, value in items]}
         case list() | tuple():
-            values = [_describe(value, f"{where}[{index}]", keep) for index, value in enumerate(node)]
+            values = [describe(value, f"{where}[{index}]") for index, value in enumerate(node)]
             return {"list" if isinstance(node, list) else "tuple": values}
         case bytes():
             return {"bytes": node.hex()}
@@ -144,6 +146,8 @@ def _key(key: object, where: str) -> str | int:
 
 def _rebuild(node: Any, tensor_of: Callable[[Any], Tensor]) -> Any:
     match node:
+        case {"tensor": name, "on_host": on_host}:
+            return tensor_of(name).to(HOST if on_host else device_of(device_name("auto")))
         case {"tensor": name}:
             return tensor_of(name)
         case {"array": tensor}:

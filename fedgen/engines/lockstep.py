@@ -106,7 +106,8 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     if order is None:
         return Trained(rows, losses, state, task.batches.steps)
     back = beside(order.argsort(), rows)
-    return Trained(rows[back], losses[back], {name: value[back] for name, value in state.items()}, task.batches.steps)
+    state = {name: reorder(value, order.argsort()) for name, value in state.items()}
+    return Trained(rows[back], losses[back], state, task.batches.steps)
 
 
 def longest_first(sizes: Array) -> Array | None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from fedgen import registry
 from fedgen.errors import SettingError
+from fedgen.machine.device import HOST
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 from fedgen.training.optimizers import Optimizer
@@ -22,4 +25,10 @@ def client_optimizer(experiment: Experiment, model: Model, engine: str) -> Optim
         raise SettingError(f'{start} cannot train networks in alternation, as a GAN needs; write "adam" or "sgd"')
     if engine == "reference":
         raise SettingError(f"training.engine 'reference' takes only built-in optimisers, not {name!r}; use 'auto'")
-    return for_parameters(optimizer, name, model.parameters, takes_steps=training.fit is None)
+    fitted = partial(for_parameters, optimizer, name, model.parameters, device=model.device)
+    try:
+        return fitted(takes_steps=training.fit is None)
+    except SettingError:
+        if model.device != HOST or training.device == "cpu":
+            raise
+    return fitted(takes_steps=False)  # it may need a GPU, as with capturable=True, and is tried on one

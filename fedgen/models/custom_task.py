@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
-from torch.utils._pytree import tree_map
 from torch.utils.data import default_collate
 
 from fedgen.basics.lazy import lazy_property
@@ -22,6 +21,7 @@ from fedgen.contracts.outputs import OutputForm
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators
+from fedgen.machine.moving import to_device
 from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model
 from fedgen.models.objectives import Call, TrainingObjective
@@ -46,7 +46,7 @@ class CustomTask:
             return [x, y]
         samples = [*zip(x, y, strict=True)] if self.samples is None else self.samples.read(x.tolist(), _draw_seed())
         batch = (self.collate or default_collate)(samples)
-        return batch if x.device == HOST else to_device(batch, x.device)
+        return to_device(batch, x.device) if x.device != HOST or torch.cuda.is_initialized() else batch
 
     def __call__(self, module: Call, x: Tensor, y: Tensor) -> Mapping[str, Any]:
         """Return the result of `compute_loss` for a batch, as a mapping with a scalar tensor under "loss"."""
@@ -60,15 +60,6 @@ class CustomTask:
                 f"is {got}"
             )
         return {**named, "loss": loss.reshape(())}
-
-
-def to_device(batch: object, device: torch.device) -> Any:
-    """Move everything in nested dictionaries, lists and tuples that has a method `to`."""
-
-    def moves(value: object) -> bool:
-        return callable(getattr(value, "to", None))
-
-    return tree_map(lambda value: value.to(device) if moves(value) else value, batch, is_leaf=moves)
 
 
 def _draw_seed() -> int:

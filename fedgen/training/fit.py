@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import is_random, read_ahead
 from fedgen.basics.state_tree import as_bytes, decode_tree, encode_tree, read_tree, write_trees
 from fedgen.basics.used_settings import OPTIMIZER, MarksReads
 from fedgen.contracts import Block
@@ -23,8 +22,8 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
-from fedgen.training.augment import Augmenter
 from fedgen.training.batches import Batches, batches_per_epoch
+from fedgen.training.client_dataset import ClientDataset
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import Batch, client_batches
 from fedgen.training.personal_model import PersonalModels, read_personal, tensors_of
@@ -61,6 +60,7 @@ class FitContext(FunctionContext, MarksReads):
         device: The device of the model and the batches.
         state: A dictionary that the client keeps between rounds, and that checkpoints include. It may hold tensors,
             arrays, numbers and strings in nested dictionaries and lists. A tensor must keep its shape, for all clients.
+            It comes back on the device on which it was stored.
         send: A dictionary of such values, of any shapes, that `training.server` gets as `reply.sent`.
     """
 
@@ -152,35 +152,20 @@ class ClientLoader(MarksReads):
         draw: Callable[[int], Iterator[Batch]] | None = None,
     ) -> None:
         self.batch_size = trainer.batch_size
-        self.dataset = ClientDataset(block, trainer.augmenter if augments_dataset else None, trainer.model)
+        self._augmenter = trainer.augmenter if augments_dataset else None
         self._trainer, self._block, self._numbers = trainer, block, count()
         self._draw = draw or partial(Passes(trainer, block).batches, 0)
+
+    @lazy_property
+    def dataset(self) -> ClientDataset:
+        """The client's samples, on the host."""
+        return ClientDataset(self._block, self._augmenter, self._trainer.model)
 
     def __len__(self) -> int:
         return int(steps_of(replace(self._trainer, epochs=None), self._block)[0])
 
     def __iter__(self) -> Iterator[Any]:
         return starmap(self._trainer.model.batch_of, self._draw(next(self._numbers)))
-
-
-class ClientDataset(torch.utils.data.Dataset[Any]):
-    """The samples of one client, which are augmented again each time they are read."""
-
-    def __init__(self, block: Block, augmenter: Augmenter | None, model: Model) -> None:
-        self._samples, self._augmenter, self._model = block.samples, augmenter, model
-        self._places = block.samples.index[0, : int(block.counts[0])]
-
-    def __len__(self) -> int:
-        return len(self._places)
-
-    def __getitem__(self, index: int) -> Any:
-        places, pool = self._places[index, None], self._samples.pool_x
-        # `fit` has seeded torch's generator, so the data set's own transforms are new each time and repeatable.
-        read = next(read_ahead(pool, [(places, torch.randint(2**47, (1,)).numpy())])) if is_random(pool) else None
-        x, y = self._samples.take(places, read)
-        if self._augmenter is not None and self._augmenter.parts:
-            x = self._augmenter.draws(torch.rand(1, self._augmenter.width).numpy(), x.device).augmented(x)
-        return self._model.sample_of(x[0], y[0])
 
 
 @dataclass(frozen=True)
@@ -217,7 +202,7 @@ class Fit:
             if "personal_model" in vars(context):  # it was read or assigned
                 personal.keep(row, context.personal_model, like=module)
             if not self.cannot_send:
-                extras[client] = encode_tree(context.send, "context.send")
+                extras[client] = encode_tree(context.send, "context.send", model.device)
             elif context.send:
                 raise FedgenError(f"training.fit fills context.send, but {self.cannot_send}")
         client_state = as_client_state(buffers) | write_trees(states, block.client_state, model.device) | personal.state
@@ -260,7 +245,7 @@ def frozen_module_at(model: Model, row: Tensor) -> nn.Module:
 
 
 def checked_row(model: Model, tensors: Tensors, key: str) -> Tensor:
-    """Return the weights [d] of a module's tensors. Raises FedgenError if the function under `key` changed a layer."""
+    """Return a module's weights [d] on the device. Raises FedgenError if the function under `key` changed a layer."""
     for name, shape in model.layout.shapes.items():
         if name not in tensors:
             change = f"removed or renamed {name!r}"
@@ -269,7 +254,7 @@ def checked_row(model: Model, tensors: Tensors, key: str) -> Tensor:
         else:
             continue
         raise FedgenError(f"{key} {change}; the model must keep the names and shapes of its parameters and statistics")
-    return model.layout.flatten(tensors)
+    return model.layout.flatten({name: tensors[name].to(model.device) for name in model.layout.shapes})
 
 
 def scalars_of(returned: Any, key: str, prefix: str = "train_") -> dict[str, float]:

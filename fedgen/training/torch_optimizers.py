@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from fedgen.basics.own_code import format_exception
 from fedgen.errors import SettingError
+from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
 from fedgen.parameters import Layout, Tensors
 
@@ -31,11 +32,15 @@ class Slot(NamedTuple):
     columns: slice
     shape: tuple[int, ...]
     kind: type
+    on_host: bool = False
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class TorchOptimizer:
-    """Takes each client's step with a torch optimiser, whose parameters and state are views of the client's rows."""
+    """Takes each client's steps with one torch optimiser, whose parameters and state are views of the client's rows.
+
+    The state is where torch puts it: on a GPU, counters usually stay on the host, so that no step waits.
+    """
 
     create: Callable[[list[nn.Parameter]], Any]
     factor: float = 1.0
@@ -43,6 +48,7 @@ class TorchOptimizer:
     rate: float = 1.0
     weight_decay: float = 0.0
     slots: tuple[Slot, ...] = ()
+    _training: dict[tuple[int, ...], _ClientOptimizer] = field(default_factory=dict, init=False, repr=False)
 
     @property
     def lr(self) -> float:
@@ -54,28 +60,20 @@ class TorchOptimizer:
 
     def state(self, rows: Tensor) -> Tensors:
         widths = {slot.name: slot.columns.stop for slot in self.slots} | ({STARTED: 1} if self.slots else {})
-        return {name: rows.new_zeros(len(rows), width) for name, width in widths.items()}
+        on_device = {slot.name for slot in self.slots if not slot.on_host}
+        return {
+            name: rows.new_zeros(len(rows), width, device=rows.device if name in on_device else HOST)
+            for name, width in widths.items()
+        }
 
     def step(self, rows: Tensor, gradients: Tensor, state: Tensors) -> None:
+        earlier = dict(self._training)
+        self._training.clear()  # the clients that take no further step
         for client, (row, gradient) in enumerate(zip(rows, gradients, strict=True)):
-            parameters = [nn.Parameter(view) for view in self.layout.view(row).values()]
-            for parameter, view in zip(parameters, self.layout.view(gradient).values(), strict=True):
-                parameter.grad = view
-            optimizer = self.reference(parameters)
-            views = [state[slot.name][client, slot.columns].view(slot.shape) for slot in self.slots]
-            if self.slots and state[STARTED][client]:
-                for slot, view in zip(self.slots, views, strict=True):
-                    value = view if view.dim() else view.cpu()  # torch keeps counters on the host
-                    optimizer.state[parameters[slot.parameter]][slot.name] = (
-                        value if slot.kind is Tensor else slot.kind(value)
-                    )
-            optimizer.step()
-            for parameter, view in zip(parameters, self.layout.view(row).values(), strict=True):
-                _write(view, parameter.detach())
-            for slot, view in zip(self.slots, views, strict=True):
-                _write(view, torch.as_tensor(optimizer.state[parameters[slot.parameter]][slot.name]))
-        if self.slots:
-            state[STARTED].fill_(1)
+            own_state = {name: value[client] for name, value in state.items()}
+            key = tuple(each.data_ptr() for each in (row, *own_state.values()))  # clients may use one row in turn
+            own = self._training[key] = earlier.get(key) or _ClientOptimizer(self, row, own_state)
+            own.step(self.layout.view(gradient).values())
 
     def reference(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer: torch.optim.Optimizer = self.create(parameters)
@@ -88,10 +86,45 @@ class TorchOptimizer:
         return {}
 
 
-def _write(view: Tensor, value: Tensor) -> None:
-    """Copy a value that the optimiser has replaced, rather than changed in place."""
-    if value.device != view.device or value.data_ptr() != view.data_ptr():
+class _ClientOptimizer:
+    """The torch optimiser of one client's row[p] and state {name: [columns]}, which every step brings up to date."""
+
+    def __init__(self, optimizer: TorchOptimizer, row: Tensor, state: Tensors) -> None:
+        self._weights = [*optimizer.layout.view(row).values()]
+        self._parameters = [nn.Parameter(view) for view in self._weights]
+        self._optimizer = optimizer.reference(self._parameters)
+        self._views = [(slot, state[slot.name][slot.columns].view(slot.shape)) for slot in optimizer.slots]
+        self._started = state.get(STARTED, torch.zeros(1))
+        if self._started:
+            for slot, view in self._views:
+                value = view.cpu() if slot.on_host else view
+                self._state_of(slot)[slot.name] = value if slot.kind is Tensor else slot.kind(value)
+
+    def _state_of(self, slot: Slot) -> dict[str, Any]:
+        state: dict[str, Any] = self._optimizer.state[self._parameters[slot.parameter]]
+        return state
+
+    def step(self, gradients: Iterable[Tensor]) -> None:
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
+            parameter.grad = gradient
+        self._optimizer.step()
+        for parameter, view in zip(self._parameters, self._weights, strict=True):
+            parameter.grad = None
+            if _write(view, parameter.detach()):
+                parameter.data = view
+        for slot, view in self._views:
+            value = self._state_of(slot)[slot.name]
+            if _write(view, torch.as_tensor(value)) and isinstance(value, Tensor) and value.device == view.device:
+                self._state_of(slot)[slot.name] = view
+        self._started.fill_(1)
+
+
+def _write(view: Tensor, value: Tensor) -> bool:
+    """Copy a value that the optimiser has created or replaced, and return whether that was necessary."""
+    is_elsewhere = value.device != view.device or value.data_ptr() != view.data_ptr()
+    if is_elsewhere:
         view.copy_(value)
+    return is_elsewhere
 
 
 def optimizer_of(maker: Any) -> Any:
@@ -108,10 +141,12 @@ def optimizer_of(maker: Any) -> Any:
     return Created
 
 
-def for_parameters(optimizer: TorchOptimizer, name: str, layout: Layout, takes_steps: bool) -> TorchOptimizer:
+def for_parameters(
+    optimizer: TorchOptimizer, name: str, layout: Layout, takes_steps: bool, device: torch.device = HOST
+) -> TorchOptimizer:
     """Fit an optimiser to these shapes, with trial steps if fedgen `takes_steps` with it. Raises SettingError."""
     start = f"training.optimizer {name!r}"
-    parameters = [nn.Parameter(torch.ones(shape)) for shape in layout.shapes.values()]
+    parameters = [nn.Parameter(torch.ones(shape, device=device)) for shape in layout.shapes.values()]
     example = "such as lambda parameters: torch.optim.Adam(parameters, lr=0.001)"
     try:
         with own_generator():
@@ -154,7 +189,8 @@ def _find_slots(start: str, trial: torch.optim.Optimizer, parameters: list[nn.Pa
                 shape, kind = (tuple(value.shape), Tensor) if isinstance(value, Tensor) else ((), type(value))
                 first = widths.get(name, 0)
                 widths[name] = first + prod(shape)
-                found.append(Slot(name, number, slice(first, widths[name]), shape, kind))
+                on_host = not isinstance(value, Tensor) or value.device == HOST
+                found.append(Slot(name, number, slice(first, widths[name]), shape, kind, on_host))
         return tuple(found)
 
     before, after_steps = shared(), []

@@ -302,7 +302,7 @@ class Trainer:
             with computing_in(self.precision, self.model.device), gpu_errors(len(block.clients)):
                 trained = self.noisy.train(task, block.counts, self.noisy_steps)
         client_state = (
-            {OPTIMIZER_PREFIX + name: value for name, value in trained.optimizer_state.items()}
+            {OPTIMIZER_PREFIX + name: value.to(self.model.device) for name, value in trained.optimizer_state.items()}
             if self.keep_optimizer
             else {}
         )
@@ -350,7 +350,7 @@ class Trainer:
             samples=block.samples,
             batches=batches,
             optimizer_steps=optimizer_steps,
-            optimizer_state=self._stored_state(block) or fresh,
+            optimizer_state=self._stored_state(block, fresh),
             adjustment=Adjustment(self.proximal, self.clip_norm, control),
             seeds=self._seeds(block, "module") if draws else None,
             buffers=self.buffers_of(block),
@@ -386,14 +386,16 @@ class Trainer:
                 return self.engine.train(task)
             return join_results([self.engine.train(part) for part in task.parts(most)])
 
-    def _stored_state(self, block: Block) -> Tensors:
-        """Return the optimiser's state from earlier rounds, or nothing if the block's clients have none."""
+    def _stored_state(self, block: Block, fresh: Tensors) -> Tensors:
+        """Return the optimiser's state from earlier rounds if the clients have one, on the devices of the fresh one."""
         if not self.keep_optimizer:
-            return {}
-        names = (
-            name.removeprefix(OPTIMIZER_PREFIX) for name in block.client_state if name.startswith(OPTIMIZER_PREFIX)
-        )
-        return {name: block.client_state[OPTIMIZER_PREFIX + name] for name in names}
+            return fresh
+        stored = {
+            name.removeprefix(OPTIMIZER_PREFIX): value
+            for name, value in block.client_state.items()
+            if name.startswith(OPTIMIZER_PREFIX)
+        }
+        return {name: value.to(fresh.get(name, value).device) for name, value in stored.items()} or fresh
 
     def buffers_of(self, block: Block) -> Tensors:
         """Return each client's copy {name: [n, ...]} of the buffers that training changes; at first, replica 0's."""

@@ -16,8 +16,8 @@ from torch.nn.functional import cross_entropy, mse_loss
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
+from fedgen.machine.moving import to_device
 from fedgen.methods.sgd import LocalSgd
-from fedgen.models.custom_task import to_device
 
 TASK = {
     "data": {"dataset": "own_task:sites", "collate": "own_task:collate"},

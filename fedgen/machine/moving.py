@@ -1,0 +1,106 @@
+"""Moves what crosses to and from the user's code between the host and a GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
+from contextlib import AbstractContextManager, nullcontext
+from copy import copy, deepcopy
+from itertools import chain
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map
+
+from fedgen.machine.device import HOST
+
+ATOMS = (str, bytes, int, float, type, ModuleType, type(None))
+
+DEPTH = 8
+"""The number of nested containers that are searched, which also ends cycles of references."""
+
+
+def to_device(value: Any, device: torch.device, depth: int = DEPTH) -> Any:
+    """Move every tensor, and all else that has a method `to`, in any container. The original stays unchanged.
+
+    A container keeps its class. It is a mapping, a sequence or any object with attributes, such as a dataclass.
+
+    >>> from collections import UserDict
+    >>> to_device(UserDict(x=[torch.ones(1), "text"]), torch.device("meta"))
+    {'x': [tensor(..., device='meta', size=(1,)), 'text']}
+    """
+    if isinstance(value, Tensor):
+        return value.to(device)
+    if isinstance(value, nn.Module):
+        is_there = all(each.device == device for each in chain(value.parameters(), value.buffers()))
+        return value if is_there else deepcopy(value).to(device)
+    if isinstance(value, ATOMS) or callable(value) or not depth:
+        return value
+    if callable(getattr(value, "to", None)):
+        return copy(value).to(device)  # some, such as a `BatchEncoding`, move in place
+    items, attributes = (
+        {key: moved for key, each in members.items() if (moved := to_device(each, device, depth - 1)) is not each}
+        for members in (_items_of(value), _attributes_of(value))
+    )
+    return _with_members(value, items, attributes) if items or attributes else value
+
+
+def _items_of(value: object) -> Mapping[Any, object]:
+    if isinstance(value, Mapping):
+        return value
+    return dict(enumerate(value)) if isinstance(value, tuple | MutableSequence) else {}
+
+
+def _attributes_of(value: object) -> dict[str, object]:
+    slots = (name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ()))
+    names = (*getattr(value, "__dict__", ()), *(name for name in slots if not name.startswith("__")))
+    return {name: getattr(value, name, None) for name in names}
+
+
+def _with_members(container: Any, items: Mapping[Any, object], attributes: Mapping[str, object]) -> Any:
+    """Return a copy of a container in which these items and attributes are replaced."""
+    kind: Any = type(container)
+    if isinstance(container, tuple):
+        values = [items.get(index, each) for index, each in enumerate(container)]
+        return kind(*values) if hasattr(container, "_fields") else kind(values)
+    if isinstance(container, Mapping) and not isinstance(container, MutableMapping) and not attributes:
+        return kind({**container, **items})
+    result = copy(container)
+    for name, value in attributes.items():
+        if name in getattr(result, "__dict__", ()):
+            vars(result)[name] = value
+        else:
+            object.__setattr__(result, name, value)  # which a frozen dataclass allows
+    for key, value in items.items() if isinstance(result, MutableMapping | MutableSequence) else ():
+        result[key] = value
+    return result
+
+
+class _CudaAsHost(TorchFunctionMode):
+    """Runs on the host every operation that names a CUDA device, or that gets a CUDA tensor."""
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.cuda:
+            return args[0].cpu()
+        if getattr(func, "__name__", "") not in ("__get__", "__set__"):  # attributes, such as `data`, are left alone
+            args, kwargs = tree_map(_without_cuda, (args, kwargs))
+        return func(*args, **(kwargs or {}))
+
+
+def _without_cuda(argument: object) -> object:
+    if isinstance(argument, Tensor):
+        return argument.cpu() if argument.is_cuda else argument
+    names_cuda = isinstance(argument, str | torch.device) and str(argument).partition(":")[0] == "cuda"
+    return HOST if names_cuda else argument
+
+
+def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
+    """Return a context in which code that was written for a GPU, such as `x.cuda()`, computes on the host.
+
+    >>> with cuda_as_host():
+    ...     torch.ones(1, device="cuda:1") + nn.Linear(1, 1).cuda().bias.detach().to("cuda") * 0
+    tensor([1.])
+    """
+    return _CudaAsHost() if is_needed else nullcontext()
