@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run lint test extras extratest flowertest oldesttest newesttest costs reference docs clean
+.PHONY: help setup run lint test extras extratest flowertest gputest oldesttest newesttest costs reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -61,10 +61,13 @@ test: lint ## lint, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 a
 
 # The extras get an environment of their own that sees .venv, so that `make test` runs without them.
 EXTRAS := .venv/extras
+define SEE_PACKAGES_OF
+	$(1)/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
+	  > "$$($(@D)/bin/python -c 'import site; print(site.getsitepackages()[0])')/shared.pth"
+endef
 define LAYERED
 	$(BIN)/python -m venv $(@D)
-	$(BIN)/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
-	  > "$$($(@D)/bin/python -c 'import site; print(site.getsitepackages()[0])')/shared.pth"
+	$(call SEE_PACKAGES_OF,$(BIN))
 endef
 
 $(EXTRAS)/.installed: $(STAMP)
@@ -92,7 +95,7 @@ $(FLOWER)/.installed: $(STAMP)
 	@touch $@
 
 MARKERS := (extra or slow or cluster or notebook or prometheus or site or track or transformers or triton) \
-  and not (container or install or slurm)
+  and not (container or gpu or install or slurm)
 
 extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
 
@@ -103,6 +106,23 @@ flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
 	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(if $(SLOW),,--short)
+
+# The CUDA build of torch, 5.6 GB, hides that of .venv. It gets NVIDIA's libraries before it sees any others.
+GPU := .venv/gpu
+$(GPU)/.installed: $(EXTRAS)/.installed
+	$(BIN)/python -m venv --clear $(@D)
+	grep -vE '^(torch|triton)==' constraints.txt > $(GPU)/constraints.txt
+	$(GPU)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(GPU)/constraints.txt \
+	  torch==2.14.1 torchvision==0.29.1
+	$(call SEE_PACKAGES_OF,$(EXTRAS)/bin)
+	@touch $@
+
+HAS_GPU := python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'
+
+gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU tests, on emulated GPUs if there are none
+	$(FOLDERS) export PATH="$$PWD/$(GPU)/bin:$$PATH" && \
+	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 --dist loadgroup \
+	  --no-loadscope-reorder --durations 30 -m 'gpu$(if $(ONLY), and ($(ONLY)))'
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 NEWEST := 3.14

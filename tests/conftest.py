@@ -399,12 +399,13 @@ def on_both(
 ) -> Callable[..., tuple[Result, Result]]:
     """on_both(**tables) -> the results of an experiment on the host and on a GPU, whose metrics agree.
 
-    Both train by an engine that both have, so that only the order of some sums differs.
+    Both train by an engine that both have, so that only the order of some sums differs. With `draws`, the
+    experiment uses torch's random numbers, which only the mock shares with the CPU: a real GPU must repeat its hash.
     """
     if request.param == "pretended":
         request.getfixturevalue("gpu")
 
-    def run_both(**tables: dict[str, Any]) -> tuple[Result, Result]:
+    def run_both(draws: bool = False, **tables: dict[str, Any]) -> tuple[Result, Result]:
         training = {"engine": "sequential", **tables.pop("training", {})}
         with drawing_on_host() if request.param == "real" else nullcontext():
             here, there = (
@@ -412,6 +413,9 @@ def on_both(
             )
         assert there.state == here.state
         assert there.metrics.keys() == here.metrics.keys()
+        if draws and request.param == "real":
+            assert run_in(tiny(**tables, training={**training, "device": "cuda"}), "again").sha256 == there.sha256
+            return here, there
         for name, value in here.metrics.items():
             assert there.metrics[name] == pytest.approx(value, rel=1e-3, abs=1e-3), name
         return here, there

@@ -539,6 +539,7 @@ def test_views_read_only_arrays_and_rows_with_gradients_are_taken() -> None:
         assert torch.equal(Median()(given_rows, f=1).aggregate, expected)
 
 
+@pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.parametrize("name", REFERENCES)
 def test_rules_give_the_same_result_on_gpu_and_cpu(name: str) -> None:

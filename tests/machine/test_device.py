@@ -73,7 +73,7 @@ def test_methods_run_on_the_gpu(method: str, on_both: Both) -> None:
     declared = registry.declared_class("method", method)
     model = gan if declared.traits.alternating else {"name": "mlp", "hidden": [8], "norm": "layer"}
     local = {"wrappers": ["worker_momentum"]} if declared.traits.gradients else {"steps": None}
-    on_both(model=model, training={"method": method, **local})
+    on_both(model=model, training={"method": method, **({} if method == "local" else local)})  # which sends nothing
 
 
 @pytest.mark.extra
@@ -149,7 +149,7 @@ def test_ggeur_runs_on_the_gpu(on_both: Both) -> None:
     "model", [{"name": "cnn", "padding": 1}, {"name": "mlp", "dropout": 0.1}, {"name": "mlp", "norm": "batch"}]
 )
 def test_models_run_on_the_gpu(model: dict[str, Any], on_both: Both) -> None:
-    on_both(model=model)
+    on_both(draws="dropout" in model, model=model)
 
 
 def test_checkpoints_hold_host_tensors_and_a_run_resumes_from_them(

@@ -116,7 +116,7 @@ def test_two_functions_agree_with_a_plain_loop_across_a_resume(run_in):
 
 @pytest.mark.extra
 def test_fit_and_server_functions_run_on_a_gpu(on_both):
-    on_both(training={"fit": "random_user_code:sending_fit", "server": "random_user_code:noisy_server"})
+    on_both(draws=True, training={"fit": "random_user_code:sending_fit", "server": "random_user_code:noisy_server"})
 
 
 def test_a_parameter_is_a_setting_and_a_name_alone_stays_a_string(tmp_path):

@@ -1,0 +1,45 @@
+"""These tests need the CUDA build of torch and a real or emulated GPU. `make gputest` runs them."""
+
+import gc
+from pathlib import Path
+
+import pytest
+import torch
+
+collect_ignore_glob = ["emulator"] if torch.cuda.is_available() else ["*"]
+
+
+def pytest_itemcollected(item):
+    if item.path.is_relative_to(Path(__file__).parent):
+        item.add_marker("gpu")
+
+
+@pytest.fixture
+def one_gpu(monkeypatch):
+    """Let fedgen find one GPU, in this process and in those that it starts."""
+    from on_gpus import seeing
+
+    torch.cuda.init()  # which reads the variable only once
+    for name, value in seeing(0).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+
+
+@pytest.fixture
+def empty_gpu():
+    """Free what earlier tests have left on the GPU, and return the bytes that remain allocated."""
+    torch.cuda.init()
+    gc.collect()
+    torch._C._cuda_clearCublasWorkspaces()
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats()
+    return torch.cuda.memory_allocated()
+
+
+@pytest.fixture
+def limit_gpu(empty_gpu):
+    """limit_gpu(megabytes) leaves this process that much free memory on the GPU."""
+    total = torch.cuda.get_device_properties(0).total_memory
+    held = torch.cuda.memory_reserved()
+    yield lambda megabytes: torch.cuda.set_per_process_memory_fraction((held + megabytes * 2**20) / total)
+    torch.cuda.set_per_process_memory_fraction(1.0)
