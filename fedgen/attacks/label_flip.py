@@ -12,7 +12,7 @@ from fedgen.attacks.base import BaseAttack
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
-from fedgen.contracts.targets import TargetKind
+from fedgen.contracts.targets import IGNORED, TargetKind
 from fedgen.errors import SettingError
 from fedgen.registry import register
 
@@ -24,16 +24,19 @@ class LabelFlip(BaseAttack):
 
     y <- C - 1 - y for every sample of Byzantine clients;  with `source` and `target`: y <- target where y = source
 
-    C is the number of classes. The success of a targeted flip is measured as `label_flip_rate`: the fraction of the
+    C is the number of classes. Labels of your own module that begin at k become k + C - 1 - y, and ignored ones stay.
+
+    The success of a targeted flip is measured as `label_flip_rate`: the fraction of the
     test samples of `source` that the model predicts as `target`, if model.metrics has "accuracy".
 
     >>> import torch
     >>> from types import SimpleNamespace
     >>> from fedgen.contracts import Samples
+    >>> from fedgen.contracts.targets import Targets
     >>> from fedgen.streams import Streams
     >>> y = torch.tensor([[0, 1, 2], [0, 1, 2]])
     >>> block = Block(torch.arange(2), torch.zeros(2, 1), Samples.of(y, y), torch.tensor([3, 3]), {}, 0, Streams(0))
-    >>> run_info = SimpleNamespace(targets=SimpleNamespace(classes=3))
+    >>> run_info = SimpleNamespace(targets=Targets("classes", 3, ("a", "b", "c")))
     >>> LabelFlip(run_info=run_info).poison(block, torch.tensor([True, False])).y
     tensor([[2, 1, 0],
             [0, 1, 2]])
@@ -76,7 +79,9 @@ class LabelFlip(BaseAttack):
 
     def _flip_labels(self, y: Tensor) -> Tensor:
         if self.source is None or self.target is None:
-            return self.run_info.targets.classes - 1 - y
+            targets = self.run_info.targets
+            first = 0 if targets.given is None else targets.given.first
+            return (first + targets.classes - 1 - y).where(y != IGNORED, y)
         return y.masked_fill(y == self.source, self.target)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from math import prod
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -31,9 +31,12 @@ CHUNK_NUMBERS = 1 << 20
 PADDING = -1
 """The number of the sample of zeros."""
 
+ByteForm = Literal["pixels", "floats", "bytes"]
+"""What uint8 samples become: float32 from 0 to 1, float32 from 0 to 255, or nothing else."""
+
 
 class SampleReader(ABC):
-    """Reads samples of one `shape` and `dtype` (uint8 means pixels) from outside memory, by their numbers.
+    """Reads samples of one `shape` and `dtype` (see `ByteForm` for uint8) from outside memory, by their numbers.
 
     `fingerprints` uint64[s] hash each sample as first read; the data set's hash uses them unless `is_hashed_whole`. A
     reader that `is_random` must run in the training thread.
@@ -66,8 +69,8 @@ class Content:
 class LazyRows:
     """The contents of `LazySamples`: the rows `numbers` int64[s] (or PADDING) of a source, delivered on `device`.
 
-    `numbers` is on the source's device. `scalings` are applied in order, after bytes have become 0 .. 1. The number
-    PADDING - 1 - j stands for row j of `extra`, which is on `device` and needs no conversion.
+    `numbers` is on the source's device. `scalings` are applied in order, after bytes have taken `byte_form`. The
+    number PADDING - 1 - j stands for row j of `extra`, which is on `device` and needs no conversion.
     """
 
     source: Tensor | SampleReader
@@ -76,6 +79,7 @@ class LazyRows:
     device: torch.device = HOST
     content: Content | None = None
     extra: Tensor | None = None
+    byte_form: ByteForm = "pixels"
 
     def fetch(self, numbers: Array, seeds: Array | None = None) -> Array:
         """Read rows of the source without using torch, so that another thread can do it."""
@@ -88,8 +92,10 @@ class LazyRows:
             x = self.source.index_select(0, numbers.clamp_min(0))
         else:
             x = torch.from_numpy(self.fetch(numbers.numpy()) if fetched is None else fetched).to(self.device)
-        if x.dtype == torch.uint8:  # a GPU would divide by a Python number inexactly
+        if x.dtype == torch.uint8 and self.byte_form == "pixels":  # a GPU would divide by a Python number inexactly
             x = x.float().div_(255 if self.device == HOST else constant((255.0,), self.device, torch.float32))
+        elif x.dtype == torch.uint8 and self.byte_form == "floats":
+            x = x.float()
         for scaling in self.scalings:
             x.sub_(scaling.mean).div_(scaling.deviation)
         if self.extra is not None:
@@ -114,6 +120,7 @@ class LazySamples(Tensor):
         source = rows.source
         shape = source.shape[1:] if isinstance(source, Tensor) else source.shape
         dtype = torch.int64 if source.dtype in (torch.int64, np.int64) else torch.float32
+        dtype = torch.uint8 if rows.byte_form == "bytes" and source.dtype in (torch.uint8, np.uint8) else dtype
         made: LazySamples = Tensor._make_wrapper_subclass(cls, (len(rows.numbers), *shape), dtype=dtype)
         made.rows = rows
         return made
@@ -133,7 +140,9 @@ class LazySamples(Tensor):
     def _writable(self) -> Tensor:
         """Compute all rows and keep them, so that changes in place last."""
         dense = self[:]
-        self.rows = LazyRows(dense, torch.arange(len(dense), device=dense.device), device=dense.device)
+        self.rows = LazyRows(
+            dense, torch.arange(len(dense), device=dense.device), device=dense.device, byte_form="bytes"
+        )
         return dense
 
     def __setitem__(self, key: Any, value: Any) -> None:
@@ -187,14 +196,20 @@ def memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def samples_of(source: Tensor | SampleReader, numbers: Tensor | None = None, content: Content | None = None) -> Tensor:
-    """Return the rows `numbers` of a source, by default all. Bytes become 0 .. 1.
+def samples_of(
+    source: Tensor | SampleReader,
+    numbers: Tensor | None = None,
+    content: Content | None = None,
+    byte_form: ByteForm = "pixels",
+) -> Tensor:
+    """Return the rows `numbers` of a source, by default all. By default, bytes become 0 .. 1.
 
     >>> samples_of(torch.tensor([[0, 255]], dtype=torch.uint8))
     tensor([[0., 1.]])
     """
     count = len(source if isinstance(source, Tensor) else source.fingerprints)
-    x = LazySamples(LazyRows(source, torch.arange(count) if numbers is None else numbers, content=content))
+    numbers = torch.arange(count) if numbers is None else numbers
+    x = LazySamples(LazyRows(source, numbers, content=content, byte_form=byte_form))
     return x[:] if x.nbytes <= SMALL_BYTES and not is_random(x) else x
 
 
@@ -247,7 +262,8 @@ def on_device(x: Tensor, device: torch.device) -> Tensor:
         if 2 * len(numbers) < len(source):  # a validation set need not bring the training set along
             source, numbers = source[numbers], torch.where(numbers == PADDING, PADDING, torch.arange(len(numbers)))
         source, numbers = source.to(device), numbers.to(device)
-    return LazySamples(LazyRows(source, numbers, tuple(each.on(device) for each in x.rows.scalings), device))
+    scalings = tuple(each.on(device) for each in x.rows.scalings)
+    return LazySamples(LazyRows(source, numbers, scalings, device, byte_form=x.rows.byte_form))
 
 
 def stored_bytes(tensors: Iterable[Tensor]) -> int:

@@ -18,7 +18,7 @@ from fedgen.basics.lazy_samples import LazySamples, Measurement, chunk_slices, c
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import InputReader
 from fedgen.contracts.table import TableSchema
-from fedgen.contracts.targets import TargetKind, Targets, cast_targets, targets_problem
+from fedgen.contracts.targets import GivenLabels, TargetKind, Targets, cast_targets, targets_problem
 from fedgen.errors import SettingError
 
 
@@ -46,8 +46,8 @@ class Dataset:
 
     Attributes:
         name: The data set's name in messages.
-        x: The training samples [s, ...]: float32, or int64 for tokens. They may be `LazySamples`, or float64 until they
-            are scaled.
+        x: The training samples [s, ...]: float32, int64 for tokens, or uint8 for a user's module that takes bytes. They
+            may be `LazySamples`, or float64 until they are scaled.
         y: The training targets, in the form of `kind` (see `Targets`).
         test_x: The test samples, in the form of `x`.
         test_y: The test targets, in the form of `y`.
@@ -73,6 +73,7 @@ class Dataset:
         validation: The number of samples at the end of `x` that are a given validation set. They have no owner.
         test_client: int64[s], each test sample's owner, if the clients have given test sets of their own.
         samples: For the kind "custom", the samples themselves; `x` and `test_x` then hold their numbers.
+        given_labels: See `Targets.given`.
     """
 
     name: str
@@ -102,6 +103,7 @@ class Dataset:
     validation: int = 0
     test_client: Tensor | None = None
     samples: SampleStore | None = None
+    given_labels: GivenLabels | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):
@@ -138,7 +140,7 @@ class Dataset:
                 f"{part} samples that hold NaN or infinite values: {len(broken)}, the first is sample "
                 f"{int(broken[0])}; remove or fill them in the data file"
             )
-        if wrong := targets_problem(self.kind, self.classes, y):
+        if wrong := targets_problem(self.kind, self.classes, y, self.given_labels is not None):
             self._refuse(f"{part} {wrong}")
 
     def _check_column(self, part: str, what: str, column: Tensor | None, names: tuple[str, ...], samples: int) -> None:
@@ -156,8 +158,10 @@ class Dataset:
 
     @property
     def is_converted(self) -> bool:
-        """Whether the targets have another dtype or shape than `given_y`."""
-        given, y = self.given_y, self.y
+        """Whether the targets have another dtype or shape than `given_y`, or other values than `given_labels`."""
+        given, y, labels = self.given_y, self.y, self.given_labels
+        if labels is not None and (labels.values or labels.ignore_index is not None):
+            return True
         return given is not None and (given.dtype, given.shape[1:]) != (y.dtype, y.shape[1:])
 
     @property
@@ -183,7 +187,7 @@ class Dataset:
     @lazy_property
     def targets(self) -> Targets:
         """The kind and the classes of the targets."""
-        return Targets.of(self.kind, self.classes, self.y)
+        return Targets.of(self.kind, self.classes, self.y, self.given_labels)
 
     @lazy_property
     def labelled(self) -> Dataset:
@@ -195,7 +199,10 @@ class Dataset:
     @lazy_property
     def baseline(self) -> float | None:
         """The test accuracy of predicting the most frequent class; None unless the targets are classes."""
-        return float(torch.bincount(self.test_y).max()) / len(self.test_y) if self.kind == "classes" else None
+        if self.kind != "classes":
+            return None
+        scored = self.test_y[self.test_y >= 0]
+        return float(torch.bincount(scored).max()) / len(scored)
 
     @lazy_property
     def sha256(self) -> str:
@@ -218,6 +225,8 @@ class Dataset:
             digest.update(repr(self.clients).encode() + self.client.contiguous().numpy().tobytes())
         if self.validation or self.samples:
             digest.update(repr((self.validation, self.samples and self.samples.sha256)).encode())
+        if self.given_labels is not None:
+            digest.update(repr((self.given_labels.values, self.given_labels.ignore_index)).encode())
         if self.test_client is not None:
             digest.update(self.test_client.numpy().tobytes())
         for name, column in self.columns.items():

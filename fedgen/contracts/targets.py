@@ -33,6 +33,21 @@ _FORMS: dict[str, tuple[torch.dtype, int, str]] = {
 
 
 @dataclass(frozen=True)
+class GivenLabels:
+    """The integer targets of a user's data set, as their own loss and loop get them.
+
+    Attributes:
+        values: The label of each class, unless that is its index.
+        ignore_index: The label that the targets hold as IGNORED, because such a sample or token has no class.
+        first: The index of the first class that occurs.
+    """
+
+    values: tuple[int, ...] = ()
+    ignore_index: int | None = None
+    first: int = 0
+
+
+@dataclass(frozen=True)
 class Targets:
     """The prediction task.
 
@@ -43,20 +58,28 @@ class Targets:
             knows the targets, and y[s] holds the labels for the partition.
         outputs: The number of model outputs per sample, or per position for tokens.
         names: The names of the classes, labels or tokens.
+        given: The user's integer targets, unless they are all the class indices from 0 on. Classes may then be
+            IGNORED too.
     """
 
     kind: TargetKind
     outputs: int
     names: tuple[str, ...] = ()
+    given: GivenLabels | None = None
 
     @property
     def classes(self) -> int:
         """The number of classes, labels or tokens; 0 for regression."""
         return len(self.names)
 
+    @property
+    def has_unlabelled(self) -> bool:
+        """Whether the targets are classes, of which some may be IGNORED."""
+        return self.kind == "classes" and self.given is not None and self.given.ignore_index is not None
+
     @classmethod
-    def of(cls, kind: TargetKind, names: tuple[str, ...], y: Tensor) -> Targets:
-        return cls(kind, y[0].numel()) if kind == "numbers" else cls(kind, len(names), names)
+    def of(cls, kind: TargetKind, names: tuple[str, ...], y: Tensor, given: GivenLabels | None = None) -> Targets:
+        return cls(kind, y[0].numel(), (), given) if kind == "numbers" else cls(kind, len(names), names, given)
 
 
 def cast_targets(kind: TargetKind, y: Tensor) -> Tensor:
@@ -68,8 +91,8 @@ def cast_targets(kind: TargetKind, y: Tensor) -> Tensor:
     return y.to(wanted) if sort or (wanted.is_floating_point and not y.is_complex()) else y
 
 
-def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor) -> str:
-    """Describe why the targets are invalid for their kind, or return ""."""
+def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor, ignores: bool = False) -> str:
+    """Describe why the targets are invalid for their kind, or return "". With `ignores`, classes may be IGNORED."""
     if kind == "custom":
         return ""
     dtype, dimensions, words = _FORMS[kind]
@@ -87,7 +110,9 @@ def targets_problem(kind: TargetKind, names: tuple[str, ...], y: Tensor) -> str:
         if y.shape[1] != len(names):
             return f"targets have {y.shape[1]} labels a sample, and {len(names)} are named"
         return "" if bool(((y == 0) | (y == 1)).all()) else "targets of kind 'labels' are 0 or 1 each"
-    counted = y if kind == "classes" else y[y != IGNORED]
+    counted = y if kind == "classes" and not ignores else y[y != IGNORED]
+    if kind == "classes" and not len(counted):
+        return "samples all have the label that the loss ignores"
     if kind == "tokens":
         silent = (y == IGNORED).all(1).nonzero().flatten()
         if len(silent):

@@ -15,6 +15,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.lazy_samples import LazySamples, Measurement, chunks, reader_of
 from fedgen.contracts.dataset import Dataset as Dataset
 from fedgen.contracts.dataset import identity_of, measured_on
+from fedgen.data.receiver import Receiver
 from fedgen.old_names import old_functions
 
 
@@ -37,6 +38,10 @@ class Source(ABC):
     def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
         """Load the data set for `training.compute_loss`. label(sample) gives the labels for the partition."""
         return self.load(folder)
+
+    def load_own(self, folder: Path, column: str, receiver: Receiver) -> Dataset:
+        """Load the data set like `load_for`, for the user's own module. Only the user's data sets stay unchanged."""
+        return self.load_for(folder, column)
 
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if the train/test split was made for another partition."""

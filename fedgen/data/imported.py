@@ -13,16 +13,19 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, Subset
+from torch.utils.data import DataLoader
 
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.class_lists import ClassLists, class_names
 from fedgen.data.custom_samples import custom_dataset
 from fedgen.data.dataset import Source
 from fedgen.data.images import as_displayed, pixels_of, stored_images, unify_images
 from fedgen.data.on_demand import DatasetReader
-from fedgen.data.records import TARGETS, array_of, note_unused_columns, split_record
+from fedgen.data.own_targets import own_targets
+from fedgen.data.receiver import Receiver
+from fedgen.data.records import array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
 from fedgen.data.splits import (
     Splits,
@@ -91,10 +94,16 @@ def source_of(maker: Any) -> Any:
             return self._call(folder, is_custom=True).count_clients()
 
         def load(self, folder: Path) -> Dataset:
+            return self._load(folder, None)
+
+        def load_own(self, folder: Path, column: str, receiver: Receiver) -> Dataset:
+            return self._load(folder, receiver if self.reading > 4 else None)
+
+        def _load(self, folder: Path, receiver: Receiver | None) -> Dataset:
             call = self._call(folder)
             with call.with_seeds():
                 data = call.result()
-                return data if isinstance(data, Dataset) else _dataset(call, data)
+                return data if isinstance(data, Dataset) else _dataset(call, data, receiver)
 
         def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
             call = self._call(folder, is_custom=True)
@@ -102,6 +111,8 @@ def source_of(maker: Any) -> Any:
                 data = call.result()
                 if isinstance(data, Dataset):
                     return data
+                if self.reading > 4:
+                    ClassLists.of(maker.__name__, data).check_agree("training.compute_loss gets the labels unchanged")
                 return custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
 
     plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
@@ -202,58 +213,53 @@ class ImportedSplit:
         return replace(self, x=x, y=self.y[chosen], client=None if self.client is None else self.client[chosen])
 
 
-def _dataset(call: MakerCall, splits: Splits) -> Dataset:
+def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Dataset:
     name, reading = call.maker.__name__, call.reading
-    training, places = _part(call, splits.pool(0), 0), None
+    parts = [_part(call, splits.pool(number), number, receiver) for number in range(1 + bool(splits.test.sets))]
+    known, of_classes = class_names(splits.pool(0), reading), tuple[str, ...]()
+    if reading > 4 and len((lists := ClassLists.of(name, splits)).lists) > 1:
+        known, labels, of_classes = lists.join([part.y for part in parts])
+        parts = [replace(part, y=y) for part, y in zip(parts, labels, strict=True)]
+    training, test, places = parts[0], parts[-1], None
     validation, owner = splits.validation.size, splits.owners
     if owner is None and training.client is not None:
         owner = training.client[: len(training.y) - validation]
-    if splits.test.sets:
-        test = _part(call, splits.pool(1), 1)
-    else:
-        labels = training.y if training.y.ndim == 1 else np.zeros(len(training.y))
-        is_test = splits.draw_test(name, labels, None if reading == 1 else owner)
+    if not splits.test.sets:
+        strata = training.y if training.y.ndim == 1 else np.zeros(len(training.y))
+        is_test = splits.draw_test(name, strata, None if reading == 1 else owner)
         training, test = training.select(~is_test), training.select(is_test)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
         places = Places(np.flatnonzero(~is_test), len(is_test))
-    x, test_x = _samples(name, training, test, reading=reading)
+    x, test_x = _samples(name, training, test, reading=reading, receiver=receiver)
     clients, client = owners_as_read(reading, owners(owner, len(x) - validation, name), owner)
-    kind, classes, (y, test_y), of_targets = imported_targets(
-        name, (training.y, test.y), (training.x, test.x), not x.is_floating_point(), reading
-    )
-    dataset = partial(
-        Dataset,
+    targets = own_targets(name, (training.y, test.y), x, receiver) if receiver else None
+    has_tokens = x.dtype == torch.int64
+    targets = targets or imported_targets(name, (training.y, test.y), (training.x, test.x), has_tokens, reading)
+    classes = targets.names
+    if targets.kind == "classes" and known and all(name.isdecimal() and int(name) < len(known) for name in classes):
+        classes = tuple(known[int(name)] for name in classes)
+    remarks = (*splits.remarks, *training.remarks, *test.remarks, *of_classes, *targets.remarks)
+    return Dataset(
         name,
+        x,
+        targets.parts[0],
+        test_x,
+        targets.parts[1],
+        classes,
+        kind=targets.kind,
         client=None if client is None else torch.nn.functional.pad(client, (0, validation)),
         clients=splits.train.clients or clients,
         is_per_client=bool(splits.train.clients),
         test_client=splits.test_owners,
         validation=validation,
         places=places,
-        remarks=tuple(dict.fromkeys((*splits.remarks, *training.remarks, *test.remarks, *of_targets))),
-        given_y=y[:0].clone() if reading >= 4 else None,
+        remarks=tuple(dict.fromkeys((*remarks, *(receiver.remarks if receiver else ())))),
+        given_y=targets.given_y if reading >= 4 else None,
+        given_labels=targets.given_labels,
     )
-    if kind != "classes":
-        return dataset(x, y, test_x, test_y, classes, kind=kind)
-    known = _class_names(splits.pool(0), reading)
-    if known and all(name.isdecimal() and int(name) < len(known) for name in classes):
-        classes = tuple(known[int(name)] for name in classes)
-    return dataset(x, y, test_x, test_y, classes)
 
 
-def _class_names(data: object, reading: int) -> Sequence[str]:
-    """Return the class names that a torchvision or Hugging Face data set declares."""
-    if reading > 2 and isinstance(data, Subset | ConcatDataset) and not hasattr(data, "classes"):
-        parts = [data.dataset] if isinstance(data, Subset) else data.datasets
-        first, *others = (_class_names(part, reading) for part in parts)
-        return first if all(other == first for other in others) else []
-    features = getattr(data, "features", None)
-    columns = [features[key] for key in TARGETS if key in features] if isinstance(features, Mapping) else []
-    names = getattr(columns[0], "names", None) if columns else getattr(data, "classes", None)
-    return [*map(str, names)] if isinstance(names, list | tuple) else []
-
-
-def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
+def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) -> ImportedSplit:
     """Return the training (0) or test samples (1). Large data sets, and those with random transforms, stay lazy."""
     name = call.maker.__name__
     if call.reading < 3:
@@ -269,7 +275,7 @@ def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
         )
     if not is_indexed(data) or not len(data):
         return _iterated_part(name, data, call.reading)
-    reader = DatasetReader(name, data, partial(call.part, number), number)
+    reader = DatasetReader(name, data, partial(call.part, number), number, receiver.byte_form if receiver else None)
     try:
         behaviour = reader.probe()
     except TypeError:  # `_whole_part` explains it
@@ -287,7 +293,7 @@ def _part(call: MakerCall, data: Any, number: int) -> ImportedSplit:
         part = _whole_part(name, data, call.reading)
         if generators.state() == before:
             return part
-    x = samples_of(reader.scan_all(behaviour))
+    x = samples_of(reader.scan_all(behaviour), byte_form=reader.byte_form)
     reader.targets = _stack_arrays(name, [*reader.targets], "targets")
     remark = (
         f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
@@ -348,12 +354,16 @@ def _stack_arrays(name: str, arrays: Sequence[Array], what: str) -> Array:
     return np.stack(arrays)
 
 
-def _samples(name: str, *parts: ImportedSplit, reading: int) -> list[Tensor]:
-    """Convert the samples to tensors. Bytes are treated as images, and other integers as tokens."""
+def _samples(name: str, *parts: ImportedSplit, reading: int, receiver: Receiver | None) -> list[Tensor]:
+    """Convert the samples to tensors. Bytes are images, unless the receiver takes them; other integers are tokens."""
     arrays = [part.x for part in parts if not isinstance(part.x, Tensor)]
     if len(arrays) < len(parts):  # the reader has made float32 of the others
-        return [part.x if isinstance(part.x, Tensor) else _samples(name, part, reading=1)[0] for part in parts]
-    if parts[0].images or (arrays[0].dtype == np.uint8 and arrays[0].ndim > 2):
+        convert = partial(_samples, name, reading=1, receiver=receiver)
+        return [part.x if isinstance(part.x, Tensor) else convert(part)[0] for part in parts]
+    are_bytes = arrays[0].dtype == np.uint8 and arrays[0].ndim > 2 and not parts[0].images
+    if are_bytes and receiver and (form := receiver.byte_form(torch.tensor(arrays[0][:1]))) != "pixels":
+        return [samples_of(torch.from_numpy(x), byte_form=form) for x in arrays]
+    if parts[0].images or are_bytes:
         return [stored_images(x, name) for x in arrays]
     if arrays[0].dtype.kind in "bf":
         return [*map(torch.from_numpy, single(*arrays, reading=reading))]

@@ -10,10 +10,11 @@ from threading import RLock
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.lazy_samples import SampleReader
+from fedgen.basics.lazy_samples import ByteForm, SampleReader
 from fedgen.basics.own_code import format_exception
 from fedgen.data.images import as_displayed, channels_first, pixels_of
 from fedgen.data.records import array_of, note_unused_columns, split_record
@@ -47,10 +48,19 @@ class DatasetReader(SampleReader):
     """Reads the samples of an object with `__len__` and `__getitem__`. The scan sets `targets` and `owners`.
 
     Each process builds its own object with `make`, so that none shares an open file. `part` is 0 for the training set
-    and 1 for the test set, whose samples get other seeds.
+    and 1 for the test set, whose samples get other seeds. `find_byte_form` is asked about the first uint8 sample.
     """
 
-    def __init__(self, name: str, data: Any, make: Callable[[], Any], part: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        data: Any,
+        make: Callable[[], Any],
+        part: int,
+        find_byte_form: Callable[[Tensor], ByteForm] | None = None,
+    ) -> None:
+        self._find_byte_form = find_byte_form
+        self.byte_form: ByteForm = "pixels"
         self.name, self._make, self._first_seed = name, make, (part << 40) + 1
         self._opened: tuple[int, Any, RandomStates] | None = os.getpid(), data, RandomStates(data)
         self.targets: list[Array] | Array = []
@@ -58,7 +68,7 @@ class DatasetReader(SampleReader):
         self.remarks: tuple[str, ...] = ()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_opened": None, "owners": []}
+        return {**vars(self), "_opened": None, "_find_byte_form": None, "owners": []}
 
     def _open(self) -> tuple[Any, RandomStates]:
         if self._opened is None or self._opened[0] != os.getpid():
@@ -151,7 +161,9 @@ class DatasetReader(SampleReader):
             return array[None] if array.ndim == 2 else array.transpose(2, 0, 1), y, owner
         array = array_of(self.name, x)
         if array.dtype == np.uint8 and array.ndim > 1:
-            return channels_first(array[None], self.name)[0], y, owner
+            if self._find_byte_form is not None:
+                self.byte_form, self._find_byte_form = self._find_byte_form(torch.tensor(array[None])), None
+            return channels_first(array[None], self.name)[0] if self.byte_form == "pixels" else array, y, owner
         with np.errstate(over="ignore"):
             return array.astype(np.float32 if array.dtype.kind in "bf" else np.int64, copy=False), y, owner
 

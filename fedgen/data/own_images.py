@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -24,6 +24,7 @@ from fedgen.data.images import LITTER, ImageInputReader, size_of, stored_images
 from fedgen.data.targets import ThirdReading, checked_class_indices, labels_as_read, owners, owners_as_read
 from fedgen.data.test_part import ShareOfFile, draw_test_mask, places_of, with_test_part
 from fedgen.errors import SettingError
+from fedgen.files.categories import note_similar_classes
 from fedgen.files.folders import files_below, locate
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -125,7 +126,7 @@ class OwnImages(Source):
             clients=tuple(paths),
             is_per_client=True,
             test_client=owners[1] if len(owners) > 1 else None,
-            remarks=(*remarks, *_note_spellings(dataset.classes)),
+            remarks=(*remarks, *note_similar_classes(dataset.classes)),
         )
 
     def _of_files(self, path: Path, listed: Listing, *groups: Array) -> Dataset:
@@ -148,14 +149,6 @@ class OwnImages(Source):
         of_training, of_test = (torch.from_numpy(domain[part]) for part in (~test, test))
         known = tuple(map(str, names))
         return replace(dataset, places=places, domain=of_training, test_domain=of_test, domains=known)
-
-
-def _note_spellings(classes: Iterable[str]) -> Iterator[str]:
-    """Yield a note for each class whose name differs from an earlier one only in letter case."""
-    first: dict[str, str] = {}
-    for name in classes:
-        if (other := first.setdefault(name.casefold(), name)) != name:
-            yield f"the folders {other!r} and {name!r} are different classes; if they are one, give them the same name"
 
 
 def _match_dtypes(training: Array, test: Array) -> tuple[Array, Array]:

@@ -21,7 +21,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
-from fedgen.contracts.targets import Targets
+from fedgen.contracts.targets import GivenLabels, Targets
 from fedgen.data.images import ImageInputReader
 from fedgen.data.intake import SKIP, ArrayInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
@@ -67,7 +67,7 @@ def intake_of(dataset: Dataset) -> InputReader:
 FORMAT = 1
 """The version of the file format. Later versions are refused."""
 
-DTYPES = {"float32": torch.float32, "int64": torch.int64}
+DTYPES = {"float32": torch.float32, "int64": torch.int64, "uint8": torch.uint8}
 
 
 @dataclass(frozen=True)
@@ -114,6 +114,8 @@ class Preparation:
         x = torch.from_numpy(np.array(raw.x))
         if tuple(x.shape[1:]) != self.shape:
             raise SettingError(f"samples are {[*x.shape[1:]]}, and the model takes {[*self.shape]}")
+        if self.dtype == torch.uint8 and bool((x != x.to(self.dtype)).any()):
+            raise SettingError(f"samples run from {int(x.min())} to {int(x.max())}, and the model takes 0 to 255")
         if self.scaling is None:
             return self.normalise(x.to(self.dtype))
         return self.normalise(self.scaling.scaled(x.to(self.scaling.mean.dtype)))
@@ -135,7 +137,14 @@ class Preparation:
         if form is None or self.output_kind == "legacy":
             return None
         count = outputs[0].numel() if self.targets.kind == "numbers" else form.logits(outputs[:1]).shape[-1]
-        return form.logits(outputs) if count == self.targets.outputs else None
+        has_more = self.targets.kind == "classes" and count > self.targets.outputs
+        return form.logits(outputs) if count == self.targets.outputs or has_more else None
+
+    def output_names(self, count: int) -> tuple[str, ...]:
+        """Name so many outputs. A user's module may have more of them than the data have classes."""
+        names = self.targets.names
+        prefix = "" if names == tuple(map(str, range(len(names)))) else "output "
+        return (*names, *(f"{prefix}{number}" for number in range(len(names), count)))
 
     @property
     def example_data(self) -> Dataset:
@@ -144,10 +153,21 @@ class Preparation:
         y = torch.zeros(2, *self.answer, dtype=torch.int64)  # which `Dataset` casts to the dtype of the kind
         given = self.given_y and torch.zeros(self.given_y[1], dtype=DTYPES[self.given_y[0]])
         names, kind = self.targets.names, self.targets.kind
-        return Dataset("new samples", x, y, x, y, names, kind=kind, scaling=self.scaling, given_y=given)
+        return Dataset(
+            "new samples",
+            x,
+            y,
+            x,
+            y,
+            names,
+            kind=kind,
+            scaling=self.scaling,
+            given_y=given,
+            given_labels=self.targets.given,
+        )
 
     def record(self) -> dict[str, Json]:
-        scaling = self.scaling
+        scaling, labels = self.scaling, self.targets.given
         return {
             "format": FORMAT,
             "intake": {"kind": self.intake.name, **self.intake.record()},
@@ -168,6 +188,7 @@ class Preparation:
                 "column": self.target,
                 "unit": self.unit,
                 **({"given": [self.given_y[0], [*self.given_y[1]]]} if self.given_y else {}),
+                **({"labels": {**vars(labels), "values": [*labels.values]}} if labels else {}),
             },
             **({"output_kind": self.output_kind} if self.output_kind != "legacy" else {}),
             **({"unit_norm": True} if self.unit_norm else {}),
@@ -182,12 +203,14 @@ class Preparation:
             )
         try:
             targets = record["targets"]
+            labels = targets.get("labels")
+            given = GivenLabels(tuple(labels["values"]), labels["ignore_index"], labels["first"]) if labels else None
             return cls(
                 read_intake(record["intake"]),
                 tuple(record["shape"]),
                 DTYPES[record["dtype"]],
                 _scaling(record["scaling"]),
-                Targets(targets["kind"], targets["outputs"], tuple(targets["names"])),
+                Targets(targets["kind"], targets["outputs"], tuple(targets["names"]), given),
                 tuple(targets["shape"]),
                 targets["column"],
                 targets["unit"],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal, TypeAlias, get_args
 
 import numpy as np
@@ -13,10 +13,11 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.targets import TargetKind
+from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.errors import SettingError
 from fedgen.files import categories as classes
 from fedgen.files.categories import check_classes as check_classes
+from fedgen.machine.device import constant
 
 MOST_TOKENS = 1 << 20
 
@@ -92,24 +93,40 @@ def mask_classes(masks: Sequence[Tensor], where: str) -> tuple[Names, tuple[str,
     return tuple(map(str, range(max(2, largest + 1)))), (remark,) if ignored else ()
 
 
+@dataclass(frozen=True)
+class ImportedTargets:
+    """The targets of an imported data set, as `parts` for training and testing. See `Dataset` for the rest."""
+
+    kind: TargetKind
+    names: Names
+    parts: Sequence[Tensor]
+    given_y: Tensor
+    remarks: tuple[str, ...] = ()
+    given_labels: GivenLabels | None = None
+
+    @classmethod
+    def of(cls, kind: TargetKind, names: Names, parts: list[Tensor], remarks: tuple[str, ...] = ()) -> ImportedTargets:
+        return cls(kind, names, parts, parts[0][:0].clone(), remarks)
+
+
 def imported_targets(
     name: str, y: Sequence[Array], x: Sequence[Array | Tensor], has_tokens: bool, reading: int
-) -> tuple[TargetKind, Names, list[Tensor], tuple[str, ...]]:
-    """Return the kind, names, tensors and remarks of an imported data set's targets, given for each split.
+) -> ImportedTargets:
+    """Read an imported data set's targets, given for each split. Classes are numbered from 0 without gaps.
 
     `has_tokens` says whether the samples x are integers. From reading 4 on, `as_task` may choose another kind.
     """
     if np.issubdtype(y[0].dtype, np.floating):
-        return "numbers", (), [torch.from_numpy(part.astype(np.float32)) for part in y], ()
+        return ImportedTargets.of("numbers", (), [torch.from_numpy(part.astype(np.float32)) for part in y])
     if y[0].ndim == 1:
         names, indices = labels_as_read(reading, checked_class_indices(y[0], y[1], name), *y)
-        return "classes", names, indices, ()
+        return ImportedTargets.of("classes", names, indices)
     tensors = [torch.from_numpy(part.astype(np.int64)) for part in y]
     if reading >= 4 and y[0].ndim > 2:
         names, remarks = mask_classes(tensors, name)
-        return "masks", names, tensors, remarks
+        return ImportedTargets.of("masks", names, tensors, remarks)
     inputs = map(np.asarray, x if has_tokens or reading < 4 else ())
-    return "tokens", token_names(None, [*(part.clip(0) for part in y), *inputs], name), tensors, ()
+    return ImportedTargets.of("tokens", token_names(None, [*(part.clip(0) for part in y), *inputs], name), tensors)
 
 
 def as_task(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
@@ -119,18 +136,25 @@ def as_task(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
     """
     if dataset.given_y is None or dataset.kind not in ("numbers", "tokens"):
         return dataset
-    common = set(accepted[0]).intersection(*accepted)
-    if dataset.kind in common and (dataset.kind == "numbers" or not dataset.x.is_floating_point()):
+    if dataset.kind == "numbers" and dataset.given_labels is not None:  # a trial has found a regression on integers
         return dataset
-    parts = dataset.y, dataset.test_y
-    possible = [*_possible_kinds(torch.cat(parts), common), dataset.kind]
-    if dataset.kind == "tokens" and not dataset.x.is_floating_point():  # tokens in, tokens out
+    common = set(accepted[0]).intersection(*accepted)
+    has_tokens = dataset.x.dtype == torch.int64
+    if dataset.kind in common and (dataset.kind == "numbers" or has_tokens):
+        return dataset
+    parts = [dataset.y, dataset.test_y]
+    possible = [*_possible_kinds(torch.cat(parts), common), dataset.kind, "numbers"]
+    if dataset.kind == "tokens" and has_tokens:  # tokens in, tokens out
         possible = [kind for kind in possible if kind != "masks"]
     kind = next((kind for kinds in (common, accepted[0]) for kind in possible if kind in kinds), possible[0])
     remarks: tuple[str, ...] = ()
     if kind == dataset.kind:
         return dataset
-    if kind == "masks":
+    if dataset.given_labels is not None:  # only tokens need the label -100
+        parts = [given_values(dataset.given_labels, part) for part in parts]
+    if kind == "numbers":
+        names, (y, test_y) = tuple[str, ...](), parts
+    elif kind == "masks":
         names, remarks = mask_classes(parts, dataset.name)
         y, test_y = (part.long() for part in parts)
     elif kind == "labels":
@@ -140,7 +164,8 @@ def as_task(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
         rows = (part.reshape(len(part), -1).long() for part in parts)
         y, test_y = (part[:, 0] if part.shape[1] == 1 else part.argmax(1) for part in rows)
         names = tuple(map(str, range(max(2, dataset.y[0].numel(), 1 + int(y.max()), 1 + int(test_y.max())))))
-    return replace(dataset, y=y, test_y=test_y, kind=kind, classes=names, remarks=(*dataset.remarks, *remarks))
+    remarks = (*dataset.remarks, *remarks)
+    return replace(dataset, y=y, test_y=test_y, kind=kind, classes=names, remarks=remarks, given_labels=None)
 
 
 def _possible_kinds(y: Tensor, accepted: Collection[TargetKind]) -> list[TargetKind]:
@@ -160,8 +185,25 @@ def _possible_kinds(y: Tensor, accepted: Collection[TargetKind]) -> list[TargetK
     return [*one_hot, "labels", *only_masks]
 
 
-def as_given(given: Tensor, y: Tensor) -> Tensor:
-    """Undo `as_task` for targets y[b, ...]: restore the dtype and the shape of given[0, ...]."""
+def given_values(labels: GivenLabels, y: Tensor) -> Tensor:
+    """Replace the class indices y[...] by the labels that the user's data set has for them."""
+    values = constant(labels.values, y.device, torch.int64)[y.clamp_min(0)] if labels.values else y
+    return values if labels.ignore_index is None else values.masked_fill(y == IGNORED, labels.ignore_index)
+
+
+def describe_outputs(labels: Sequence[object]) -> str:
+    """Say which label each output stands for.
+
+    >>> describe_outputs([1, 2, 5])
+    'output 0 stands for label 1, 1 for 2, 2 for 5'
+    """
+    others = [f", {output} for {label}" for output, label in enumerate(labels)][1:]
+    return f"output 0 stands for label {labels[0]}{''.join(others[:11])}{', ...' if others[11:] else ''}"
+
+
+def as_given(given: Tensor, y: Tensor, labels: GivenLabels | None = None) -> Tensor:
+    """Undo `as_task` for targets y[b, ...]: restore the `labels`, and the dtype and the shape of given[0, ...]."""
+    y = y if labels is None else given_values(labels, y)
     if y.dim() == 1 and given.shape[1:].numel() > 1:
         y = y[:, None] == torch.arange(given.shape[1], device=y.device)
     return y.reshape(len(y), *given.shape[1:]).to(given.dtype)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
+import torch
 from torch import Tensor
 
 from fedgen.contracts.outputs import OutputForm
@@ -12,6 +14,7 @@ from fedgen.contracts.targets import IGNORED
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy, tokens_of
 from fedgen.evaluation.measure import Adapted, Measure, declared_traits, is_mean
+from fedgen.evaluation.torch_losses import LEAST_WEIGHT
 
 PerSample = Callable[[Tensor, Tensor], Tensor]
 
@@ -23,6 +26,11 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
     """
     if not declared_traits(measure).takes_logits:
         return measure
+    converted = _converted(measure, form, always)
+    return _without_unlabelled(converted) if form.targets.has_unlabelled else converted
+
+
+def _converted(measure: PerSample, form: OutputForm, always: bool) -> PerSample:
     kind = form.targets.kind
     if measure is binary_cross_entropy and kind != "labels":
         if form.targets.classes != 2:
@@ -40,6 +48,43 @@ def adapted(measure: PerSample, form: OutputForm, always: bool = False) -> PerSa
     per_pixel = partial(_mean_over_pixels, measure, form)
     vars(per_pixel).update(vars(declared_traits(measure)), weigh=lambda y: tokens_of(form.flat_targets(y)))
     return per_pixel
+
+
+def _without_unlabelled(measure: PerSample) -> PerSample:
+    """Return a loss or metric of classes that leaves out the samples whose target is IGNORED."""
+    if isinstance(measure, Measure) and not is_mean(measure):
+        return _OfLabelled(measure)
+
+    def call(outputs: Tensor, y: Tensor) -> Tensor:
+        return measure(outputs, y.clamp_min(0)) * (y != IGNORED)
+
+    def weigh(y: Tensor) -> Tensor:
+        return (y != IGNORED).float().clamp_min(LEAST_WEIGHT)
+
+    vars(call).update(vars(declared_traits(measure)), weigh=weigh, weigh_batch=weigh)
+    return call
+
+
+class _OfLabelled(Adapted):
+    """A `Measure` of the samples that have a class. The values of the others are -inf until they are reduced."""
+
+    def __init__(self, inner: Measure) -> None:
+        super().__init__(inner, cast(PerSample, inner))
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        values = super().__call__(outputs, targets.clamp_min(0)).double()
+        return values.masked_fill((targets == IGNORED).view(-1, *[1] * (values.dim() - 1)), -torch.inf)
+
+    def finish(self, values: Tensor) -> Tensor | float:
+        labelled = self._labelled(values)
+        return super().finish(labelled) if len(labelled) else torch.nan
+
+    def tally(self, values: Tensor) -> Tensor | None:
+        return super().tally(self._labelled(values))
+
+    @staticmethod
+    def _labelled(values: Tensor) -> Tensor:
+        return values[~values.isneginf().reshape(len(values), -1).all(1)]
 
 
 def with_targets(measure: PerSample, convert: Callable[[Tensor], Tensor]) -> PerSample:

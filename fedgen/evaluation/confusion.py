@@ -40,15 +40,22 @@ class OfConfusion(Measure):
         """Compute the metric from the confusion matrix float64[c, c]."""
 
     def tally(self, values: Tensor) -> Tensor | None:
-        return self._matrix(values) if self.targets.kind == "classes" else None
-
-    def _matrix(self, values: Tensor) -> Tensor:
+        """Return the confusion matrix [c, c + 1], whose last column counts all outputs beyond the classes."""
+        if self.targets.kind != "classes":
+            return None
         classes = self.targets.classes
+        return self._matrix(values.clamp_max(classes), classes + 1)[:classes]
+
+    def _matrix(self, values: Tensor, classes: int = 0) -> Tensor:
+        """Count the pairs. A user's module may have more outputs than the data have classes."""
+        classes = classes or max(self.targets.classes, 1 + int(values.max()))
         target, predicted = values.long().unbind(-1)
         return torch.bincount(target * classes + predicted, minlength=classes**2).view(classes, classes).double()
 
     def exhibits(self, tally: Tensor) -> Sequence[ReportItem]:
-        names = self.targets.names
+        names, rows = (*self.targets.names, "another output"), self.targets.names
+        if not tally[:, len(rows) :].any():
+            names, tally = rows, tally[:, : len(rows)]
         shares = tally / tally.sum(1, keepdim=True)  # NaN, and no colour, for a class without samples
         return [
             Heatmap(
@@ -57,7 +64,7 @@ class OfConfusion(Measure):
                 {"": shares.numpy()},
                 x_label="predicted",
                 y_label="class",
-                row_names=names,
+                row_names=rows,
                 column_names=names,
                 most=1.0,
                 written=len(names) <= 12,
@@ -181,7 +188,7 @@ class OfPositives(OfCounts):
 
     def of_counts(self, hits: Tensor, predicted: Tensor, true: Tensor) -> Tensor:
         scores = self.per_class(hits, predicted, true)
-        return scores[1] if len(scores) == 2 else scores.nanmean()
+        return scores[1] if self.targets.classes == 2 else scores.nanmean()
 
 
 @register("metric", "binary_f1")

@@ -59,7 +59,8 @@ class TorchLoss:
         """Return the loss for a data set; a built-in one, which the fastest engines know, if it is the same."""
         if self.function not in OF_CLASSES:
             return self
-        ignores = targets.kind != "classes" or 0 <= self._ignored < targets.outputs
+        ignores = targets.kind != "classes" or 0 <= self.ignore_index < targets.outputs
+        ignores |= targets.given is not None and targets.given.ignore_index == self.ignore_index
         weighted = self.reduction == "mean" and (ignores or self.options.get("weight") is not None)
         is_plain = self.reduction == "mean" and not weighted and not self.options.get("label_smoothing")
         if self.function is functional.cross_entropy and is_plain:
@@ -67,7 +68,7 @@ class TorchLoss:
         return replace(self, classes_last=targets.kind == "tokens", weighted=weighted)
 
     @property
-    def _ignored(self) -> int:
+    def ignore_index(self) -> int:
         return int(self.options.get("ignore_index", -100))
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -87,7 +88,7 @@ class TorchLoss:
         """Return the total weight [b] of each sample's targets[b, ...]."""
         if targets.is_floating_point():  # probabilities, of which torch takes the plain mean
             return targets.new_ones(len(targets))
-        counted, weight = targets != self._ignored, self.options.get("weight")
+        counted, weight = targets != self.ignore_index, self.options.get("weight")
         each = counted.float() if weight is None else weight.to(targets.device)[targets * counted] * counted
         return each.reshape(len(targets), -1).sum(1).clamp_min(LEAST_WEIGHT)
 

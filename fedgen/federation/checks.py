@@ -51,11 +51,21 @@ def has_own_data(experiment: Experiment) -> bool:
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_data)
 
 
+def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
+    """Return whether a built-in partition of classes gets the ranks of the user's integer targets, without gaps."""
+    name = experiment.data.partition.name
+    if targets.given is None or targets.kind not in ("classes", "numbers") or ":" in name:
+        return False
+    kinds = target_types("partition", name, registry.find("partition", name))
+    return "classes" in kinds and (targets.kind == "classes" or "numbers" not in kinds)
+
+
 def check_targets(experiment: Experiment, targets: Targets) -> None:
     partition = ("data.partition", "partition", experiment.data.partition.name)
     metrics = [("model.metrics", "metric", metric) for metric in experiment.model.metrics]
+    is_exempt = has_own_data(experiment) or targets.kind == "custom" or partitions_by_rank(experiment, targets)
     chosen = [
-        *([] if has_own_data(experiment) or targets.kind == "custom" else [partition]),
+        *([] if is_exempt else [partition]),
         ("training.method", "method", experiment.training.method.name),
         *(("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers),
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),

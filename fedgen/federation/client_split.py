@@ -19,8 +19,9 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
 from fedgen.data.partition import Ownership, Partition, Shard, sample_means
+from fedgen.data.targets import given_values
 from fedgen.errors import SettingError
-from fedgen.federation.checks import check_target_types, has_own_data, target_types
+from fedgen.federation.checks import check_target_types, has_own_data, partitions_by_rank, target_types
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
@@ -129,13 +130,15 @@ def check_partition(experiment: Experiment, dataset: Dataset) -> None:
             f"data.partition {name!r} needs the labels of the samples; name a function from a sample to its label as "
             'data.label, or set data.partition = "iid"'
         )
-    check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets)
+    if not partitions_by_rank(experiment, dataset.targets):
+        check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets)
 
 
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     classes = len(dataset.classes)
     owner = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
-    places = owner * classes + dataset.y[torch.cat(shards)]
+    y = dataset.y[torch.cat(shards)]
+    places = (owner * classes + y)[y >= 0]
     return torch.bincount(places, minlength=len(shards) * classes).view(len(shards), classes)
 
 
@@ -193,7 +196,9 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
         raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
     offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
     try:
-        split: Any = partition.split(dataset.y[training].numpy(), clients, generator, **offered)
+        split: Any = partition.split(
+            _partition_labels(experiment, dataset)[training].numpy(), clients, generator, **offered
+        )
         shards = [np.asarray(shard) for shard in split]
     except SettingError as error:
         if not dataset.lost_owners:
@@ -206,6 +211,13 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
     if complaint := _shards_problem(shards, clients, len(training)):
         raise SettingError(f"data.partition {name!r}: {complaint}")
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
+
+
+def _partition_labels(experiment: Experiment, dataset: Dataset) -> Tensor:
+    if partitions_by_rank(experiment, dataset.targets):
+        ranks: Tensor = dataset.y.flatten().unique(return_inverse=True)[1]
+        return ranks
+    return dataset.y if dataset.given_labels is None else given_values(dataset.given_labels, dataset.y)
 
 
 def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments: Container[str]) -> dict[str, object]:
@@ -318,8 +330,8 @@ class Holdings:
         if kind in ("tokens", "masks", "custom"):
             return cls(kind, (), torch.zeros(len(shards), 0, dtype=torch.int64), samples, *others)
         counts = [
-            y[shard].sum(0).long() if kind == "labels" else torch.bincount(y[shard], minlength=len(names))
-            for shard in shards
+            own.sum(0).long() if kind == "labels" else torch.bincount(own[own >= 0], minlength=len(names))
+            for own in (y[shard] for shard in shards)
         ]
         return cls(kind, names, torch.stack(counts), samples, *others)
 

@@ -259,7 +259,7 @@ def _describe_missing(dataset: Dataset, y: Tensor, samples: str, known: Tensor |
     if dataset.kind not in ("classes", "labels"):
         return ""
     counts = [
-        part.sum(0) if dataset.kind == "labels" else torch.bincount(part, minlength=len(dataset.classes))
+        part.sum(0) if dataset.kind == "labels" else torch.bincount(part[part >= 0], minlength=len(dataset.classes))
         for part in (y, y if known is None else known)
     ]
     lacking = (counts[0] == 0) & ((counts[1] > 0) | (known is None))

@@ -50,7 +50,8 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     if model.loss is mean_squared_error or model.loss is absolute_error:  # which pull an output towards 0 or 1
         is_imported = dataset.kind == "labels" and dataset.given_y is not None
         is_scored = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
-        if is_scored and (form.binary or is_imported):
+        has_signs = dataset.given_labels is not None and dataset.given_labels.values == (-1, 1)
+        if is_scored and (form.binary or is_imported) and not has_signs:
             return "probabilities"
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
@@ -82,7 +83,12 @@ def with_form(section: ModelSection, model: Model, form: OutputForm | None, data
     def adapt(measure: PerSample, form: OutputForm | None) -> PerSample:
         if declared_traits(measure).takes_logits:
             return measure if form is None else adapted(measure, form)
-        return measure if given is None else with_targets(measure, partial(as_given, given))
+        if given is None or (dataset.kind == "numbers" and is_built_in(measure)):
+            return measure
+        return with_targets(measure, partial(as_given, given, labels=dataset.given_labels))
+
+    def is_built_in(measure: PerSample) -> bool:
+        return getattr(measure, "__module__", "").startswith("fedgen.evaluation.")
 
     # A built-in loss that stands in for one of torch gets the raw values, as that would.
     loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss else form)

@@ -22,11 +22,12 @@ from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.data.encoder_device import encoding_for
-from fedgen.data.targets import as_task
+from fedgen.data.targets import as_task, describe_outputs
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.checks import supported_kinds
 from fedgen.federation.custom_training import function_of
+from fedgen.federation.own_model import OwnModel, has_own_model
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
@@ -90,14 +91,17 @@ def load_dataset(experiment: Experiment) -> Loaded:
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
     key += str(data.seed_loading)
     key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
-    if _KEPT is not None and key in _KEPT:
-        return _KEPT[key]
+    own = _own_model(experiment)
+    key += own.settings if own else ""
+    of_module = key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
+    if _KEPT and (kept := _KEPT.get(key) or _KEPT.get(of_module)):
+        return kept
     if _KEPT is not None:
         _KEPT.clear()  # before the next one needs memory
     TAKEN.clear()
-    samples = Loaded.of(standardise_data(experiment, read_dataset(experiment)))
+    samples = Loaded.of(standardise_data(experiment, _read_dataset(experiment, own)))
     if _KEPT is not None:
-        _KEPT[key] = samples
+        _KEPT[of_module if own and own.was_tried else key] = samples
     return samples
 
 
@@ -109,6 +113,14 @@ def _source(experiment: Experiment) -> Source:
 
 def read_dataset(experiment: Experiment) -> Dataset:
     """Read the data set of an experiment, without standardising it."""
+    return _read_dataset(experiment, _own_model(experiment))
+
+
+def _own_model(experiment: Experiment) -> OwnModel | None:
+    return OwnModel(experiment) if has_own_model(experiment) else None
+
+
+def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
     source, name = _source(experiment), experiment.data.dataset.name
     column = str(experiment.data.partition.params.get("by", ""))
     folder = data_folder(experiment.runtime.data_dir)
@@ -116,7 +128,10 @@ def read_dataset(experiment: Experiment) -> Dataset:
     label = function_of("data.label", experiment.data.label, "sample")
     try:
         with encoding_for(experiment.training.device, experiment.training.precision):
-            dataset = source.load_custom(folder, label) if is_custom else source.load_for(folder, column)
+            if is_custom:
+                dataset = source.load_custom(folder, label)
+            else:
+                dataset = source.load_own(folder, column, own) if own else source.load_for(folder, column)
     except SettingError:
         raise
     except Exception as error:
@@ -128,7 +143,19 @@ def read_dataset(experiment: Experiment) -> Dataset:
             f"data.dataset {name!r}: load must return a fedgen.data.dataset.Dataset; it returned "
             f"{type(dataset).__name__}"
         )
-    return as_task(dataset, *supported_kinds(experiment))
+    dataset = as_task(dataset, *supported_kinds(experiment))
+    return _with_mapping_note(dataset) if own and not own.was_tried else dataset
+
+
+def _with_mapping_note(dataset: Dataset) -> Dataset:
+    """Add a note if a reader has replaced integer labels by their ranks, which the user's module then learns."""
+    names = dataset.classes
+    if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
+        return dataset
+    if [*map(int, names)] == [*range(len(names))]:
+        return dataset
+    remark = f"data.dataset {dataset.name!r}: the labels are renumbered from 0, so {describe_outputs(names)}"
+    return replace(dataset, remarks=(*dataset.remarks, remark))
 
 
 @dataclass(frozen=True)

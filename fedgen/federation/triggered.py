@@ -24,7 +24,7 @@ def triggered_samples(attack: Attack, x: Tensor, y: Tensor) -> tuple[Tensor, Ten
         if triggered is None:
             return None
         targets.append(triggered[1].tolist())
-    samples = samples_of(_Triggered(attack, x, y, [*map(len, targets)]))
+    samples = samples_of(_Triggered(attack, x, y, [*map(len, targets)]), byte_form="bytes")
     return samples, torch.tensor([*chain.from_iterable(targets)], dtype=y.dtype)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from decimal import Decimal
 
 import numpy as np
@@ -41,6 +41,23 @@ def reading(cell: str) -> str:
     if len(plain) < 40 and FRACTION.fullmatch(plain) and abs(Decimal(plain)) < 10**30:
         return format(Decimal(plain).normalize() + 0, "f")
     return plain
+
+
+def letters(cell: str) -> str:
+    """Reduce a cell to lower-case letters and digits without accents, or return it unchanged if it has none.
+
+    >>> letters("Z\\u00fcrich-S\\u00fcd"), letters("ZURICH SUD"), letters("?")
+    ('zurichsud', 'zurichsud', '?')
+    """
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", cell))).casefold() or cell
+
+
+def note_similar_classes(classes: Iterable[str]) -> Iterator[str]:
+    """Yield a note for each class whose name differs from an earlier one only in case, accents or punctuation."""
+    first: dict[str, str] = {}
+    for name in classes:
+        if any(map(str.isalpha, name)) and (other := first.setdefault(letters(name), name)) != name:
+            yield f"{other!r} and {name!r} are different classes; if they are one, give them the same name"
 
 
 CODE = re.compile("0[0-9]+|[0-9]+[eE][0-9]+")

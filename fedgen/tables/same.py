@@ -3,27 +3,17 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Literal, TypeAlias
 
-from fedgen.files.categories import reading
+from fedgen.files.categories import letters, reading
 from fedgen.files.table import Table
 from fedgen.files.toml_json import toml_key, toml_value
 
 Same: TypeAlias = Mapping[str, str] | Literal["letters"]
 """A column's replacements {cell: value}, with "" for missing, or "letters" to ignore case, accents and punctuation."""
-
-
-def letters(cell: str) -> str:
-    """Reduce a cell to lower-case letters and digits without accents, or return it unchanged if it has none.
-
-    >>> letters("Z\\u00fcrich-S\\u00fcd"), letters("ZURICH SUD"), letters("?")
-    ('zurichsud', 'zurichsud', '?')
-    """
-    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", cell))).casefold() or cell
 
 
 def with_same(table: Table, same: Mapping[str, Same], categories: Mapping[str, Collection[str]] | None = None) -> Table:

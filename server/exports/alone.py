@@ -136,7 +136,10 @@ class Model:
         chances = probabilities.tolist()
         if targets["kind"] == "tokens":
             return [{"probabilities": row} for row in chances]
-        by_name = [dict(zip(targets["names"], row, strict=True)) for row in chances]
+        names = targets["names"]
+        prefix = "" if names == [*map(str, range(len(names)))] else "output "
+        names = [*names, *(f"{prefix}{number}" for number in range(len(names), probabilities.shape[1]))]
+        by_name = [dict(zip(names, row, strict=True)) for row in chances]
         if several:
             return [
                 {"prediction": [name for name, chance in row.items() if chance > 0.5], "probabilities": row}

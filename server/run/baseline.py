@@ -118,7 +118,7 @@ def beats_chance(y: Tensor, score: float, chance: float, margin: float) -> Verdi
 
     The margin is limited to half of the possible gain, so that a good score passes however imbalanced the labels are.
     """
-    if reason := _too_uniform(y.bincount(), "sample"):
+    if reason := _too_uniform(y[y >= 0].bincount(), "sample"):
         return Verdict("untested", reason)
     return Verdict("holds" if _exceeds(score, chance, margin) else "fails")
 

@@ -99,7 +99,7 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     if accuracy is None or federation.dataset.kind != "classes" or plain:
         return None
     y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
-    scores = (accuracy, same), (record.metrics.get("balanced_accuracy") or 0.0, 1 / len(y.unique()))
+    scores = (accuracy, same), (record.metrics.get("balanced_accuracy") or 0.0, 1 / len(y[y >= 0].unique()))
     for score, chance in scores:
         if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
             return verdict

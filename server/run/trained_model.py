@@ -192,7 +192,8 @@ class TrainedModel:
             values = outputs.reshape(len(outputs), *self.preparation.answer).numpy()
             none = np.array([], np.str_)
             return Predictions((), none, without, values, raw.beside, self.preparation.unit, remarks, raw.form)
-        names = np.array(targets.names, np.str_)
+        classes = self.preparation.output_names(outputs.shape[-1]) if targets.kind == "classes" else targets.names
+        names = np.array(classes, np.str_)
         if targets.kind == "masks":
             pixels = self.preparation.answer[self.preparation.answer[0] == 1 :]
             chances = outputs.softmax(-1).mT.reshape(len(outputs), -1, *pixels).numpy()
@@ -206,7 +207,7 @@ class TrainedModel:
         else:
             chances = outputs.sigmoid().numpy()
             labels = np.array([BETWEEN.join(names[row > 0.5]) for row in chances], np.str_)
-        return Predictions(targets.names, labels, chances, np.array([], np.float32), raw.beside, "", remarks, raw.form)
+        return Predictions(classes, labels, chances, np.array([], np.float32), raw.beside, "", remarks, raw.form)
 
     def outputs(self, x: Tensor) -> Tensor:
         """Run the module on preprocessed samples x[s, ...], and return float32[s, ...]."""

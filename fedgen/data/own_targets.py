@@ -1,0 +1,50 @@
+"""The integer targets of a user's data set, for their own module: they keep their values wherever torch would."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.basics.arrays import Array
+from fedgen.contracts.targets import IGNORED, GivenLabels
+from fedgen.data.receiver import Receiver
+from fedgen.data.targets import ImportedTargets, imported_targets
+
+
+def own_targets(name: str, y: Sequence[Array], x: Tensor, receiver: Receiver) -> ImportedTargets | None:
+    """Read the targets of each split, given the training samples x; None if `imported_targets` reads them as well."""
+    if y[0].dtype.kind not in "iu" or y[0].ndim > 2 or any(part.dtype.kind not in "iu" for part in y):
+        return None
+    parts = [torch.from_numpy(part.astype(np.int64)) for part in y]
+    labels = tuple(torch.cat([part.flatten() for part in parts]).unique().tolist())
+    if y[0].ndim == 2 and (y[0].shape[1] > 1 or x.dtype == torch.int64 or {*labels} <= {0, 1}):
+        return _with_ignored_tokens(name, y, x, [label for label in labels if label < 0])
+    numbering = receiver.numbering(x[:1].float() if x.is_floating_point() else x[:1], labels)
+    if numbering is None:
+        return None
+    given_y, ignored = parts[0][:0].clone(), numbering.ignore_index
+    if not numbering.labels:
+        return ImportedTargets("numbers", (), parts, given_y, given_labels=GivenLabels())
+    values, indices = torch.tensor(numbering.labels), []
+    for part in map(torch.flatten, parts):
+        index = torch.searchsorted(values, part)
+        indices.append(index if ignored is None else index.masked_fill(part == ignored, IGNORED))
+    are_indices = numbering.renumbers or numbering.labels == tuple(range(len(values)))
+    first = numbering.labels.index(next(label for label in labels if label != ignored))
+    given = GivenLabels(() if are_indices else numbering.labels, ignored, first)
+    is_plain = (given == GivenLabels() and labels == numbering.labels) or (numbering.renumbers and ignored is None)
+    names = tuple(map(str, numbering.labels))
+    return ImportedTargets("classes", names, indices, given_y, numbering.remarks, None if is_plain else given)
+
+
+def _with_ignored_tokens(name: str, y: Sequence[Array], x: Tensor, negative: list[int]) -> ImportedTargets | None:
+    """Read rows of targets whose only negative value, such as -1, marks the positions that do not count."""
+    if len(negative) != 1 or negative == [IGNORED]:
+        return None
+    marked = [np.where(part == negative[0], IGNORED, part.astype(np.int64)) for part in y]
+    targets = imported_targets(name, marked, [x], x.dtype == torch.int64, reading=5)
+    return replace(targets, given_labels=GivenLabels(ignore_index=negative[0]))
