@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
@@ -18,6 +19,9 @@ from fedgen.old_names import with_old_members
 Tensors = dict[str, Tensor]
 
 ALIGNMENT_BYTES = 64
+
+VARIANCE = re.compile(r"(?<!log_)(?<![a-z])var(iance)?s?$")
+"""Matches the name of a variance, but not that of a covariance or a logarithm, which may be negative."""
 
 
 @with_old_members
@@ -108,7 +112,7 @@ class Layout:
     @lazy_property
     def variances(self) -> list[str]:
         """The names of the statistics that cannot be negative."""
-        return [name for name in self.shapes if name in self.statistics and "var" in name.rpartition(".")[2]]
+        return [name for name in self.shapes if name in self.statistics and VARIANCE.search(name)]
 
     def extended(self, **shapes: tuple[int, ...]) -> Layout:
         """Return the layout with further tensors appended.

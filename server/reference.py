@@ -64,7 +64,8 @@ def _choices(kind: str, default: str | None) -> Schema:
             properties |= {"init": {"enum": ["module", "xavier"]}, "weights": {"type": "string"}}
             properties |= {"label_smoothing": {"type": "number"}, "class_weights": {"type": ["string", "array"]}}
             properties |= {"frozen_dropout": {"type": "boolean"}, "save_trained_only": {"type": "boolean"}}
-            properties["frozen_statistics"] = {"type": "boolean"}
+            properties |= {key: {"type": "boolean"} for key in ("frozen_statistics", "aggregate_changes")}
+            properties |= {key: {"type": "array"} for key in ("aggregated_tensors", "local_tensors")}
             properties["output_kind"] = {"enum": ["auto", "logits", "log_probabilities", "probabilities", "legacy"]}
             properties["frozen_dtype"] = {"enum": ["float32", "bfloat16"]}
             properties["trained"] = {"x-fedgen-kind": "subset", "x-fedgen-default": "all"}

@@ -19,6 +19,9 @@ OF_AGGREGATE = (*RULE, "federation.server_optimizer")
 OVERWRITTEN_AGGREGATE = "overwritten aggregate"
 """Marked if `training.server` has discarded the model that the settings `OF_AGGREGATE` made."""
 
+CHANGED_ATTRIBUTE = "changed attribute "
+"""Marked, followed by its name, if a client has changed a plain attribute of the module that the trial did not."""
+
 
 def mark_used(*keys: str) -> None:
     _USED.update(keys)

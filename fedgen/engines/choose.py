@@ -110,6 +110,8 @@ def vmap_fails(model: Model, x: Tensor, y: Tensor, precision: str = "float32") -
 
 
 def _lockstep_obstacle(model: Model) -> str:
+    if model.changed:
+        return f"training changes {next(iter(model.changed))!r} without a gradient"
     if model.layout.statistics:
         return "it has running statistics"
     if getattr(model.skeleton, "mixes_samples", False):
@@ -123,12 +125,7 @@ def _lockstep_obstacle(model: Model) -> str:
         )
     if name := hooked_parameter(model.skeleton):
         return f"its parameter {name!r} has a hook on its gradient"
-    if not model.kept:
-        return ""
-    return (
-        f"training changes its buffer {model.kept[0]!r}, which stays with each client; to average it, list it "
-        "in an attribute `statistics` of its module"
-    )
+    return f"training changes its buffer {model.kept[0]!r}, which stays with each client" if model.kept else ""
 
 
 def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import torch
@@ -10,7 +11,7 @@ from torch import Tensor, nn
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model
 from fedgen.models.objectives import weight_losses
-from fedgen.models.tensor_kinds import travelling
+from fedgen.models.tensor_kinds import tensor_of, tensors_of
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
@@ -36,24 +37,25 @@ class Reference:
 
 def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensors]:
     module = task.model.fresh()
-    for name, tensor in travelling(module).items():
-        tensor.copy_(task.model.layout.view(task.start[client])[name])
-    for name, value in task.buffers.items():
-        module.get_buffer(name).copy_(value[client])
+    tensors, kept = tensors_of(module), {name: value[client] for name, value in task.buffers.items()}
+    for name, value in (task.model.tensors_at(task.start[client]) | kept).items():
+        tensors[name].copy_(value)
     networks = [_Network(task, optimizer_step, client, module) for optimizer_step in task.optimizer_steps]
     task.seed(client)
     draws = task.draws([client])
     total = task.start.new_zeros(len(networks))
     seen = 0
-    for x, y in client_batches(task.samples, task.batches, client):
-        size = len(y)
-        for place, network in enumerate(networks):
-            drawn = draws.take(network.optimizer_step.objective, [size], size)[0].to(x.device)
-            total[place] += network.step(x, y, drawn)
-        seen += size
+    with task.model.guard_frozen("training", module) if task.model.policy.is_checked else nullcontext():
+        for x, y in client_batches(task.samples, task.batches, client):
+            size = len(y)
+            for place, network in enumerate(networks):
+                drawn = draws.take(network.optimizer_step.objective, [size], size)[0].to(x.device)
+                total[place] += network.step(x, y, drawn)
+            seen += size
+    task.model.check_buffers("training", module)
 
     state = {name: value for network in networks for name, value in network.state().items()}
-    buffers = {name: module.get_buffer(name).clone() for name in task.buffers}
+    buffers = {name: tensor_of(module, name).detach().clone() for name in task.buffers}
     return task.model.row_of(module), total / max(seen, 1), state, buffers
 
 
@@ -81,13 +83,13 @@ class _Network:
         control = self.control
         trained = self.parameters
         self.module.zero_grad()
-        losses = weight_losses(
-            self.optimizer_step.objective.losses(self.module, model.arrange(x), y, drawn),
-            self.optimizer_step.objective.shares(y),
-        )
+        shares = self.optimizer_step.objective.shares(y)
+        losses = weight_losses(self.optimizer_step.objective.losses(self.module, model.arrange(x), y, drawn), shares)
         distance = sum(((value - self.anchors[key]) ** 2).sum() for key, value in trained.items())
         linear = sum((value * control[key]).sum() for key, value in trained.items()) if control else 0.0
-        (losses.mean() + adjustment.proximal / 2 * distance + linear).backward()
+        (losses.mean() + adjustment.proximal / 2 * distance + linear).backward(
+            inputs=[*trained.values()] if model.reach.outside else None
+        )
         if adjustment.clip_norm is not None:
             nn.utils.clip_grad_norm_(trained.values(), adjustment.clip_norm)
         self.optimizer.step()

@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.used_settings import CHANGED_ATTRIBUTE, mark_used
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
+from fedgen.models.attributes import first_changed_attribute, memory_of
 from fedgen.models.functional import TensorPlaces
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
+from fedgen.models.tensor_kinds import tensor_of
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
 from fedgen.training.trainer import Task, Trained
+
+_USED_MODULES = WeakSet[nn.Module]()
+"""The modules whose plain attributes a client may have changed, unlike the trial. No other client gets one."""
 
 
 @register("engine", "sequential")
@@ -35,7 +43,7 @@ class Sequential:
         buffers = {name: value.clone(memory_format=torch.contiguous_format) for name, value in task.buffers.items()}
         workspace = Workspace(task.model)
         arranged = partial(self.arrange, task.model)
-        with own_generator():
+        with own_generator(), workspace.guard:
             losses = [
                 _train_one(task, client, workspace, arranged, rows, state, buffers) for client in range(len(rows))
             ]
@@ -47,15 +55,22 @@ class Sequential:
 
 
 class Workspace:
-    """A module that clients use one after another. Its trained parameters are views of row[1, d]."""
+    """A module that clients use one after another. Its trained parameters are views of row[1, d].
+
+    `guard` is a context that checks the module's frozen parameters when it ends.
+    """
 
     def __init__(self, model: Model) -> None:
         self.model = model
         self.row = model.working_row[None]
         self._values = model.layout.view(self.row[0])
+        self.guard = ExitStack()
         self._take(model.scratch, model.places)
 
     def _take(self, module: nn.Module, places: TensorPlaces) -> None:
+        if self.model.policy.is_checked:
+            self.guard.close()
+            self.guard.enter_context(self.model.guard_frozen("training", module))
         self.module, self._places = module, places
         self.parameters = {name: places.parameters[name] for name in self.model.parameters.shapes}
         for name, parameter in self.parameters.items():
@@ -71,18 +86,49 @@ class Workspace:
         return self.model.parameters.view(self.gradient[0])
 
     def begin(self, row: Tensor, buffers: Tensors) -> None:
-        """Load a client's row[d] and its buffers, which training changes in place."""
-        if self.model.remembers:
+        """Load a client's row[d] and the tensors that it keeps, which training changes in place."""
+        if self.model.remembers or self.module in _USED_MODULES:
             fresh = self.model.fresh()
             self._take(fresh, TensorPlaces.of(fresh))
         self.forget()  # what a client that failed has left
         self.row[0] = row
+        own = buffers | {name: form.loaded(self._values[name]) for name, form in self.model.changed.items()}
         for name, buffer in self._places.buffers():
-            if name in buffers:
-                buffer.data = buffers[name]
+            value = own.pop(name, self._values.get(name))
+            buffer.data = self.model.constant(name).clone() if value is None else value
+        for name, value in own.items():
+            self.module.get_parameter(name).data = value
+        if self.model.policy.is_checked and not self.model.remembers:
+            self._memory = memory_of(self.module)
+            _USED_MODULES.add(self.module)
+
+    def finish(self) -> Tensor:
+        """Return the client's row[d], after checking that it holds everything that training has changed."""
+        model = self.model
+        self.train_only(self.parameters)
+        model.check_views(self.parameters)
+        if not model.policy.is_checked:
+            return self.row[0]
+        model.check_buffers("training", self.module)
+        for name in model.layout.of_statistics.shapes:  # the module may have put another tensor in its place
+            tensor = tensor_of(self.module, name).detach()
+            if name in model.changed:
+                self._values[name].copy_(model.changed[name].stored(tensor))
+            elif tensor.data_ptr() != self._values[name].data_ptr():
+                self._values[name].copy_(tensor)
+        if not model.remembers:
+            if attribute := first_changed_attribute(self._memory, memory_of(self.module)):
+                mark_used(CHANGED_ATTRIBUTE + attribute)
             else:
-                view = self._values.get(name)
-                buffer.data = self.model.constant(name).clone() if view is None else view
+                _USED_MODULES.discard(self.module)
+        return self.row[0]
+
+    def backward(self, loss: Tensor) -> None:
+        """Accumulate the gradients of the trained parameters, and of no tensor of the user's."""
+        if self.model.reach.outside:
+            loss.backward(inputs=[each for each in self.parameters.values() if each.requires_grad])
+        else:
+            loss.backward()
 
     def train_only(self, own: Collection[str]) -> None:
         for name, parameter in self.parameters.items():
@@ -149,11 +195,9 @@ def _train_one(
                 task.adjustment.apply(slope, row, task.start[here, columns], control)
                 optimizer_step.optimizer.step(row, slope, optimizer_step.own(state))
             workspace.forget()
-    workspace.train_only(workspace.parameters)
-    task.model.check_views(workspace.parameters)
+    rows[client] = workspace.finish()
     for name, value in buffers.items():
-        value[client] = workspace.module.get_buffer(name)  # a module may have put another tensor in its place
-    rows[client] = workspace.row[0]
+        value[client] = tensor_of(workspace.module, name).detach()  # which the module may have replaced
     return torch.hstack([_total(of_turn, rows) for of_turn in losses]) / max(int(task.batches.sizes[client].sum()), 1)
 
 
@@ -166,13 +210,13 @@ def _backward(
     shares = objective.shares(y)
     if parts <= 1:
         losses = weight_losses(objective.losses(workspace.module, x, y, drawn), shares)
-        (losses[:, 0] if objective.scalars else losses).mean().backward()
+        workspace.backward((losses[:, 0] if objective.scalars else losses).mean())
         return [losses.detach()]
     of_parts = []
     own_shares = [None] * parts if shares is None else shares.tensor_split(parts)
     for own, *part in zip(own_shares, *(whole.tensor_split(parts) for whole in (x, y, drawn)), strict=True):
         losses = weight_losses(objective.losses(workspace.module, *part), own)
-        (losses.sum() / size).backward()
+        workspace.backward(losses.sum() / size)
         of_parts.append(losses.detach())
     return of_parts
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import numpy as np
@@ -14,53 +14,102 @@ from torch import Tensor, nn
 
 from fedgen.basics.debugging import is_debugging, skipped_when_debugging
 from fedgen.engines.lockstep import LockstepStep, StepGradients
+from fedgen.engines.reach import gradient_reach
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.attributes import first_changed_attribute, memory_of
+from fedgen.models.changing import unsaved_buffers, untrained_of
 from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
-from fedgen.models.tensor_kinds import measured_by
+from fedgen.models.tensor_kinds import measured_by, trained_of
 from fedgen.rows import SLICE, columns_of
+
+PASSES = 3
+"""The number of training passes that are watched for changing state."""
 
 
 def measure_model(model: Model, x: Tensor, y: Tensor) -> Model:
     """Probe the module on x[s, ...], y[s], and record its properties in the model, unless the module fails."""
+    model.policy.check_patterns(model.skeleton)
+    if local := model.policy.local_names(model.skeleton):
+        model = model.but(kept=tuple(local))
     try:
-        kept, remembers = find_changing(model, x, y)
-        model = model.but(kept=kept, remembers=remembers, settled=not kept and not remembers)
-        return model.but(
+        model = _with_changes(model, *find_changing(model, x, y))
+        model = model.but(
             channels_last=takes_channels_last(model, x[:2], y[:2]), smallest_batch=smallest_batch(model, x, y)
         )
+        return model.but(reach=gradient_reach(model, x, y))
     except SettingError:
         raise
     except Exception:
         return model
 
 
-PASSES = 3
-"""The number of training passes that are watched for changing state."""
+def _with_changes(model: Model, changing: Sequence[str], remembers: str) -> Model:
+    """Aggregate the `changing` tensors as far as the policy allows, and keep the others with the client."""
+    policy = model.policy.with_found(model.skeleton, changing)
+    aggregated = policy.aggregated_names(model.skeleton)
+    kept = tuple(name for name in dict.fromkeys([*changing, *model.kept]) if name not in aggregated)
+    return model.but(policy=policy, kept=kept, remembers=remembers, settled=not (kept or aggregated or remembers))
 
 
-def memory_of(module: nn.Module) -> dict[str, object]:
-    """Fingerprint the plain attributes of a module and its submodules, to detect changes.
+def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
+    """Return the tensors that change, besides statistics, and a changing attribute or "".
 
-    >>> module = nn.Linear(1, 1)
-    >>> before = memory_of(module)
-    >>> module.calls = [1]
-    >>> memory_of(module).keys() - before.keys()
-    {'calls'}
+    Raises SettingError for a module that cannot be repeated. Without `is_checked`, a frozen parameter that changes
+    counts as an attribute.
     """
-    of_every_module = vars(nn.Module())
-    return {
-        ".".join(filter(None, (path, name))): _mark(value, depth=4)
-        for path, part in module.named_modules()
-        for name, value in vars(part).items()
-        if name not in of_every_module
-    }
+    module, is_checked = model.fresh(), model.policy.is_checked
+    start, statistics = f"model.name {type(module).__name__}", measured_by(module)
+    constants = [name for name, _ in module.named_buffers() if name not in statistics]
+    if is_debugging():  # without a trial, any of them may change
+        return [name for name in untrained_of(module) if name not in statistics] if is_checked else constants, "*"
+    before = {name: module.get_buffer(name).clone() for name in constants}
+    memory, frozen = memory_of(module), FrozenChecksums(module)
+    if not torch.allclose(_losses(model, module, x, y), _losses(model, model.fresh(), x, y), equal_nan=True):
+        raise SettingError(
+            f"{start}: two modules from the same seed compute different outputs, so that no result could be repeated; "
+            "keep what changes in buffers, and draw with torch, such as torch.rand"
+        )
+    if not is_checked:
+        kept = [name for name in constants if not _same(module.get_buffer(name), before[name])]
+        return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
+    for name in sorted(before.keys() - unsaved_buffers(module)):
+        if (buffer := module.get_buffer(name)).numel() != before[name].numel():
+            raise SettingError(
+                f"{start}: training changes the shape of the buffer {name!r} from {[*before[name].shape]} to "
+                f"{[*buffer.shape]}; call the module once in training mode before you pass or return it, or register "
+                "the buffer with persistent=False"
+            )
+    with suppress(Exception), own_generator(), torch.no_grad():  # a module may work in one mode only
+        model.run(module.eval(), x, y)
+    resized = [name for name in constants if module.get_buffer(name).numel() != before[name].numel()]
+    changed = [name for name in constants if name not in resized and not _same(module.get_buffer(name), before[name])]
+    return [*frozen.changed(), *changed], next(iter(resized), first_changed_attribute(memory, memory_of(module)))
 
 
-def first_changed_attribute(before: dict[str, object], after: dict[str, object]) -> str:
-    return next((name for name, mark in after.items() if name not in before or before[name] != mark), "")
+def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    """Return the losses [PASSES, s] of training passes from the model's seed.
+
+    With `is_checked`, the weights move between the passes as if they were trained, for tensors that follow them.
+    """
+    losses = []
+    with own_generator():
+        seed_generator(model.seed)
+        for _ in range(PASSES):
+            losses.append(_training_losses(model, module, x, y))
+            for weight in trained_of(module).values() if model.policy.is_checked else ():
+                weight.add_(1e-3)
+    return torch.stack(losses)
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    return one.numel() == other.numel() and bool(torch.equal(one.flatten().nan_to_num(), other.flatten().nan_to_num()))
+
+
+def parameters_without_gradient(model: Model, x: Tensor, y: Tensor) -> list[str]:
+    return [*model.reach.unused]
 
 
 def hooked_parameter(module: nn.Module) -> str:
@@ -68,26 +117,6 @@ def hooked_parameter(module: nn.Module) -> str:
         if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):
             return name
     return ""
-
-
-def _mark(value: object, depth: int) -> object:
-    if value is None or isinstance(value, bool | int | float | str | bytes):
-        return repr(value)
-    if isinstance(value, Tensor):
-        return str(value.dtype), tuple(value.shape), value.detach().cpu().contiguous().reshape(-1).tolist()
-    if isinstance(value, np.ndarray):
-        return str(value.dtype), value.shape, value.tobytes()
-    if isinstance(value, torch.Generator):
-        return value.get_state().tolist()
-    if isinstance(value, np.random.Generator):
-        return repr(value.bit_generator.state)
-    if isinstance(value, np.random.RandomState | random.Random):
-        return repr(value.get_state() if isinstance(value, np.random.RandomState) else value.getstate())
-    if depth and isinstance(value, dict):
-        return [(repr(key), _mark(item, depth - 1)) for key, item in value.items()]
-    if depth and isinstance(value, list | tuple | set | frozenset):
-        return [_mark(item, depth - 1) for item in value]
-    return id(value)
 
 
 @skipped_when_debugging(False)
@@ -117,45 +146,6 @@ def draws_randomly(model: Model, x: Tensor, y: Tensor) -> bool:
     return drawn
 
 
-def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[tuple[str, ...], str]:
-    """Return the buffers that training changes, and a changing attribute or "". Refuse an unrepeatable module."""
-    module, again = model.fresh(), model.fresh()
-    constants = [name for name, _ in module.named_buffers() if name not in measured_by(module)]
-    if is_debugging():  # without a trial, any of them may change
-        return tuple(constants), "*"
-    before = {name: module.get_buffer(name).clone() for name in constants}
-    memory, frozen = memory_of(module), FrozenChecksums(module)
-    losses = _losses(model, module, x, y)
-    if not torch.allclose(losses, _losses(model, again, x, y), equal_nan=True):
-        raise SettingError(
-            f"model.name {type(module).__name__}: two modules from the same seed compute different outputs, so that no "
-            "result could be repeated; keep what changes in buffers, and draw with torch, such as torch.rand"
-        )
-    kept = tuple(name for name in constants if not _same(module.get_buffer(name), before[name]))
-    return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
-
-
-def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-    """Return the losses [PASSES, s] of training passes from the model's seed."""
-    with own_generator():
-        seed_generator(model.seed)
-        return torch.stack([_training_losses(model, module, x, y) for _ in range(PASSES)])
-
-
-@skipped_when_debugging([])
-def parameters_without_gradient(model: Model, x: Tensor, y: Tensor) -> list[str]:
-    """Return the trained parameters that the loss of x[s, ...], y[s] does not reach, or none if the pass fails."""
-    try:
-        with model.trial_module() as module, own_generator():
-            seed_generator(model.seed)
-            loss = model.batch_loss(module, x.to(model.device), y.to(model.device))
-            trained = {name: module.get_parameter(name) for name in model.parameters.shapes}
-            gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
-    except Exception:
-        return []
-    return [name for name, gradient in zip(trained, gradients, strict=True) if gradient is None]
-
-
 def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
     """Return the minimum batch size: 2 for a module with batch normalisation, otherwise 1."""
     if is_debugging():
@@ -182,7 +172,7 @@ def lockstep_fails(
         seed_generator(0)
         drawn = _fixed_draws(objective, count + 1)
         call = partial(model.forward, model.layout.view(row[0]))
-        (whole,) = torch.autograd.grad(objective.losses(call, real, y[:2], drawn[:count]).mean(), row)
+        (whole,) = torch.autograd.grad(objective.losses(call, real, model.own(y[:2]), drawn[:count]).mean(), row)
         expected = whole[:, objective.columns]
     rows = row.detach().expand(2, -1).contiguous()
     gradients = torch.empty(2, expected.shape[1])
@@ -234,7 +224,7 @@ def length_matters(model: Model, x: Tensor, y: Tensor) -> bool:
 def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     """Return the outputs for the first two samples, or a GAN's losses in all turns."""
     if not isinstance(module, AlternatingModel):
-        outputs: Tensor = module(model.arrange(x))
+        outputs: Tensor = module(model.own(model.arrange(x)))
         return outputs[:2]
     drawn = [_fixed_draws(objective, len(x)) for objective in model.objectives]
     each = [
@@ -245,21 +235,16 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
 
 
 def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-    with torch.no_grad():
-        return torch.cat(
-            [
-                objective.losses(module, model.arrange(x), y, _fixed_draws(objective, len(x)))
-                for objective in model.objectives
-            ]
-        )
+    with torch.set_grad_enabled(model.policy.is_checked):  # custom code may differentiate, or test for this mode
+        losses = [
+            objective.losses(module, model.own(model.arrange(x)), model.own(y), _fixed_draws(objective, len(x)))
+            for objective in model.objectives
+        ]
+    return torch.cat(losses).detach()
 
 
 def _fixed_draws(objective: TrainingObjective, samples: int) -> Tensor:
     return torch.rand(samples, objective.normals + objective.uniforms, generator=torch.Generator().manual_seed(0))
-
-
-def _same(one: Tensor, other: Tensor) -> bool:
-    return one.shape == other.shape and bool(torch.equal(one.nan_to_num(), other.nan_to_num()))
 
 
 @contextmanager

@@ -39,7 +39,7 @@ from fedgen.federation.learning import build_model, engine_of, is_pretrained, le
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import release_of, resolve_auto, with_dp_sgd, with_noise
+from fedgen.federation.resolve import release_of, resolve_auto, with_aggregated, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
 from fedgen.machine.seeding import seed_hooks, seeded
 from fedgen.old_names import with_old_members
@@ -129,7 +129,7 @@ class Components:
         learner = with_dp_sgd(experiment, learner, samples)
         self.learner = watch_learner(learner) if self.custom else learner
         self.experiment = resolve_auto(
-            with_output_kind(experiment, model.form),
+            with_aggregated(with_output_kind(experiment, model.form), model),
             ClientCost.of(experiment, model, self.engine, example_data, samples),
             self.engine,
             self.declared.traits.gradients,

@@ -41,6 +41,7 @@ from fedgen.federation.task_trial import as_task_model, probe_task, with_finding
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import BatchScalar
 from fedgen.models.frozen import DiskCacheLocation, FrozenLayers
 from fedgen.models.last_layer import LastLayer
@@ -70,7 +71,7 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
     if experiment.training.compute_loss:
         return _task_model(experiment, dataset, streams, probe)
     section = experiment.model
-    model = unprobed_model(section, dataset, streams, probe)
+    model = _for_custom_code(experiment, unprobed_model(section, dataset, streams, probe))
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
         model = model.but(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
     if probe is None:
@@ -96,7 +97,8 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
 
 def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None) -> Model:
     """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
-    model = as_task_model(experiment, dataset, _without_measures(experiment.model, dataset, streams, probe))
+    model = _for_custom_code(experiment, _without_measures(experiment.model, dataset, streams, probe))
+    model = as_task_model(experiment, dataset, model)
     if probe is None:
         _check_module(experiment, model)
         _check_float32(experiment.model, model.skeleton)
@@ -104,6 +106,28 @@ def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
     else:
         model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
+
+
+def _for_custom_code(experiment: Experiment, model: Model) -> Model:
+    """Prepare a model for what a custom module, loss or metric may change."""
+    section, privacy = experiment.model, experiment.privacy
+    if ":" not in section.name and (section.aggregated_tensors or section.local_tensors):
+        raise SettingError(
+            f"model.aggregated_tensors and model.local_tensors name tensors of a custom module, and model.name is "
+            f"{section.name!r}; leave them out"
+        )
+    traits = registry.declared_class("method", experiment.training.method.name).traits
+    why_local = ""
+    if privacy.epsilon is not None or privacy.release.name != "none":
+        why_local = "as the run has differential privacy"
+    elif traits.alternating or not traits.gradients:
+        why_local = f"as training.method {experiment.training.method.name!r} does not send them"
+    is_checked = ":" in section.name and section.aggregate_changes
+    names = section.name, section.loss, *section.metrics
+    return model.but(
+        policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
+        copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
+    )
 
 
 def _check_float32(section: ModelSection, module: nn.Module) -> None:
@@ -157,6 +181,7 @@ def _without_measures(
         xavier=section.init == "xavier",
         seed=streams.seed_for("initial_model", 0),
         settled=is_saved,
+        policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
         frozen_dtype=torch.bfloat16 if section.frozen_dtype == "bfloat16" else torch.float32,
     )

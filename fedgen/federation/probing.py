@@ -20,11 +20,12 @@ from fedgen.federation.output_trial import find_form, with_deferred_form, with_f
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
+from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.last_layer import LastLayer
-from fedgen.models.model import Model
+from fedgen.models.model import GradientReach, Model
 from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import needs_values
 from fedgen.models.task_modules import LanguageModel
@@ -52,6 +53,8 @@ class ProbeResult:
     engine_reason: str
     form: OutputForm | None = None
     task: TaskFindings = field(default_factory=TaskFindings)
+    policy: StatePolicy | None = None
+    reach: GradientReach = field(default_factory=GradientReach)
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -70,6 +73,8 @@ class ProbeResult:
             engine_reason=engine_reason,
             form=model.form,
             task=model.findings if isinstance(model, TaskModel) else TaskFindings(),
+            policy=model.policy,
+            reach=model.reach,
         )
 
     @classmethod
@@ -93,7 +98,9 @@ class ProbeResult:
             form=self.form,
             kept=self.kept,
             remembers=self.remembers,
-            settled=self.settled,
+            settled=self.settled and not model.policy.aggregated,
+            policy=self.policy or model.policy,
+            reach=self.reach,
             channels_last=self.channels_last,
             smallest_batch=self.smallest_batch,
         )

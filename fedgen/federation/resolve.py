@@ -19,6 +19,7 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.pretrained import with_lora_settings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
+from fedgen.models.model import Model
 from fedgen.privacy.accountant import compose_epsilon, multiplier_for
 from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.noise import PerParticipant, PerSample
@@ -84,6 +85,14 @@ def resolve_auto(
         federation={"evaluate_every": _evaluate_every(experiment, samples, tested)},
         runtime={"data_dir": str(data_folder(experiment.runtime.data_dir))},
     )
+
+
+def with_aggregated(experiment: Experiment, model: Model) -> Experiment:
+    """Add the tensors that a trial has found to `model.aggregated_tensors`, as they decide the layout of a state."""
+    if model.policy.aggregated == experiment.model.aggregated_tensors:
+        return experiment
+    section = experiment.model.model_copy(update={"aggregated_tensors": model.policy.aggregated})
+    return experiment.model_copy(update={"model": section})
 
 
 def _evaluate_every(experiment: Experiment, samples: float, tested: int) -> int:

@@ -96,7 +96,7 @@ def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: b
             return outputs
 
         with watching.with_handler(note):
-            tried(x[:count])
+            tried(x[:count].clone())
         return calls
 
     both = free(1)
@@ -114,7 +114,7 @@ def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: b
         return tree_unflatten([leaf.clone() if _is_float_tensor(leaf) else leaf for leaf in own], spec)
 
     with watching.with_handler(cut):
-        outputs = tried(x[:2])
+        outputs = tried(x[:2].clone())
     tensors = [leaf for leaves in cut_off.values() for leaf in leaves if _is_float_tensor(leaf)]
     gradients: Sequence[Tensor | None] = torch.autograd.grad(outputs.sum(), tensors, allow_unused=True)
     reached = {id(tensor) for tensor, slope in zip(tensors, gradients, strict=True) if slope is not None}
@@ -144,7 +144,7 @@ def _draws(watching: FrozenLayers, tried: nn.Module, x: Tensor, calls: Sequence[
 
     tried.train()
     with torch.no_grad(), watching.with_handler(note):
-        tried(x)
+        tried(x.clone())
     return drawn
 
 
@@ -160,7 +160,7 @@ def _agrees(frozen: FrozenLayers, module: nn.Module, x: Tensor, still: bool) -> 
             for each in (plain, keeping):
                 torch.default_generator.manual_seed(round)
                 with torch.no_grad():
-                    outputs.append(each.train(training)(x))
+                    outputs.append(each.train(training)(x.clone()))
             near = 1e-4 * float(outputs[0].abs().max())
             if not torch.allclose(outputs[0], outputs[1], rtol=1e-3, atol=near):
                 return False

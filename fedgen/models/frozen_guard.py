@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
@@ -11,6 +11,8 @@ from torch import Tensor, nn
 from fedgen.errors import FedgenError
 
 SAMPLED_WORDS = 64
+
+MAKE_TRAINABLE = "leave it unchanged, or make it trainable in the model and in model.trained"
 
 
 def checksum(weight: Tensor) -> Tensor:
@@ -24,34 +26,46 @@ def checksum(weight: Tensor) -> Tensor:
 
 
 class FrozenChecksums:
-    """The checksums of a module's frozen parameters at one moment."""
+    """The checksums of a module's frozen parameters at one moment, besides those that `may_change`."""
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, may_change: Collection[str] = ()) -> None:
         self._module = module
-        self._weights = {name: each.detach() for name, each in module.named_parameters() if not each.requires_grad}
+        frozen = {name: each for name, each in module.named_parameters() if not each.requires_grad}
+        self._weights = {name: each.detach() for name, each in frozen.items() if name not in may_change}
         self._checksums = {name: checksum(weight) for name, weight in self._weights.items()}
 
-    def first_changed(self) -> str:
-        """Return the name of a frozen parameter that was overwritten or replaced by other values, or ""."""
-        current = dict(self._module.named_parameters())
+    def changed(self) -> list[str]:
+        """Return the names of the frozen parameters that were overwritten or replaced by other values."""
+        current = dict(self._module.named_parameters()) if self._weights else {}
+        differences = {}
         for name, weight in self._weights.items():
             replacement = current.get(name, weight).detach()
-            tensors = [weight] if replacement.is_set_to(weight) else [weight, replacement.to(weight)]
-            if not all(torch.equal(checksum(each), self._checksums[name]) for each in tensors):
-                return name
-        return ""
+            differences[name] = checksum(weight) != self._checksums[name]
+            if replacement.shape != weight.shape:
+                differences[name].fill_(True)
+            elif not replacement.is_set_to(weight):
+                differences[name] |= checksum(replacement.to(weight)) != self._checksums[name]
+        return names_with_any(differences)
+
+    def first_changed(self) -> str:
+        return next(iter(self.changed()), "")
+
+
+def names_with_any(masks: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the masks with a true entry. A GPU is waited for only once."""
+    flags = torch.stack([mask.any() for mask in masks.values()]).tolist() if masks else []
+    return [name for name, flag in zip(masks, flags, strict=True) if flag]
 
 
 @contextmanager
-def guard_frozen(writer: str, *modules: nn.Module) -> Iterator[None]:
+def guard_frozen(
+    writer: str, *modules: nn.Module, may_change: Collection[str] = (), remedy: str = MAKE_TRAINABLE
+) -> Iterator[None]:
     """Raise FedgenError that names the writer if the body changes a frozen parameter, even if it then fails."""
-    before = [FrozenChecksums(module) for module in dict.fromkeys(modules)]
+    before = [FrozenChecksums(module, may_change) for module in dict.fromkeys(modules)]
     try:
         yield
     finally:
         for checksums in before:
             if name := checksums.first_changed():
-                raise FedgenError(
-                    f"{writer} changed the frozen parameter {name!r}, which is never sent; leave it unchanged, or "
-                    "make it trainable in the model and in model.trained"
-                )
+                raise FedgenError(f"{writer} changed the frozen parameter {name!r}, which is never sent; {remedy}")

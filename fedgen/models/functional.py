@@ -70,7 +70,7 @@ class TensorPlaces:
     """A module's parameters by name, and for each buffer its owner's buffer table and its name there."""
 
     parameters: Mapping[str, nn.Parameter]
-    homes: Mapping[str, tuple[Mapping[str, Tensor | None], str]]
+    homes: Mapping[str, tuple[dict[str, Tensor | None], str]]
 
     @classmethod
     def of(cls, module: nn.Module) -> TensorPlaces:
@@ -81,9 +81,11 @@ class TensorPlaces:
         return cls(dict(module.named_parameters()), homes)
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the current buffers, which the module may have replaced."""
+        """Yield the current buffers, which the module may have replaced, without any graph that it attached."""
         for name, (table, own) in self.homes.items():
             if (buffer := table[own]) is not None:
+                if buffer.grad_fn is not None:
+                    buffer = table[own] = buffer.detach()
                 yield name, buffer
 
 
@@ -112,6 +114,11 @@ def singular_vectors(module: nn.Module, tensors: Tensors) -> Tensors:
             left = normalize(matrix @ right, dim=0)
         vectors |= {norm.left: left, norm.right: right}
     return vectors
+
+
+def spectral_vectors(module: nn.Module) -> set[str]:
+    """Return the names of the buffers that `singular_vectors` computes."""
+    return {name for norm in _spectral_norms(module) for name in (norm.left, norm.right)}
 
 
 def _spectral_norms(module: nn.Module) -> Iterator[Normalised]:

@@ -79,7 +79,7 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
         with torch.random.fork_rng(devices=[]), torch.enable_grad():
-            outputs = tried(x)
+            outputs = tried(x.clone())
     except Exception:  # other checks say what is wrong with it
         return set()
     owners = {id(parameter): name.rpartition(".")[0] for name, parameter in tried.named_parameters()}

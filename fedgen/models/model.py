@@ -19,9 +19,10 @@ from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
 from fedgen.models.features import trace_last_layer
 from fedgen.models.frozen import FrozenLayers
-from fedgen.models.frozen_guard import guard_frozen
+from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
 from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.in_parts import measured_in_parts, samples_at_once
@@ -32,7 +33,7 @@ from fedgen.models.placing import compute_in_bfloat16, never_flatten, place
 from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
-from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, travelling
+from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, tensor_of, tensors_of
 from fedgen.models.tensor_kinds import trained_of as trained_of
 from fedgen.old_names import warn, with_old_members
 from fedgen.parameters import Layout, Tensors
@@ -58,6 +59,14 @@ class AnswerScoring:
     generated: Mapping[str, Callable[[Generate, Tensor, Tensor], Tensor]]
 
 
+@dataclass(frozen=True)
+class GradientReach:
+    """The names of trained parameters that get no gradient, and of tensors outside the model that get one."""
+
+    unused: tuple[str, ...] = ()
+    outside: tuple[str, ...] = ()
+
+
 @with_old_members
 @dataclass(frozen=True, eq=False)
 class Model:
@@ -65,9 +74,12 @@ class Model:
 
     Attributes:
         seed: The seed of replica 0, whose constants all clients have. Modules are initialised on the host.
-        kept: The names of buffers that training changes, and that stay with the client.
+        policy: Which of the tensors that change without a gradient are aggregated.
+        kept: The names of buffers and frozen parameters that training changes, and that stay with the client.
         remembers: An attribute other than a buffer that training changes, so that each client needs its own module.
         settled: Whether training changes only parameters and statistics.
+        copies_inputs: Whether the module, the loss or a metric is custom code, which may change its arguments in place.
+        reach: Which parameters the gradient of the loss reached in a trial.
         checkpoints: Whether modules checkpoint their activations.
         form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
     """
@@ -89,6 +101,9 @@ class Model:
     checkpoints: bool = False
     answers: AnswerScoring | None = None
     form: OutputForm | None = None
+    policy: StatePolicy = field(default_factory=StatePolicy)
+    copies_inputs: bool = False
+    reach: GradientReach = field(default_factory=GradientReach)
 
     @lazy_property
     def skeleton(self) -> nn.Module:
@@ -111,7 +126,7 @@ class Model:
         row = torch.empty(self.layout.size, device=self.device)
         views = self.layout.view(row)
         for name, tensor in (*self.scratch.named_parameters(), *self.scratch.named_buffers()):
-            if name in views:
+            if name in views and name not in self.changed:
                 tensor.data = views[name]
         return row
 
@@ -132,10 +147,40 @@ class Model:
 
     def guard_frozen(self, writer: str, module: nn.Module | None = None) -> AbstractContextManager[None]:
         """Return a context that raises if `writer` changes a frozen parameter of `module` (default: the model's)."""
+        remedy = f"{MAKE_TRAINABLE}, or {self._where_to_list}" if self.policy.is_checked else MAKE_TRAINABLE
+        guard = partial(guard_frozen, writer, may_change={*self.layout.shapes, *self.kept}, remedy=remedy)
         if module is None:
-            return guard_frozen(writer, self.module, vars(self).get("scratch", self.module))
+            return guard(self.module, vars(self).get("scratch", self.module))
         changes_itself = self.remembers and self.remembers in dict(module.named_parameters())  # and shares nothing
-        return guard_frozen(writer, *([] if changes_itself else [module]))
+        return guard() if changes_itself else guard(module)
+
+    def check_buffers(self, writer: str, module: nn.Module) -> None:
+        """Raise FedgenError if `writer` has changed a saved buffer that is neither aggregated nor kept."""
+        differences = {}
+        for name, initial in self._constant_buffers.items():
+            buffer = tensor_of(module, name).detach()
+            if buffer.shape != initial.shape:
+                differences[name] = initial.new_ones(1, dtype=torch.bool)
+            else:  # averaging equal values may round them
+                differences[name] = ~buffer.to(initial).isclose(initial, rtol=1e-6, atol=0, equal_nan=True)
+        if names := names_with_any(differences):
+            raise FedgenError(
+                f"{writer} changed the buffer {', '.join(map(repr, names))}, which was constant in the trial before "
+                f"the run, so that the change would be lost; {self._where_to_list}"
+            )
+
+    @lazy_property
+    def _constant_buffers(self) -> Tensors:
+        if not self.policy.is_checked:
+            return {}
+        others = {*self.layout.shapes, *self.kept, *unsaved_buffers(self.module)}
+        buffers = {name: each for name, each in self.module.named_buffers() if each.layout == torch.strided}
+        return {name: each for name, each in buffers.items() if name not in others and not name.endswith(BATCH_COUNTER)}
+
+    @property
+    def _where_to_list(self) -> str:
+        local = "in model.local_tensors to keep it with the client"
+        return f"list it {local}" if self.policy.why_local else f"list it in model.aggregated_tensors, or {local}"
 
     @property
     def can_be_tried(self) -> bool:
@@ -234,13 +279,29 @@ class Model:
     @lazy_property
     def layout(self) -> Layout:
         """The layout of a row: trained parameters, then the statistics that the module measures."""
-        statistics = {name: tuple(buffer.shape) for name, buffer in measured_by(self.skeleton).items()}
+        local = self.policy.local_names(self.skeleton)
+        names = [*(name for name in measured_by(self.skeleton) if name not in local), *self.changed]
+        statistics = {name: tuple(tensor_of(self.skeleton, name).shape) for name in names}
         return Layout(
             {**self.parameters.shapes, **statistics},
             scale_free=scale_free(self.skeleton),
             running=running_statistics(statistics),
             statistics=frozenset(statistics),
         )
+
+    @lazy_property
+    def changed(self) -> dict[str, RowForm]:
+        """The buffers and frozen parameters that the `policy` adds to the module's statistics."""
+        return {name: RowForm(tensor_of(self.skeleton, name)) for name in self.policy.aggregated_names(self.skeleton)}
+
+    def tensors_at(self, row: Tensor) -> Tensors:
+        """Split row[d] into the tensors of the module. Those that are `changed` are copies, the others views."""
+        tensors = self.layout.view(row)
+        return tensors | {name: form.loaded(tensors[name]) for name, form in self.changed.items()}
+
+    def flatten(self, tensors: Tensors) -> Tensor:
+        """Join the tensors of a module to row[d]."""
+        return self.layout.flatten(tensors | {name: form.stored(tensors[name]) for name, form in self.changed.items()})
 
     @lazy_property
     def last_layer(self) -> set[str]:
@@ -270,12 +331,17 @@ class Model:
     def batch_loss(self, call: Call, x: Tensor, y: Tensor) -> Tensor:
         """Return the float64 loss of a batch, as training minimises it, for a forward pass of the module."""
         (objective,) = self.objectives
-        return weight_losses(self.loss(*self._scored(call, x, y)), objective.shares(y)).double().mean()
+        losses = self.loss(*self._scored(call, self.own(x), self.own(y)))
+        return weight_losses(losses, objective.shares(y)).double().mean()
+
+    def own(self, tensor: Tensor) -> Tensor:
+        """Return a tensor that the module, the loss or a metric may change in place."""
+        return tensor.clone() if self.copies_inputs else tensor
 
     @lazy_property
     def first_kept(self) -> Tensors:
-        """The initial values in replica 0 of the buffers that training changes."""
-        return {name: self.module.get_buffer(name).clone() for name in self.kept}
+        """The initial values in replica 0 of the tensors that stay with the client."""
+        return {name: tensor_of(self.module, name).detach().clone() for name in self.kept}
 
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
         """Initialise row[d] for this experiment and replica, by torch or Xavier's scheme, optionally into `out`."""
@@ -292,16 +358,14 @@ class Model:
 
     def row_of(self, module: nn.Module) -> Tensor:
         """Flatten a module's trained parameters and statistics to row[d]."""
-        return self.layout.flatten(travelling(module))
+        return self.flatten(tensors_of(module))
 
     def state_dict(self, row: Tensor) -> Tensors:
         """Return the module's `state_dict()` with the tensors of row[d], for `load_state_dict`."""
         is_exact = self.frozen_dtype == torch.float32
         module = self.fresh() if is_exact else self._build(self.seed).to(self.device)
-        values = self.layout.view(row)
-        vectors = singular_vectors(module, values)
-        tensors = {**travelling(module), **{name: module.get_buffer(name) for name in vectors}}
-        for name, value in {**values, **vectors}.items():
+        values, tensors = self.tensors_at(row), tensors_of(module)
+        for name, value in {**values, **singular_vectors(module, values)}.items():
             tensors[name].copy_(value)
         return {name: value for name, value in merge_adapters(module).state_dict().items() if isinstance(value, Tensor)}
 
@@ -317,6 +381,7 @@ class Model:
     def forward(self, tensors: Tensors, *inputs: object, x: Tensor | None = None) -> Tensor:
         """Outputs of the module with these tensors; those that are missing are its own, which stay as they are."""
         inputs = inputs if x is None else (x, *inputs)
+        inputs = tuple(self.own(each) if isinstance(each, Tensor) else each for each in inputs)
         with self._with_own_buffers(tensors) as tensors:
             return functional_call(self.module, tensors, inputs)  # type: ignore[no-any-return]
 
@@ -324,9 +389,15 @@ class Model:
     def _with_own_buffers(self, tensors: Tensors) -> Iterator[Tensors]:
         """Yield the tensors for a `functional_call` after which the module is as it was."""
         kept = {name: value.clone() for name, value in self.first_kept.items()}
+        if self.policy.is_checked and not self.module.training:  # evaluation must not write to the row
+            tensors = tensors | {name: tensors[name].clone() for name in self.layout.statistics & tensors.keys()}
+        changed = {
+            name: form.loaded(tensors[name]) if name in tensors else tensor_of(self.module, name).detach().clone()
+            for name, form in self.changed.items()
+        }
         shared = self._shared
         try:
-            yield {**kept, **tensors}
+            yield {**kept, **tensors, **changed}
         finally:
             for held, name, tensor in shared:
                 held[name] = tensor
@@ -362,7 +433,7 @@ class Model:
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         """Pass a batch through a module, for hooks that watch it."""
-        module(self.arrange(x))
+        module(self.own(self.arrange(x)))
 
     def check_per_sample(self, what: str) -> None:
         """Raise FedgenError if the model gives no outputs for each sample, which `what` needs."""
@@ -389,7 +460,7 @@ class Model:
     def evaluate_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         """Return what `evaluate` does, for a module of this architecture that has its own weights."""
         with torch.no_grad(), own_generator(), evaluating(module):
-            return self._measure(module, module, x, y)
+            return self._measure(module, lambda x: module(self.own(x)), x, y)
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
         if len(rows) > 1 and takes(self.module, self.layout, x):
@@ -414,7 +485,7 @@ class Model:
         return {name: values[order.argsort()] for name, values in by_length.items()} | generated
 
     def _of_outputs(self, outputs: Tensor, y: Tensor) -> Tensors:
-        return {name: measure(outputs, y).double() for name, measure in self.measures.items()}
+        return {name: measure(self.own(outputs), self.own(y)).double() for name, measure in self.measures.items()}
 
     def _of_part(self, call: Call, x: Tensor, y: Tensor) -> Tensors:
         return self._of_outputs(*self._scored(call, x, y))

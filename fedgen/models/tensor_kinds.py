@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import pairwise
+from operator import attrgetter
 
-from torch import nn
+from torch import Tensor, nn
 
 from fedgen.parameters import Tensors
 
@@ -51,6 +52,18 @@ def measured_by(module: nn.Module) -> Tensors:
         named |= {".".join(filter(None, (path, name))) for name in (*own, *getattr(part, "statistics", ()))}
     buffers = {name: buffer for name, buffer in module.named_buffers() if name in named}
     return {name: buffer for name, buffer in buffers.items() if buffer.is_floating_point()}
+
+
+def tensors_of(module: nn.Module) -> Tensors:
+    """Return all parameters and buffers of a module."""
+    named = (*module.named_parameters(), *module.named_buffers(remove_duplicate=False))
+    return {name: tensor.detach() for name, tensor in named}
+
+
+def tensor_of(module: nn.Module, name: str) -> Tensor:
+    """Return a parameter or a buffer."""
+    tensor: Tensor = attrgetter(name)(module)
+    return tensor
 
 
 def travelling(module: nn.Module) -> Tensors:

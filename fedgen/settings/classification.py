@@ -209,7 +209,8 @@ TABLE: Mapping[str, PolicyRow] = {
     "data.synthetic.generator": PolicyRow(only(None, why="a site reads no file that the server names")),
     **_settings(
         "model",
-        "output_kind label_smoothing frozen_dropout frozen_statistics frozen_dtype save_trained_only init",
+        "output_kind label_smoothing frozen_dropout frozen_statistics frozen_dtype save_trained_only init "
+        "aggregate_changes aggregated_tensors local_tensors",
         name=PolicyRow(kind="model"),
         loss=PolicyRow(kind="loss"),
         metrics=PolicyRow(kind="metric"),

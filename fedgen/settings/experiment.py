@@ -87,6 +87,8 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "model.frozen_dropout": (None,),
     "model.frozen_dtype": ("float32",),
     "model.frozen_statistics": (True,),
+    "model.aggregate_changes": (True,),
+    **dict.fromkeys(("model.aggregated_tensors", "model.local_tensors"), ((), [])),
     "federation.server_optimizer.nesterov": (False,),
     "federation.server_optimizer.weight_decay": (0.0,),
     "federation.server_optimizer.schedule": (None,),

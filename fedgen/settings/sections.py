@@ -168,6 +168,7 @@ class DataSection(Section):
 
 
 ClassWeights = Literal["balanced"] | Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(strict=False)] | None
+TensorNames = Annotated[tuple[str, ...], Field(strict=False)]
 
 
 class ModelSection(Choice):
@@ -199,6 +200,17 @@ class ModelSection(Choice):
     )
     frozen_statistics: bool = Field(
         True, description="frozen BatchNorm layers keep their running statistics and normalise with them"
+    )
+    aggregate_changes: bool = Field(
+        True,
+        description="aggregate the buffers and frozen parameters that training changes in a custom module; false: as "
+        "in older runs",
+    )
+    aggregated_tensors: TensorNames = Field(
+        (), description="buffers and frozen parameters to aggregate besides those that a trial finds; * is a wildcard"
+    )
+    local_tensors: TensorNames = Field(
+        (), description="buffers and frozen parameters that stay with each client; * is a wildcard"
     )
     frozen_dtype: Literal["float32", "bfloat16"] = Field(
         "float32", description="dtype of frozen weight matrices; bfloat16 halves their memory and uses autocast"

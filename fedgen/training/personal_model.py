@@ -7,6 +7,7 @@ from torch import Tensor, nn
 
 from fedgen.contracts import Block
 from fedgen.errors import FedgenError
+from fedgen.models.tensor_kinds import tensors_of as tensors_of
 from fedgen.parameters import Layout, Tensors
 
 PERSONAL, HAS_PERSONAL = "personal_model", "has_personal_model"
@@ -59,13 +60,10 @@ class PersonalModels:
                 "copy.deepcopy(model); keep the state_dict() of any other module in context.state"
             )
         for name, _ in like.named_parameters():
-            if name not in self._layout.shapes and not torch.equal(tensors[name].to(expected[name]), expected[name]):
+            is_stored = name in self._layout.shapes or name in self._buffers
+            if not is_stored and not torch.equal(tensors[name].to(expected[name]), expected[name]):
                 raise FedgenError(
                     f"context.personal_model differs from `model` in the frozen parameter {name!r}, which is not "
                     "stored; start from copy.deepcopy(model), and train only what model.trained names"
                 )
         return tensors
-
-
-def tensors_of(module: nn.Module) -> Tensors:
-    return {name: tensor.detach() for name, tensor in (*module.named_parameters(), *module.named_buffers())}

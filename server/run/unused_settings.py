@@ -6,8 +6,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.used_settings import CENTRAL_NOISE, OF_AGGREGATE, OVERWRITTEN_AGGREGATE, RULE, used_settings
+from fedgen.basics.used_settings import (
+    CENTRAL_NOISE,
+    CHANGED_ATTRIBUTE,
+    OF_AGGREGATE,
+    OVERWRITTEN_AGGREGATE,
+    RULE,
+    used_settings,
+)
 from fedgen.federation import Federation
+from fedgen.federation.module_notes import attribute_note
 from fedgen.server.words import format_count, join_words
 from fedgen.settings.idle import SettingValues
 from fedgen.tracking.record import RoundRecord
@@ -34,12 +42,17 @@ class UnusedSettings:
         self._used = frozenset[str]()
         self._rounds = 0
         self._saw_first_round = False
+        self._noted_attribute = False
 
     def notes_after(self, record: RoundRecord, is_last: bool) -> list[str]:
         """Count a round, and return the notes that are due."""
         values = SettingValues(self._federation.unresolved, "", {}, {})
         is_discarded = record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings()
         notes = [DISCARDED.sentence(values)] if is_discarded else []
+        attributes = sorted(key for key in used_settings() if key.startswith(CHANGED_ATTRIBUTE))
+        if attributes and not self._noted_attribute:
+            self._noted_attribute = True
+            notes.append(attribute_note(attributes[0].removeprefix(CHANGED_ATTRIBUTE)))
         if not self._federation.custom:
             return notes
         self._used |= used_settings()

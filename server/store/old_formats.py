@@ -138,6 +138,7 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
         False,
         lambda resolved: ":" in get(resolved, "model.name", "") or get(resolved, "model.trained.name", "all") != "all",
     ),
+    "model.aggregate_changes": (False, lambda resolved: ":" in get(resolved, "model.name", "")),
     "aggregation.scope": (
         "update",
         lambda resolved: (

@@ -93,11 +93,13 @@ class Drifting(nn.Module):
         return self.linear(x.flatten(1) - self.offset)
 
 
-def test_a_module_that_changes_its_own_frozen_parameter_is_reset_for_each_client(tiny, run_in):
-    whole = run_in(tiny(model={"name": Drifting}), "whole")
-    half = run_in(tiny(model={"name": Drifting}, federation={"rounds": 1}), "half")
+@pytest.mark.parametrize("aggregates", [True, False])
+def test_a_frozen_parameter_that_the_module_changes_is_aggregated_or_reset_for_each_client(aggregates, tiny, run_in):
+    model = {"name": Drifting, "aggregate_changes": aggregates}
+    whole = run_in(tiny(model=model), "whole")
+    half = run_in(tiny(model=model, federation={"rounds": 1}), "half")
     assert fedgen.resume(half.folder, rounds=2).sha256 == whole.sha256
-    assert not load_file(whole.folder / "model.safetensors")["offset"].any()
+    assert load_file(whole.folder / "model.safetensors")["offset"].any() == aggregates
     assert "'offset'" in (whole.folder / "events.jsonl").read_text()
 
 

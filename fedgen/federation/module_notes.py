@@ -1,0 +1,95 @@
+"""Notes on the parts of a user's module, loss and optimiser that do not train as in a plain loop."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedgen.basics.debugging import is_debugging
+from fedgen.federation.components import Components
+from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
+from fedgen.models.functional import spectral_vectors
+
+NAMED = 3
+"""The number of tensors that a note names."""
+
+
+def module_notes(federation: Components) -> list[str]:
+    checks = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note]
+    return [*filter(None, (check(federation) for check in (*checks, _lightning_note)))]
+
+
+def attribute_note(name: str) -> str:
+    return (
+        f"training changes the module's attribute {name!r}, which is not in its state_dict(), so every client starts "
+        "with its initial value in every round; to keep it, register it as a buffer"
+    )
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(map(repr, names[:NAMED])) + (f" and {len(names) - NAMED} others" if names[NAMED:] else "")
+
+
+def _aggregated_note(federation: Components) -> str:
+    names = [*federation.learner.model.changed]
+    if not names:
+        return ""
+    return (
+        f"the buffers or frozen parameters {_listed(names)} change in training, and are aggregated like running "
+        "statistics; to keep one with its client, list it in model.local_tensors"
+    )
+
+
+def _kept_note(federation: Components) -> str:
+    model = federation.learner.model
+    if not model.policy.is_checked:
+        return ""
+    vectors = spectral_vectors(model.skeleton)
+    names = [name for name in model.kept if name not in vectors and not name.endswith(BATCH_COUNTER)]
+    if not names:
+        return ""
+    named = model.policy.local_names(model.skeleton)
+    others = {name for name in names if name not in named}
+    if not others:
+        why = "as model.local_tensors asks"
+    elif others <= unsaved_buffers(model.skeleton):
+        why = "as state_dict() leaves them out"
+    else:
+        why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
+    return (
+        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; evaluation and the saved "
+        "model have their initial values"
+    )
+
+
+def _attribute_note(federation: Components) -> str:
+    model = federation.learner.model
+    return attribute_note(model.remembers) if model.remembers and model.policy.is_checked else ""
+
+
+def _outside_note(federation: Components) -> str:
+    names = federation.learner.model.reach.outside
+    if not names:
+        return ""
+    return (
+        f"the loss has a gradient for {_listed(names)}, outside the model that a client trains, so they are neither "
+        "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
+        "them with requires_grad_(False)"
+    )
+
+
+def _lightning_note(federation: Components) -> str:
+    """Name the methods of a LightningModule that fedgen's own loop does not call."""
+    experiment, module = federation.experiment, federation.learner.model.skeleton
+    if experiment.training.fit or federation.declared.traits.own_data:
+        return ""
+    remedies = {"configure_optimizers": "set training.optimizer"}
+    if not experiment.training.compute_loss:
+        remedies["training_step"] = "set training.compute_loss = lambda model, batch: model.training_step(batch, 0)"
+    has_step = callable(getattr(module, "training_step", None))
+    ignored = {name: remedy for name, remedy in remedies.items() if callable(getattr(module, name, None))}
+    if not ignored or not (has_step or experiment.training.optimizer.name == "sgd"):
+        return ""
+    return (
+        f"model.name {experiment.model.name!r} has {' and '.join(ignored)}, which fedgen does not call; "
+        f"{' and '.join(ignored.values())}, or train in training.fit"
+    )

@@ -1,0 +1,124 @@
+"""Buffers and frozen parameters that training changes: which of them are aggregated, and how an update holds them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.errors import SettingError, suggest
+from fedgen.models.functional import spectral_vectors
+from fedgen.models.tensor_kinds import measured_by
+from fedgen.parameters import Tensors
+
+BATCH_COUNTER = "num_batches_tracked"
+"""The buffer in which torch's normalisation layers count their batches."""
+
+LARGEST = 1e6
+"""The size beyond which an initial value is a placeholder, such as the infinite minimum of a quantisation observer."""
+
+PLACEHOLDER = 2.0**-100
+"""Stands for such a value in a row. An update is a difference, which an infinite or huge value would spoil."""
+
+
+@dataclass(frozen=True)
+class StatePolicy:
+    """Where the tensors of a module belong that change without a gradient.
+
+    Attributes:
+        aggregated: Patterns of the names of tensors that are aggregated like running statistics.
+        local: Patterns of the names of tensors that stay with the client. They take precedence.
+        is_checked: Whether a change of any other tensor is an error.
+        why_local: The reason why the changing tensors that a trial finds are not aggregated, or "".
+    """
+
+    aggregated: tuple[str, ...] = ()
+    local: tuple[str, ...] = ()
+    is_checked: bool = False
+    why_local: str = ""
+
+    def check_patterns(self, module: nn.Module) -> None:
+        """Raise SettingError for a pattern that matches no buffer and no frozen parameter."""
+        names = [*untrained_of(module)]
+        for key, patterns in (("aggregated_tensors", self.aggregated), ("local_tensors", self.local)):
+            for pattern in patterns:
+                if not _matching(names, [pattern]):
+                    advice = suggest(pattern, names) if names else "the model has none"
+                    if _matching([name for name, _ in module.named_parameters()], [pattern]):
+                        advice = "to keep trained parameters with the client, use fedrep or context.personal_model"
+                    raise SettingError(f"model.{key}: no buffer or frozen parameter is called {pattern!r}; {advice}")
+
+    def local_names(self, module: nn.Module) -> list[str]:
+        return _matching(untrained_of(module), self.local) if self.local else []
+
+    def aggregated_names(self, module: nn.Module) -> list[str]:
+        """Return the names of the tensors that are aggregated besides the module's own statistics."""
+        if not self.aggregated:
+            return []
+        others = {*self.local_names(module), *measured_by(module), *spectral_vectors(module)}
+        return [name for name in _matching(untrained_of(module), self.aggregated) if name not in others]
+
+    def with_found(self, module: nn.Module, changing: Collection[str]) -> StatePolicy:
+        """Aggregate those of the `changing` tensors that are saved with the module and can be averaged.
+
+        An integer or a flag is aggregated only beside a floating-point tensor of its layer, which it describes, as a
+        zero point does its scale.
+        """
+        if self.why_local or not self.is_checked:
+            return self
+        local = {*unsaved_buffers(module), *spectral_vectors(module), *self.local_names(module)}
+        tensors, saved = untrained_of(module), [name for name in changing if name not in local]
+        layers = {name.rpartition(".")[0] for name in saved if tensors[name].is_floating_point()}
+        named = self.aggregated_names(module)
+        found = [name for name in saved if name.rpartition(".")[0] in layers and name not in named]
+        return replace(self, aggregated=(*self.aggregated, *(name for name in found if not tensors[name].is_complex())))
+
+
+def _matching(names: Collection[str], patterns: Collection[str]) -> list[str]:
+    wildcards = [pattern for pattern in patterns if pattern not in names]
+    return [name for name in names if name in patterns or any(fnmatchcase(name, each) for each in wildcards)]
+
+
+def untrained_of(module: nn.Module) -> Tensors:
+    """Return the frozen parameters and the buffers of a module."""
+    frozen = {name: each.detach() for name, each in module.named_parameters() if not each.requires_grad}
+    return frozen | dict(module.named_buffers())
+
+
+def unsaved_buffers(module: nn.Module) -> set[str]:
+    """Return the names of the buffers that `state_dict()` leaves out."""
+    parts = module.named_modules()
+    return {f"{path}.{name}".lstrip(".") for path, part in parts for name in part._non_persistent_buffers_set}
+
+
+class RowForm:
+    """Converts one aggregated tensor, of any dtype, to and from its float32 values in a row.
+
+    >>> form = RowForm(torch.tensor([torch.inf, torch.inf]))
+    >>> stored = form.stored(torch.tensor([torch.inf, 0.0]))
+    >>> stored.isfinite().tolist(), form.loaded(stored).tolist()
+    ([True, True], [inf, 0.0])
+    """
+
+    def __init__(self, initial: Tensor) -> None:
+        self._initial = initial.detach().clone()
+        is_placeholder = ~(self._initial.float().abs() <= LARGEST)
+        self._is_placeholder = is_placeholder if is_placeholder.any() else None
+
+    def stored(self, tensor: Tensor) -> Tensor:
+        values = tensor.detach().reshape(self._initial.shape).float()
+        if self._is_placeholder is None:
+            return values
+        is_initial = values.isclose(self._initial.to(values), rtol=0, atol=0, equal_nan=True)
+        return values.masked_fill(is_initial & self._is_placeholder.to(values.device), PLACEHOLDER)
+
+    def loaded(self, values: Tensor) -> Tensor:
+        """Return the tensor in new memory, which the module may change."""
+        tensor = (values if self._initial.is_floating_point() else values.round()).to(self._initial.dtype, copy=True)
+        if self._is_placeholder is None:
+            return tensor
+        is_initial = ((values - PLACEHOLDER).abs() < PLACEHOLDER / 2) & self._is_placeholder.to(values.device)
+        return torch.where(is_initial, self._initial.to(values.device), tensor)
