@@ -108,10 +108,6 @@ def _same(one: Tensor, other: Tensor) -> bool:
     return one.numel() == other.numel() and bool(torch.equal(one.flatten().nan_to_num(), other.flatten().nan_to_num()))
 
 
-def parameters_without_gradient(model: Model, x: Tensor, y: Tensor) -> list[str]:
-    return [*model.reach.unused]
-
-
 def hooked_parameter(module: nn.Module) -> str:
     for name, parameter in module.named_parameters():
         if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):

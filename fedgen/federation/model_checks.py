@@ -95,7 +95,7 @@ def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tens
     means: dict[str, PerSample] = {f"model.loss {section.loss!r}": model.loss}
     means |= {f"model.metrics {name!r}": measure for name, measure in model.metrics.items() if is_mean(measure)}
     for name, measure in means.items():
-        got = _shape_of(partial(measure, outputs, y))
+        got = _shape_of(partial(measure, outputs.clone(), y.clone()))
         if got != (len(y),):
             remedy = f"; for other outputs, {OWN_LOSS}" if isinstance(got, str) else ""
             if got == ():
@@ -114,7 +114,7 @@ def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tens
 
 def _finish_problem(measure: PerSample, outputs: Tensor, y: Tensor) -> str:
     try:
-        values = measure(outputs, y)
+        values = measure(outputs.clone(), y.clone())
         if len(values) != len(y):
             return f"it gave {tuple(values.shape)}"
         finish_metric(measure, values.double())

@@ -14,7 +14,7 @@ NAMED = 3
 
 
 def module_notes(federation: Components) -> list[str]:
-    checks = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note]
+    checks = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
     return [*filter(None, (check(federation) for check in (*checks, _lightning_note)))]
 
 
@@ -74,6 +74,19 @@ def _outside_note(federation: Components) -> str:
         f"the loss has a gradient for {_listed(names)}, outside the model that a client trains, so they are neither "
         "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
         "them with requires_grad_(False)"
+    )
+
+
+def _decay_note(federation: Components) -> str:
+    """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
+    experiment, names = federation.experiment, federation.learner.model.reach.unused
+    optimizer = federation.learner.trainer.optimizer
+    if experiment.training.fit or not names or not getattr(optimizer, "weight_decay", 0):
+        return ""
+    return (
+        f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
+        "trial step, but weight decay still shrinks them; an optimiser of torch.optim skips them, and "
+        "requires_grad_(False) freezes them"
     )
 
 

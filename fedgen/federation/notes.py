@@ -16,13 +16,13 @@ from fedgen.basics.lazy_samples import chunks, is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
-from fedgen.engines.trial import parameters_without_gradient
 from fedgen.federation import Federation
 from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.auto_rule import describe_auto
 from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.federation.function_notes import function_notes
+from fedgen.federation.module_notes import module_notes
 from fedgen.federation.output_trial import output_notes
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
@@ -67,7 +67,6 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
             _validation_note,
             _large_targets,
             _drawn_once,
-            _decay_note,
         ]
         checks += [_duplicates_note, _repeated_note] if of_data else []
     return [
@@ -81,6 +80,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *_graph_notes(federation),
         *federation.method.notes(),
         *function_notes(federation),
+        *module_notes(federation),
         *output_notes(experiment.model, federation.learner.model.form),
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
@@ -185,21 +185,6 @@ def _cache_note(federation: Federation) -> str:
     return (
         f"layers that are not trained are computed once for each sample in evaluation, {taking}; in training they have "
         "dropout, and are computed in every step unless model.frozen_dropout = false"
-    )
-
-
-def _decay_note(federation: Federation) -> str:
-    """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
-    experiment, dataset = federation.experiment, federation.dataset
-    decays = getattr(federation.learner.trainer.optimizer, "weight_decay", 0) and not experiment.training.fit
-    if not decays or ":" not in experiment.model.name:
-        return ""
-    names = parameters_without_gradient(federation.learner.model, dataset.x[:2].clone(), dataset.y[:2])
-    if not names:
-        return ""
-    return (
-        f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
-        "trial step, but weight decay still shrinks them; if they are meant to be frozen, call requires_grad_(False)"
     )
 
 

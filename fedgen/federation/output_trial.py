@@ -69,7 +69,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
             for parameter in last or module.parameters():  # model.trained may have replaced them
                 parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
             try:
-                values.append(module.train(training)(x).flatten())
+                values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
                 continue
     found = torch.cat([torch.zeros(1), *values]).nan_to_num(0)

@@ -22,7 +22,6 @@ from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.methods.sgd import LocalSgd
 from fedgen.registry import register
 from fedgen.training.fit import module_at
-from fedgen.training.personal_model import tensors_of
 
 
 def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -116,7 +115,7 @@ class FlowerClients(LocalSgd):
                 except RuntimeError as error:
                     why = " ".join(str(error).split())
                     raise FedgenError(f"the arrays of {self.app!r} do not fit model.name ({why})") from None
-            rows.append(model.layout.flatten(tensors_of(module)))
+            rows.append(model.row_of(module))
             replies.append(reply)
         reported = {name: [reply.metrics.get(name) for reply in replies] for name in replies[0].metrics}
         return Update(

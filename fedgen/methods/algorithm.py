@@ -25,10 +25,11 @@ from fedgen.methods.overwriting import OverwriteWatcher
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import tensors_of
 from fedgen.parameters import Tensors
 from fedgen.training.fit import RECEIVED, FunctionContext, checked_row, frozen_module_at, module_at, scalars_of
 from fedgen.training.learner import Learner
-from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL, tensors_of
+from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
 
 STATE = "server_state"
 """The name in the server's state of the encoded `context.state` of `training.server`."""

@@ -42,6 +42,8 @@ class CustomTask:
 
     def batch(self, x: Tensor, y: Tensor) -> Any:
         """Read and collate a batch, and move it to the device of x. Its random numbers follow from torch's."""
+        if self.samples is None:
+            x, y = x.clone(), y.clone()  # which the user's code may change in place
         if self.samples is None and self.collate is None:
             return [x, y]
         samples = [*zip(x, y, strict=True)] if self.samples is None else self.samples.read(x.tolist(), _draw_seed())

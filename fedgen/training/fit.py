@@ -20,13 +20,14 @@ from fedgen.errors import FedgenError
 from fedgen.machine.device import computing_in, gpu_errors
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import tensors_of
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
 from fedgen.training.batches import Batches, batches_per_epoch
 from fedgen.training.client_dataset import ClientDataset
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import Batch, client_batches
-from fedgen.training.personal_model import PersonalModels, read_personal, tensors_of
+from fedgen.training.personal_model import PersonalModels, read_personal
 from fedgen.training.trainer import Trained, Trainer
 
 RECEIVED = "server_sent"
@@ -182,7 +183,7 @@ class Fit:
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
         buffers = {name: value.clone() for name, value in trainer.buffers_of(block).items()}
-        passes, personal = Passes(trainer, block), PersonalModels(model.layout, buffers, block)
+        passes, personal = Passes(trainer, block), PersonalModels(model, buffers, block)
         epochs, lr = trainer.epochs or 1, trainer.optimizer_of(block.round).lr
         rows, states, scalars, extras = [], [], [], {}
         for row, client in enumerate(block.clients.tolist()):
@@ -196,6 +197,7 @@ class Fit:
                 scalars.append(scalars_of(self.function(module, loader, context), "training.fit"))
             tensors = tensors_of(module)
             rows.append(checked_row(model, tensors, "training.fit"))
+            model.check_buffers("training.fit", module)
             for name, value in buffers.items():
                 value[row] = tensors[name]
             states.append(context.state)
@@ -235,7 +237,7 @@ def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.M
     """Return a new module in training mode with the weights row[d], and optionally a client's own buffers."""
     module = model.fresh()
     tensors = tensors_of(module)
-    for name, value in (model.layout.view(row) | (buffers or {})).items():
+    for name, value in (model.tensors_at(row) | (buffers or {})).items():
         tensors[name].copy_(value)
     return module
 
@@ -254,7 +256,7 @@ def checked_row(model: Model, tensors: Tensors, key: str) -> Tensor:
         else:
             continue
         raise FedgenError(f"{key} {change}; the model must keep the names and shapes of its parameters and statistics")
-    return model.layout.flatten({name: tensors[name].to(model.device) for name in model.layout.shapes})
+    return model.flatten({name: tensors[name].to(model.device) for name in model.layout.shapes})
 
 
 def scalars_of(returned: Any, key: str, prefix: str = "train_") -> dict[str, float]:

@@ -7,8 +7,9 @@ from torch import Tensor, nn
 
 from fedgen.contracts import Block
 from fedgen.errors import FedgenError
-from fedgen.models.tensor_kinds import tensors_of as tensors_of
-from fedgen.parameters import Layout, Tensors
+from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import tensors_of
+from fedgen.parameters import Tensors
 
 PERSONAL, HAS_PERSONAL = "personal_model", "has_personal_model"
 """The names of the models' rows [n, d], and of bool[n], which marks the clients that have one."""
@@ -28,8 +29,8 @@ def read_personal(client_state: Tensors, row: int) -> tuple[Tensor, Tensors] | N
 class PersonalModels:
     """The personal models of a block. Their client `state` is empty until a client uses one."""
 
-    def __init__(self, layout: Layout, buffers: Tensors, block: Block) -> None:
-        self._layout, self._buffers, self._block = layout, buffers, block
+    def __init__(self, model: Model, buffers: Tensors, block: Block) -> None:
+        self._model, self._buffers, self._block = model, buffers, block
         self.state: Tensors = {}
 
     def keep(self, row: int, personal: object, like: nn.Module) -> None:
@@ -44,7 +45,7 @@ class PersonalModels:
         self.state[HAS_PERSONAL][row] = personal is not None
         if personal is not None:
             tensors = self._checked_tensors(personal, like)
-            self.state[PERSONAL][row] = self._layout.flatten(tensors)
+            self.state[PERSONAL][row] = self._model.flatten(tensors)
             for name in self._buffers:
                 self.state[BUFFER + name][row] = tensors[name]
 
@@ -60,7 +61,7 @@ class PersonalModels:
                 "copy.deepcopy(model); keep the state_dict() of any other module in context.state"
             )
         for name, _ in like.named_parameters():
-            is_stored = name in self._layout.shapes or name in self._buffers
+            is_stored = name in self._model.layout.shapes or name in self._buffers
             if not is_stored and not torch.equal(tensors[name].to(expected[name]), expected[name]):
                 raise FedgenError(
                     f"context.personal_model differs from `model` in the frozen parameter {name!r}, which is not "
