@@ -242,6 +242,11 @@ def showing_user_frames() -> Iterator[None]:
         raise
 
 
-def is_importable(part: type | FunctionType) -> bool:
+def is_function(value: object) -> bool:
+    """Return whether a value is a function of Python, also under `functools.cache` or `lru_cache`."""
+    return isinstance(getattr(value, "__wrapped__", None) if hasattr(value, "cache_info") else value, FunctionType)
+
+
+def is_importable(part: Any) -> bool:
     """Return whether a class or function is found under its own name at the top of its module."""
     return getattr(sys.modules.get(part.__module__), part.__qualname__, None) is part

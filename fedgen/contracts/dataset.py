@@ -170,6 +170,11 @@ class Dataset:
         return self.x.is_floating_point() and is_image(self.input_shape)
 
     @property
+    def has_pixel_targets(self) -> bool:
+        """Whether the targets are masks, or images themselves, such as depth maps."""
+        return self.kind == "masks" or (self.has_images and self.y.dim() > 2 and min(self.y.shape[-2:]) > 3)
+
+    @property
     def has_answers(self) -> bool:
         """Whether the samples are prompts with answers, whose tokens all weigh the same in the loss of a batch."""
         return self.intake is not None and self.intake.has_answers

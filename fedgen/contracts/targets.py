@@ -18,6 +18,10 @@ ORDINARY: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens", "m
 """The kinds that a component supports by default. They are spelled out, so that a new kind is opt-in."""
 
 
+WITHOUT_MASKS: tuple[TargetKind, ...] = ("classes", "numbers", "labels", "tokens", "custom")
+"""The kinds that suit a component which moves the pixels of an image."""
+
+
 IGNORED = -100
 """The target of a token that is not scored, as in torch."""
 

@@ -119,6 +119,8 @@ class Encoded(Source):
         source = find("dataset", str(table["name"]))
         if self.reading < 5 and getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
             table = {"reading": max(3, self.reading)} | table
+        if self.reading < 5 and table["name"] == "table":
+            table = {"reading": 4} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
     @staticmethod

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples, is_random
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import ORDINARY, WITHOUT_MASKS, TargetKind
 from fedgen.errors import SettingError
 from fedgen.registry import register
 from fedgen.streams import Streams
@@ -24,9 +25,13 @@ Amounts = NDArray[np.float64]
 
 
 class FeatureSkew(ABC):
-    """Base class of the "feature_skew" components. `measure` labels the amounts in the report."""
+    """Base class of the "feature_skew" components. `measure` labels the amounts in the report.
+
+    `target_types` lists the kinds of targets that stay right when the samples change, or is None if that is unknown.
+    """
 
     measure: ClassVar[str] = ""
+    target_types: ClassVar[tuple[TargetKind, ...] | None] = None
 
     @abstractmethod
     def amounts(self, clients: int) -> Amounts:
@@ -66,6 +71,8 @@ def apply_feature_skew(dataset: Dataset, shards: Sequence[Tensor], skew: Feature
 class NoSkew(FeatureSkew):
     """No feature skew."""
 
+    target_types = ORDINARY
+
     def amounts(self, clients: int) -> Amounts:
         return np.zeros(0)
 
@@ -90,6 +97,7 @@ class Noise(FeatureSkew):
         float, Field(gt=0, description="variance of the last client's noise, after data.standardise")
     ] = 0.1
     measure: ClassVar[str] = "noise variance"
+    target_types = ORDINARY
 
     def amounts(self, clients: int) -> Amounts:
         return self.variance * np.arange(1, clients + 1) / clients
@@ -117,6 +125,7 @@ class Rotation(SkewInUnits):
 
     angles: Annotated[int, Field(ge=2, description="number of rotation angles, spread over 360 degrees")] = 4
     measure: ClassVar[str] = "rotation (°)"
+    target_types = WITHOUT_MASKS
 
     def amounts(self, clients: int) -> Amounts:
         return np.arange(clients) % self.angles * 360 / self.angles

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from fedgen.basics.objects import is_data
-from fedgen.basics.own_code import is_importable, is_user_code
+from fedgen.basics.own_code import is_function, is_importable, is_user_code
 from fedgen.data.user_generators import RandomStates
 
 DATA_BYTES = 256 << 20
@@ -95,6 +95,8 @@ class Hasher:
                 return "dict", *(part for pair in value.items() for part in pair)
             case list() | tuple():
                 return type(value), *value
+        if is_function(value):  # under a cache
+            return ["cached", value.__wrapped__]
         if type(value) in (Subset, ConcatDataset, TensorDataset):
             return type(value), vars(value)
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
+from fedgen.basics.own_code import is_function
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.class_lists import ClassLists, class_names
@@ -68,7 +69,7 @@ def source_of(maker: Any) -> Any:
     called with True and with False.
     """
     samples = inspect.isclass(maker) and not hasattr(maker, "load") and hasattr(maker, "__getitem__")
-    if not (samples or inspect.isfunction(maker)):
+    if not (samples or is_function(maker)):
         return maker
     accepted = inspect.signature(maker).parameters
     ours = () if "reading" in accepted else ("reading",)

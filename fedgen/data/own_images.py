@@ -69,7 +69,8 @@ class OwnImages(Source):
         if not path.is_dir():
             return self._of_arrays(path)
         listed = list_images(path, self.reading)
-        return replace(self._of_files(path, listed), remarks=remarks_on_images(path, listed))
+        dataset = self._of_files(path, listed)
+        return replace(dataset, remarks=(*remarks_on_images(path, listed), *dataset.remarks))
 
     def _dataset(self, path: Path, images: Iterable[Tensor], labels: Parts) -> Dataset:
         classes, (y, test_y) = labels_as_read(self.reading, checked_class_indices(*labels, str(path)), *labels)
@@ -126,7 +127,7 @@ class OwnImages(Source):
             clients=tuple(paths),
             is_per_client=True,
             test_client=owners[1] if len(owners) > 1 else None,
-            remarks=(*remarks, *note_similar_classes(dataset.classes)),
+            remarks=(*remarks, *dataset.remarks),
         )
 
     def _of_files(self, path: Path, listed: Listing, *groups: Array) -> Dataset:
@@ -142,6 +143,7 @@ class OwnImages(Source):
         )
         samples = (samples_of(images, torch.from_numpy(np.flatnonzero(part)), reader.content) for part in (~test, test))
         dataset = self._dataset(path, samples, (labels[~test], labels[test]))
+        dataset = replace(dataset, remarks=(*dataset.remarks, *note_similar_classes(dataset.classes)))
         places = None if parts else Places(np.flatnonzero(~test), len(test))
         if not any(domains):
             return replace(dataset, places=places)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import compress, filterfalse
 from operator import itemgetter
 from pathlib import Path
-from typing import overload
+from typing import Any, overload
 from unicodedata import normalize
 
 from fedgen.basics.amounts import note_unused
@@ -81,6 +81,7 @@ class Table:
         marked: Whether the file needs a byte order mark to be recognised as UTF-8.
         no_answers: {column: missing-value codes}.
         warnings: One sentence for each column that may be misread, the worst first.
+        file_rows: The number of rows from each client's file, directly after these were joined.
     """
 
     columns: Mapping[str, Sequence[str]]
@@ -98,6 +99,7 @@ class Table:
     marked: bool = False
     no_answers: Mapping[str, Collection[str]] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
+    file_rows: tuple[int, ...] = ()
     _distinct: dict[str, tuple[Sequence[str], Set[str]]] = field(default_factory=dict, repr=False, compare=False)
     _valued: dict[str, tuple[Set[str], Collection[str], Set[str]]] = field(
         default_factory=dict, repr=False, compare=False
@@ -136,6 +138,16 @@ class Table:
         mark = self.decimal or decimal or ("," if by_spreadsheet else ".")
         cells = {name: form for name, form in {**self.formats, **self.number_forms}.items() if form}
         return FileForm(self.separator or ",", "," if mark == "," else ".", self.marked or by_spreadsheet, cells)
+
+    def named_like(self, known: Collection[str]) -> Table:
+        """Give the columns the `known` names that they match, with all that is recorded about them."""
+        names = {name: matching_name(name, known) for name in self.columns if name not in known}
+        renamed: dict[str, Any] = {
+            key: {names.get(name, name): value for name, value in getattr(self, key).items()}
+            for key in ("columns", "units", "kinds", "formats", "number_forms", "marks", "no_answers")
+        }
+        hidden, typed = (frozenset(names.get(name, name) for name in each) for each in (self.hidden, self.typed))
+        return replace(self, **renamed, hidden=hidden, typed=typed)
 
     def select(self, rows: Sequence[int]) -> Table:
         columns = {name: [cells[row] for row in rows] for name, cells in self.columns.items()}

@@ -8,6 +8,8 @@ from typing import ClassVar, NamedTuple, Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
+from fedgen.contracts.targets import TargetKind
+
 Shape = tuple[int, ...]
 
 
@@ -65,7 +67,12 @@ class Objective(ABC):
 
 
 class Augmentation(ABC):
-    """A transform of samples that is differentiable in x and draws no random numbers itself."""
+    """A transform of samples that is differentiable in x and draws no random numbers itself.
+
+    `target_types` lists the kinds of targets that stay right under `data.augment`, or is None if that is unknown.
+    """
+
+    target_types: ClassVar[tuple[TargetKind, ...] | None] = None
 
     @abstractmethod
     def width(self, shape: Shape) -> int:

@@ -6,6 +6,8 @@ import inspect
 from functools import cache
 from typing import Any
 
+from fedgen.basics.own_code import is_function
+
 
 @cache
 def factory_of(maker: Any) -> Any:
@@ -14,7 +16,7 @@ def factory_of(maker: Any) -> Any:
     The function's arguments are the model's parameters. Arguments whose default an experiment file cannot hold, such as
     a layer class, keep that default. A function with `**kwargs` accepts any further parameter.
     """
-    if not inspect.isfunction(maker):
+    if not is_function(maker):
         return maker
     arguments = inspect.signature(maker).parameters.values()
 

@@ -82,6 +82,7 @@ class Model:
         reach: Which parameters the gradient of the loss reached in a trial.
         checkpoints: Whether modules checkpoint their activations.
         form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
+        given_targets: Converts targets y[b, ...] back to the user's labels, if `training.fit` needs that.
     """
 
     make: Callable[[], nn.Module]
@@ -101,6 +102,7 @@ class Model:
     checkpoints: bool = False
     answers: AnswerScoring | None = None
     form: OutputForm | None = None
+    given_targets: Callable[[Tensor], Tensor] | None = None
     policy: StatePolicy = field(default_factory=StatePolicy)
     copies_inputs: bool = False
     reach: GradientReach = field(default_factory=GradientReach)
@@ -425,11 +427,11 @@ class Model:
 
     def batch_of(self, x: Tensor, y: Tensor) -> Any:
         """Return a batch of the data set as `training.fit` gets it."""
-        return x, y
+        return x, y if self.given_targets is None else self.given_targets(y)
 
     def sample_of(self, x: Tensor, y: Tensor) -> Any:
         """Return one sample of the data set as `training.fit` gets it."""
-        return x, y
+        return x, y if self.given_targets is None else self.given_targets(y[None])[0]
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         """Pass a batch through a module, for hooks that watch it."""

@@ -351,6 +351,28 @@ NO_LABELLED_IMAGES = feature(
     "data other than images with classes", lambda s: not s.built("classifies_images"), "data.dataset"
 )
 
+
+def _of_masks(title: str, holds: Callable[[Any], bool]) -> Feature:
+    """Define the feature that the `target_types` of an augmentation or of the feature skew are as `holds` says."""
+
+    def find(setup: ExperimentSetup) -> Match | None:
+        chosen = [("data.augment", "augmentation", each) for each in setup["data.augment"]]
+        for key, kind, choice in [*chosen, ("data.feature_skew", "feature_skew", setup["data.feature_skew"])]:
+            if setup.built("dataset") and holds(getattr(registry.find(kind, choice.name), "target_types", None)):
+                return Match(f"{key} {choice.name!r}", (key,))
+        return None
+
+    return Feature(title, find)
+
+
+MOVES_PIXELS = _of_masks(
+    "a crop, flip, shift or rotation in `data.augment` or `data.feature_skew`",
+    lambda kinds: kinds is not None and "masks" not in kinds,
+)
+MAY_MOVE_PIXELS = _of_masks("a custom `data.augment` or `data.feature_skew`", lambda kinds: kinds is None)
+PIXEL_TARGETS = feature("masks or other targets for each pixel", lambda s: s.built("dataset").has_pixel_targets)
+UNLABELLED = feature("samples whose label the loss ignores", lambda s: s.built("dataset").targets.has_unlabelled)
+
 # Aggregation and attacks.
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -11,8 +13,16 @@ from fedgen.basics.amounts import note_unused
 from fedgen.data.client_files import KEY, client_paths
 from fedgen.data.images import visible
 from fedgen.errors import SettingError
+from fedgen.files.categories import reading
 from fedgen.files.folders import locate
 from fedgen.files.table import Table, concat_tables, matching_name
+from fedgen.tables.roles import TableSettings, has_identifier_name
+
+PANDAS_INDEX = re.compile(r"Unnamed: \d+")
+"""The name that pandas gives to an index that it has written and read again."""
+
+FEWEST_REPEATED = 5
+"""The number of rows that two files must share for a note."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +50,7 @@ class ClientTables:
         others = sorted({entry.name for entry in entries} - {table.name for table in tables})
         return cls(client_paths(folder, [*map(str, tables)]), note_unused(home.name, "files", others))
 
-    def read(self, read: Callable[[Path, Table | None], Table], column: str) -> Table:
+    def read(self, read: Callable[[Path, Table | None], Table], column: str, settings: TableSettings) -> Table:
         """Read each file with read(path, the first table), and store its client's name in `column`."""
         tables: list[Table] = []
         remarks = self.remarks
@@ -50,8 +60,61 @@ class ClientTables:
                 remarks += (f"the column {client_column!r} is not used, as each file is one client",)
             columns = {name: cells for name, cells in table.columns.items() if name != client_column}
             tables.append(replace(table, columns={**columns, column: [client] * len(table.places)}))
+        if settings.reading > 4:
+            tables = _with_common_columns(tables, settings.ignore)
         joined = _concatenate(tables)
-        return replace(joined, remarks=tuple(dict.fromkeys((*remarks, *joined.remarks))))
+        remarks += (*joined.remarks, *_note_repeated_rows(joined, column, settings.ignore))
+        return replace(joined, remarks=tuple(dict.fromkeys(remarks)), file_rows=tuple(len(t.places) for t in tables))
+
+
+def _with_common_columns(tables: Sequence[Table], ignore: Collection[str]) -> list[Table]:
+    """Spell each column as the first table does, and give every table the columns that are ignored or an index."""
+    names: dict[str, None] = {}
+    renamed = []
+    for table in tables:
+        renamed.append(table.named_like(names))
+        names |= dict.fromkeys(renamed[-1].columns)
+    hidden = frozenset(name for table in renamed for name in table.hidden)
+    hidden |= {name for name in names if PANDAS_INDEX.fullmatch(name) and any(name not in t.columns for t in renamed)}
+    unused = sorted(hidden | {matching_name(name, names) for name in ignore} & names.keys())
+    return [
+        replace(
+            table,
+            columns={
+                **{name: [""] * len(table.places) for name in unused if name not in table.columns},
+                **table.columns,
+            },
+            hidden=hidden,
+        )
+        for table in renamed
+    ]
+
+
+def _note_repeated_rows(table: Table, owner: str, ignore: Collection[str]) -> Iterator[str]:
+    """Yield a note on the two clients that share most rows, if chance does not explain their number."""
+    unused = {owner, *table.hidden, *(matching_name(name, table.columns) for name in ignore)}
+    compared = [name for name, cells in table.columns.items() if name not in unused and not has_identifier_name(name)]
+    spellings = [{cell: reading(cell) for cell in table.distinct(name)} for name in compared]
+    cells = [map(spelling.__getitem__, table.columns[name]) for name, spelling in zip(compared, spellings, strict=True)]
+    rows: dict[str, Counter[int]] = defaultdict(Counter)
+    for client, row in zip(table.columns[owner], zip(*cells, strict=True), strict=False):
+        rows[client][hash(row)] += 1
+    # The chance that two rows are equal, estimated within the files.
+    equal = sum(count * (count - 1) for own in rows.values() for count in own.values())
+    chance = (1 + equal) / (1 + sum(own.total() * (own.total() - 1) for own in rows.values()))
+    first: dict[int, str] = {}
+    shared: Counter[tuple[str, str]] = Counter()
+    for client, own in rows.items():
+        for row, count in own.items():
+            if (other := first.setdefault(row, client)) != client:
+                shared[other, client] += min(count, rows[other][row])
+    for (one, other), count in shared.most_common(1):
+        by_chance = chance * rows[one].total() * rows[other].total()
+        if count >= FEWEST_REPEATED and (count > 3 * by_chance or rows[one] == rows[other]):
+            yield (
+                f"the files of the clients {one!r} and {other!r} have {count:,} rows in common; if one is a copy or "
+                "a merged table, remove it, as these rows count twice and may be in both the training and the test set"
+            )
 
 
 def _concatenate(tables: Sequence[Table]) -> Table:

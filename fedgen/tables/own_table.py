@@ -101,8 +101,8 @@ class OwnTable(Source):
         False
     )
     reading: Annotated[
-        Literal[1, 2, 3, 4], Field(description="version of the parsing rules; 1 to 3 reproduce older runs")
-    ] = 4
+        Literal[1, 2, 3, 4, 5], Field(description="version of the parsing rules; 1 to 4 reproduce older runs")
+    ] = 5
 
     def load(self, folder: Path) -> Dataset:
         return self.load_for(folder, "")
@@ -129,7 +129,7 @@ class OwnTable(Source):
             return self._read(path, {column}, like, errors)
 
         try:
-            table = clients.read(read, self.client or "client") if clients else read(file())
+            table = clients.read(read, self.client or "client", self.settings) if clients else read(file())
         except SettingError as error:  # a column can be parsed in two ways
             errors.add(error)
             raise errors.error from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import Literal
 
 from fedgen.errors import ErrorCollector, SettingError, suggest
@@ -52,14 +53,24 @@ def is_identifier(name: str, cells: Sequence[str], codes: bool = False) -> bool:
         return len({*cells}) > most_categories(len(cells))
     if codes and are_codes(cells):
         return len({*cells}) > max(FEW, len(cells) / 2)
-    if not _has_identifier_name(name) and not (codes and PERSONAL_DATA.fullmatch("".join(WORDS.findall(name)).lower())):
+    if not has_identifier_name(name) and not (codes and PERSONAL_DATA.fullmatch("".join(WORDS.findall(name)).lower())):
         return False
     distinct = {*cells}
     many = len(distinct) == len(cells) or len(distinct) > max(FEW, len(cells) / 10)
     return many and all(not number(cell) or float(cell) % 1 == 0 for cell in distinct)
 
 
-def _has_identifier_name(name: str) -> bool:
+def _restarts(name: str, cells: Sequence[str], files: Sequence[int]) -> bool:
+    """Return whether a column holds identifiers that each of the joined files, of so many rows, numbers by itself."""
+    if max(files, default=0) < FEW / 2:
+        return False
+    parts = [cells[first:last] for first, last in pairwise([0, *accumulate(files)])]
+    if all(is_identifier(name, part) and len({*part}) == len(part) for part in parts):
+        return True
+    return is_identifier(name, max(parts, key=len), codes=True) and has_identifier_name(name)
+
+
+def has_identifier_name(name: str) -> bool:
     words = [word.lower() for word in WORDS.findall(name)]
     if not words:
         return False
@@ -174,7 +185,7 @@ class TableSettings:
     missing: Missing = "refuse"
     decimal: Mark | None = None
     header: bool = True
-    reading: int = 4
+    reading: int = 5
     same: Mapping[str, Same] = field(default_factory=dict)
     every_row: bool = False
 
@@ -239,8 +250,11 @@ def roles_of(table: Table, settings: TableSettings) -> Roles:
             "semicolons or tabs, the last one with the labels"
         )
     codes = settings.reader.extra_checks
+    files = table.file_rows if settings.reading > 4 else ()
     identifiers = {
-        name: "an identifier" for name in used if name not in named and is_identifier(name, known[name], codes)
+        name: "an identifier"
+        for name in used
+        if name not in named and (is_identifier(name, known[name], codes) or _restarts(name, known[name], files))
     }
     if len(identifiers) < len(used):  # otherwise they are the only features
         left_out |= identifiers

@@ -118,7 +118,7 @@ class DeclaredTable:
             cells = self._read(locate(self.folder, self.settings.path, "data.dataset.path"), errors)
         else:
             owner = self.settings.client or self.declaration.head.client or "client"
-            cells = clients.read(lambda path, first: self._read(path, errors), owner)
+            cells = clients.read(lambda path, first: self._read(path, errors), owner, self.settings)
         return errors.also(lambda: self.of(cells, column))
 
     def of(self, cells: Table, column: str = "") -> Dataset:

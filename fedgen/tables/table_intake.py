@@ -16,7 +16,7 @@ from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, require_input, row_numbers
 from fedgen.errors import ErrorCollector
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, are_numbers, read_table, table_blocks
+from fedgen.files.table import READING, Table, are_numbers, read_table, table_blocks
 from fedgen.tables.column_features import CodedColumn, FeatureRows
 from fedgen.tables.columns import kind_of
 from fedgen.tables.draft_columns import round_bounds
@@ -179,7 +179,7 @@ def _input_reader(
         separator=table.separator,
         decimal=table.decimal,
         marks={column.name: table.marks[column.name] for column in columns if column.name in table.marks},
-        reading=settings.reading,
+        reading=min(settings.reading, READING),  # later ones differ only in how they join the files of clients
         every_row=settings.every_row,
     )
 

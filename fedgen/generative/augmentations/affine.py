@@ -11,6 +11,7 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import grid_sample
 
+from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape
 from fedgen.machine.device import HOST
@@ -35,6 +36,8 @@ class Affine(Augmentation):
     ] = 0.1
     shear: Annotated[float, Field(ge=0, lt=1, description="maximum shear, in columns per row")] = 0.1
     shift: Annotated[float, Field(ge=0, lt=1, description="maximum shift, as a fraction of the side")] = 0.1
+
+    target_types = WITHOUT_MASKS
 
     def width(self, shape: Shape) -> int:
         sides_of(shape, "affine")

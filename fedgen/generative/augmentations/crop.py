@@ -10,6 +10,7 @@ from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import pad
 
+from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape
 from fedgen.registry import register
@@ -24,6 +25,8 @@ class Crop(Augmentation):
     """
 
     padding: Annotated[int, Field(ge=1, description="pixels that are added on each side")] = 4
+
+    target_types = WITHOUT_MASKS
 
     def width(self, shape: Shape) -> int:
         sides_of(shape, "crop")

@@ -9,6 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.contracts.targets import ORDINARY
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape
 from fedgen.registry import register
@@ -29,6 +30,8 @@ class Cutout(Augmentation):
         float, Field(ge=0, le=1, description="side of the rectangle, as a fraction of the image's side")
     ] = 0.3
     probability: Annotated[float, Field(ge=0, le=1, description="probability that an image is masked")] = 0.5
+
+    target_types = ORDINARY
 
     def width(self, shape: Shape) -> int:
         sides_of(shape, "cutout")

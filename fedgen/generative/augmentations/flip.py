@@ -9,6 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.generative.augmentations.translate import sides_of
 from fedgen.generative.base import Augmentation, Shape
 from fedgen.registry import register
@@ -20,6 +21,8 @@ class Flip(Augmentation):
     """Mirrors some of the images horizontally."""
 
     probability: Annotated[float, Field(ge=0, le=1, description="probability that an image is mirrored")] = 0.5
+
+    target_types = WITHOUT_MASKS
 
     def width(self, shape: Shape) -> int:
         sides_of(shape, "flip")

@@ -9,6 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.contracts.targets import WITHOUT_MASKS
 from fedgen.errors import SettingError
 from fedgen.generative.base import Augmentation, Shape
 from fedgen.registry import register
@@ -36,6 +37,8 @@ class Translate(Augmentation):
     """
 
     share: Annotated[float, Field(ge=0, lt=1, description="maximum shift, as a fraction of the side")] = 0.125
+
+    target_types = WITHOUT_MASKS
 
     def width(self, shape: Shape) -> int:
         sides_of(shape, "translate")
