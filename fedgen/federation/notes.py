@@ -200,10 +200,11 @@ def _without_weights(federation: Federation) -> str:
 def _lists(federation: Federation) -> str:
     places = federation.dataset.places
     samples = len(federation.dataset.y)
-    if federation.experiment.data.partition.name != "file" or places is None or places.total == samples:
+    name = federation.experiment.data.partition.name
+    if name not in ("file", "indices") or places is None or places.total == samples:
         return ""
     return (
-        f"data.partition 'file': its numbers count the {places.total} samples of the file of the data, of which "
+        f"data.partition {name!r}: its numbers count the {places.total} samples of the file of the data, of which "
         f"{samples} are for training; only lists that name exactly 0 to {samples - 1} count these alone"
     )
 

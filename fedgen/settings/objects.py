@@ -6,12 +6,11 @@ import json
 import re
 from collections.abc import Mapping
 from functools import partial
-from types import FunctionType
 from typing import Any
 
 from fedgen import registry
 from fedgen.basics.objects import Held, is_data, is_module
-from fedgen.basics.own_code import is_importable
+from fedgen.basics.own_code import is_function, is_importable
 from fedgen.errors import SettingError
 
 DATA_KEYS = ("data.dataset", "data.dataset.name")
@@ -29,11 +28,15 @@ def by_name(value: object, held: list[Held], key: str = "") -> Any:
     value = _expand_short_form(key, value)
     if key in DATA_KEYS and _is_data_object(value):
         return _hold(_copy_containers(value), held, of_data=True)
+    if key == "data.partition" and _are_index_lists(value):
+        clients = value.items() if isinstance(value, Mapping) else enumerate(value)
+        lists = {str(_plain(name)): [*map(_plain, _plain(indices))] for name, indices in clients}
+        return {"name": "indices", "lists": _hold(lists, held, of_data=True)}
     if isinstance(value, Mapping):
         return {name: by_name(item, held, f"{key}.{name}" if key else name) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(by_name(item, held, key) for item in value)
-    if isinstance(value, type | FunctionType) and is_importable(value):
+    if (isinstance(value, type) or is_function(value)) and is_importable(value):
         return f"{value.__module__}:{value.__qualname__}"
     is_component = not isinstance(value, type) and any(hasattr(value, name) for name in ("aggregate", "corrupt"))
     if is_module(value) or (callable(value) and not is_component):
@@ -46,6 +49,8 @@ def _expand_short_form(key: str, value: Any) -> object:
     if key == "model" and callable(value):
         return {"name": value}
     if key == "data" and isinstance(value, Mapping):
+        if _are_index_lists(value.get("partition")):
+            value = {"clients": len(value["partition"]), **value}
         splits = {name: item for name, item in value.items() if name in SPLITS and _is_data_object(item)}
         if "train" in splits and "dataset" not in value:
             return {"dataset": splits, **{name: item for name, item in value.items() if name not in splits}}
@@ -76,6 +81,18 @@ def _is_data_object(value: object) -> bool:
         return any(is_data(item) for item in value[:1])
     home = type(value).__module__
     return home == "fedgen.contracts.dataset" or (is_data(value) and not home.startswith("fedgen.settings"))
+
+
+def _are_index_lists(value: Any) -> bool:
+    """Return whether a value has a collection for each client, rather than the name or the table of a partition."""
+    if not is_data(value) or type(value).__module__.startswith("fedgen.") or not hasattr(value, "__len__"):
+        return False
+    return len(value) > 0 and all(map(is_data, _plain([*value.values()] if isinstance(value, Mapping) else value)))
+
+
+def _plain(value: Any) -> Any:
+    """Convert an array or a tensor, also of one number, to the types of Python."""
+    return value.tolist() if hasattr(value, "tolist") else value
 
 
 def _copy_containers(data: Any) -> Any:

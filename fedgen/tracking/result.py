@@ -78,6 +78,8 @@ class Result:
         initial_metrics: The held-out metrics of given or pretrained weights before training; None for random ones.
         objects: The Python objects of the experiment, which `model` and `predict` need; empty after `open`.
         auto_rule: The version and parameters that `aggregation.rule = "auto"` stood for; empty for another rule.
+        classes: The label that each class index stands for; empty if the labels are these indices. In a run with an
+            epsilon, it has None for a class that neither a common test set nor a schema makes public.
 
     >>> Result.open("runs/digits").history["accuracy"].max()  # doctest: +SKIP
     0.9722222222222222
@@ -102,6 +104,7 @@ class Result:
     initial_metrics: Metrics | None = None
     objects: tuple[Held, ...] = field(default=(), repr=False, compare=False)
     auto_rule: str = ""
+    classes: tuple[str | None, ...] = field(default=(), repr=False)
 
     @classmethod
     def open(cls, folder: str | Path) -> Result:
@@ -223,6 +226,7 @@ class Result:
             "saved_metrics": strict(self.saved_metrics),
             "initial_metrics": strict(self.initial_metrics),
             "auto_rule": self.auto_rule,
+            "classes": [*self.classes],
         }
 
 

@@ -115,6 +115,7 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
         "notice": NOTICE_OF_NOISE if privacy else NOTICE_OF_OWN if model_guarantee(stored.privacy) else NOTICE,
         "privacy": privacy or "none",
         **_origin(run, result, best),
+        **({"classes": [*result.classes]} if result.classes else {}),
         "metrics": publishable_metrics(metrics, privacy, of_client=client is not None),
     }
     return {**origin, "measured_on": where or measured_on(origin)} if origin["metrics"] else origin

@@ -69,6 +69,11 @@ def page_of(
     described = {
         "data set": data["dataset"],
         **({"samples": samples} if samples else {}),
+        **(
+            {"classes, from index 0": _labels(card["classes"])}
+            if card.get("kind") == "model" and "classes" in card
+            else {}
+        ),
         "SHA-256": data["sha256"] or "kept back",
     }
     metrics = {in_words(name): human_metric(name, value) for name, value in card["metrics"].items()}
@@ -96,6 +101,10 @@ def page_of(
             _table(hashes, ("file", "SHA-256")),
         ]
     )
+
+
+def _labels(classes: Iterable[str | None]) -> str:
+    return ", ".join("(kept back)" if name is None else name for name in classes)
 
 
 def measured_on(card: Mapping[str, Any]) -> str:

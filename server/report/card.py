@@ -149,6 +149,7 @@ class FolderReader(RunReader):
                 seconds=ended["seconds"],
                 message=ended["message"],
                 auto_rule=run.auto_rule,
+                classes=tuple(ended.get("classes", ())),
                 best=_best(ended["best"], records),
                 records=records,
                 privacy=run.privacy or None,

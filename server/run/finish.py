@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from fedgen.contracts.dataset import Dataset
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
@@ -102,6 +103,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         message = "; ".join(
             filter(None, [message, rejections, limited, *closing_remarks(recovery.federation, records)])
         )
+    privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,
         state=state,
@@ -112,9 +114,21 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         seconds=recovery.seconds(),
         message=message,
         best=recovery.best.among(records),
-        privacy=with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None,
+        privacy=privacy,
         records=records,
         baseline=recovery.federation.dataset.baseline,
         initial_metrics=read_initial_metrics(recovery.folder),
         auto_rule=StoredRun(recovery.folder).auto_rule,
+        classes=_class_labels(recovery.federation.dataset, is_private=privacy is not None),
     )
+
+
+def _class_labels(dataset: Dataset, is_private: bool) -> tuple[str | None, ...]:
+    """Return `Result.classes`."""
+    names = dataset.classes
+    if dataset.kind != "classes" or names == tuple(map(str, range(len(names)))):
+        return ()
+    if not is_private or (dataset.schema is not None and dataset.schema.declared):
+        return names
+    public = {*dataset.test_y.tolist()} if dataset.test_client is None else set()
+    return tuple(name if index in public else None for index, name in enumerate(names))

@@ -16,6 +16,8 @@ import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.samples import load_dataset, reusing_data
+from fedgen.server.exports import alone
+from fedgen.server.exports.folder import export_model
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(0))
 
@@ -162,6 +164,7 @@ def test_labels_on_which_torch_would_fail_are_renumbered_with_a_note(labels, out
     result = fedgen.run(experiment(labelled(*labels), net, model={"loss": loss}), tmp_path / "run")
     assert_trained_as(result, fedavg(net, functional.cross_entropy, labelled(*range(outputs))))
     assert not missing(notes_of(result), "renumbered", f"output 0 stands for label {labels[0]}")
+    assert fedgen.Result.open(result.folder).classes == result.classes == tuple(map(str, labels))
 
 
 def test_an_unknown_marker_is_refused_with_its_remedy():
@@ -323,3 +326,40 @@ def test_similar_class_names_get_a_note():
     first = Folder("glioma", "no_tumor")
     assert "'no tumor' and 'no_tumor'" in joined([first, Folder("no tumor")]).remarks[-1]
     assert "two spellings" in joined([first, Folder("glioma", "no tumor")]).remarks[-1]
+
+
+@pytest.mark.parametrize(
+    ("labels", "outputs", "model"),
+    [
+        ((1, 3), 4, {}),
+        ((-1, 1), 1, {}),
+        ((0, 1, 2, -1), 3, {}),
+        ((10, 20, 50), 1, {"loss": nn.MSELoss(), "metrics": []}),
+    ],
+)
+def test_a_training_loop_gets_the_labels_unchanged(labels, outputs, model, tmp_path):
+    def fit(model, loader, context):
+        for y in (next(iter(loader))[1], torch.stack([y for _, y in loader.dataset])):
+            assert (y.dtype, {*y.tolist()}) == (torch.int64, {*labels})
+
+    result = fedgen.run(experiment(labelled(*labels), linear(outputs), model=model, training={"fit": fit}), tmp_path)
+    assert result.state == "completed", result.message
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("privacy", "classes"), [({}, ["1", "2", "7"]), ({"epsilon": 8.0}, ["1", "2", None])])
+def test_the_card_names_the_public_classes(privacy, classes, tmp_path):
+    y = labelled(1, 2).index_fill(0, torch.tensor([0, 30]), 7)
+    result = fedgen.run(experiment(y, "logistic", privacy=privacy), tmp_path / "run")
+    export_model(result.folder, tmp_path / "export")
+    assert json.loads((tmp_path / "export" / "card.json").read_text())["classes"] == classes
+    assert f"1, 2, {classes[2] or '(kept back)'}" in (tmp_path / "export" / "README.md").read_text()
+
+
+@pytest.mark.extra
+def test_an_export_takes_bytes_and_names_further_outputs(tmp_path):
+    net = Scaling()
+    net.head = nn.Linear(192, 4)
+    result = fedgen.run(experiment(labelled(0, 2), net, BYTES), tmp_path / "run")
+    exported = alone.Model(export_model(result.folder, tmp_path / "export"))
+    assert [each["prediction"] for each in exported.predict(BYTES)] == result.predict(BYTES).labels.tolist()

@@ -1,5 +1,7 @@
 """Data that come divided: splits by their keys, and one data set, table or image folder for each client."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 import torch
@@ -201,3 +203,86 @@ def test_one_image_folder_for_each_client(splits, tmp_path):
     assert federation.dataset.classes == ("cat", "dog")
     assert federation.dataset.y[federation.shards[1]].unique().tolist() == [1]
     assert [*map(len, federation.client_tests)] == ([10, 5] if "test" in splits else [0, 0])
+
+
+def site_table(home, name, header, first=1, extra=""):
+    ages = [20 + 4 * row + ord(name[1]) % 5 for row in range(15)]
+    rows = [f"{extra}{first + row},{age},2023-05-{1 + age % 27:02},{int(age > 50)}" for row, age in enumerate(ages)]
+    home.mkdir(exist_ok=True)
+    (home / f"{name}.csv").write_text("\n".join([header, *rows]))
+
+
+def sites_of(home, **keys):
+    return load_dataset(Experiment(data={"dataset": {"name": "table", "path": str(home), **keys}})).dataset
+
+
+HEADER = "patient_id,age,seen,outcome"
+
+
+@pytest.mark.parametrize("odd", ["basel", "chur"])
+@pytest.mark.parametrize(
+    ("written", "keys"),
+    [
+        ({"header": HEADER.title()}, {}),
+        ({"header": f"remark,{HEADER}", "extra": "checked,"}, {"ignore": ["Remark"]}),
+        ({"header": f"Unnamed: 0,{HEADER}", "extra": "0,"}, {}),
+        ({"header": f",{HEADER}", "extra": "0,"}, {"ignore": [""]}),
+        ({"header": HEADER, "first": 16}, {}),
+    ],
+)
+def test_files_of_sites_may_differ_in_their_form(written, keys, odd, tmp_path):
+    for number, name in enumerate(("basel", "bern", "chur")):
+        usual = {"header": HEADER, "first": 1 + 15 * number}
+        site_table(tmp_path / "tidy", name, **usual)
+        site_table(tmp_path / "saved", name, **(usual | written if name == odd else usual))
+    saved, tidy = sites_of(tmp_path / "saved", **keys), sites_of(tmp_path / "tidy")
+    torch.testing.assert_close((saved.x, saved.y, saved.test_x), (tidy.x, tidy.y, tidy.test_x))
+
+
+def test_identifiers_may_restart_at_every_site(tmp_path):
+    for name in ("basel", "bern", "chur"):
+        site_table(tmp_path, name, HEADER)
+    assert [sites_of(tmp_path, reading=reading).input_shape for reading in (5, 4)] == [(2,), (3,)]
+
+
+def test_files_that_repeat_each_other_get_a_note(tmp_path):
+    for name in ("basel", "bern", "chur"):
+        site_table(tmp_path, name, HEADER)
+    assert not any("in common" in remark for remark in sites_of(tmp_path).remarks)
+    site_table(tmp_path, "merged", HEADER, first=100)
+    assert "'bern' and 'merged' have 15 rows in common" in " ".join(sites_of(tmp_path).remarks)
+
+
+INDICES = {"north": [0, 5, 7], "south": [1, 2, 9, 8]}
+
+
+@pytest.mark.parametrize(
+    "lists",
+    [
+        INDICES,
+        {np.int64(number): np.array(each) for number, each in enumerate(INDICES.values())},
+        [*map(torch.tensor, INDICES.values())],
+        ({0, 5, 7}, [*torch.tensor([1, 2, 9, 8])]),
+    ],
+)
+def test_a_partition_may_be_lists_of_indices(lists):
+    federation = federation_of((part(1), part(2)), partition=lists, validation=0)
+    assert [shard.tolist() for shard in federation.shards] == [*map(sorted, INDICES.values())]
+    assert federation.owners == (("north", "south") if lists is INDICES else ("0", "1"))
+
+
+def test_an_index_beyond_the_data_is_refused():
+    with pytest.raises(SettingError, match=r"data\.partition, client '1': sample 10 does not exist"):
+        federation_of((part(1), part(2)), partition=[[0], [10]])
+
+
+@cache
+def cached(size=10):
+    return [part(1, size), part(2), part(3)]
+
+
+def test_a_data_function_may_be_cached():
+    for function in (cached, f"{__name__}:cached", {"name": cached, "size": 20}, cache(lambda: cached())):
+        assert of_clients(federation_of(None, function)) == {"0": [1], "1": [2], "2": [3]}
+    names = [Experiment(data=cache(lambda mark=mark: part(mark))).data.dataset.name for mark in (1, 1, 2)]
+    assert names[0] == names[1] != names[2]

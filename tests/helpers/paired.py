@@ -106,7 +106,7 @@ UNPAIRED_KINDS = {
     *("engine", "observer"),  # they do not change the result
 }
 UNPAIRED = {"partition.file", "partition.natural", "partition.domains", "partition.quantiles", "topology.file"}
-UNPAIRED |= {"method.flower_app"}
+UNPAIRED |= {"partition.indices", "method.flower_app"}
 """Components that need files or other data."""
 
 UNPAIRED_KEYS = {
