@@ -27,6 +27,9 @@ GRAM_COLUMNS = 8_192
 CACHED = 1 << 19
 """The number of float64 values that fit the cache."""
 
+GPU_WIDE = 1 << 22
+"""The number of values that a GPU converts to float64 at a time for norms and weighted sums, which is 34 MB."""
+
 HALF = (torch.float16, torch.bfloat16)
 """The dtypes that are computed in float32."""
 
@@ -87,8 +90,9 @@ def _lengths(squares: list[Tensor]) -> Tensor:
 
 def _squares(chunk: Tensor) -> Tensor:
     if chunk.device != HOST:
-        exact = chunk.double()
-        return torch.linalg.vecdot(exact, exact)  # type: ignore[no-any-return]
+        parts = map(Tensor.double, chunk.split(max(1, GPU_WIDE // max(1, chunk.shape[1]))))
+        squares = [torch.linalg.vecdot(exact, exact) for exact in parts]
+        return squares[0] if len(squares) == 1 else torch.cat(squares)
     wide = chunk.double().numpy(force=True)
     return torch.from_numpy(np.vecdot(wide, wide))
 
@@ -122,6 +126,8 @@ class LocalRows:
         return torch.stack(list(self.each(chunk_gram))).sum(0)
 
     def norms(self) -> Tensor:
+        if self.data.device != HOST:
+            return _lengths(list(self.each(_squares)))
         chunks = self.chunks() if self.functions else (chunk for _, chunk in self.wide())
         return _lengths([_squares(chunk) for chunk in chunks])
 
@@ -158,8 +164,8 @@ class AddedRows(LocalRows):
         weights = self.weights.to(self.data.device)
         total = torch.empty(self.size, dtype=torch.float64, device=self.data.device)
         squares = []
-        width = max(64, CACHED // max(1, len(self.data)) // 64 * 64)  # read twice
-        for columns, wide in self.wide(width if self.data.device == HOST else None):
+        values = CACHED if self.data.device == HOST else GPU_WIDE  # read twice
+        for columns, wide in self.wide(max(64, values // max(1, len(self.data)) // 64 * 64)):
             squares.append(_squares(wide))
             torch.mv(wide.T, weights, out=total[columns])
         return squares, total

@@ -37,6 +37,9 @@ class Vmap:
     def draws(self, model: Model) -> bool:
         return False  # such a model is refused
 
+    def release_graphs(self) -> None:
+        self.recordings.release()
+
     def train(self, task: Task) -> Trained:
         with own_generator():
             if not is_seeded():

@@ -28,6 +28,11 @@ DEVICES = ("cuda",)
 LARGEST = 2**27
 """The size in bytes up to which a step is recorded; a larger one keeps a GPU busy."""
 
+MOST_BYTES = 3 * LARGEST // 2
+"""The size of all recordings: that of the largest step, and of the first step of a block, whose weights are shared."""
+
+MOST_RECORDINGS = 8
+
 
 @dataclass(frozen=True)
 class Captured:
@@ -61,11 +66,18 @@ class Recordings:
     def __init__(self) -> None:
         self.seen: set[Hashable] = set()
         self.known: dict[Hashable, Recording | None] = {}
+        self._free_bytes = MOST_BYTES
+
+    def release(self) -> None:
+        """Free the recordings and their memory pool, and record no more."""
+        self.known.clear()
+        self._free_bytes = 0
 
     def __call__(self, name: Hashable, compute: Compute, inputs: Sequence[Tensor], out: Tensor) -> Tensor:
         """Run compute(*inputs, out=out), and record it on the second call, when libraries are warmed up."""
         tensors = (*inputs, out)
-        if out.device.type not in DEVICES or sum(tensor.nbytes for tensor in tensors) > LARGEST:
+        size = sum(tensor.nbytes for tensor in tensors)
+        if out.device.type not in DEVICES or size > LARGEST:
             return compute(*inputs, out=out)
         step = (name, *((tensor.dtype, tensor.shape, tensor.stride()) for tensor in tensors))
         if (recording := self.known.get(step)) is not None:
@@ -73,7 +85,13 @@ class Recordings:
         returned = compute(*inputs, out=out)
         recordings = self.known.values()
         # Each recording has memory of its own.
-        if step in self.seen and len(recordings) < 8 and step not in self.known:
+        if (
+            step in self.seen
+            and step not in self.known
+            and len(recordings) < MOST_RECORDINGS
+            and size <= self._free_bytes
+        ):
+            self._free_bytes -= size
             memory = next((earlier.captured.memory for earlier in recordings if earlier), None)
             self.known[step] = _record_step(compute, inputs, out, returned, memory)
         self.seen.add(step)

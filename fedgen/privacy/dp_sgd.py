@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -47,8 +48,8 @@ class PrivateSteps:
         """Return the number of local steps. An epoch is 1 / rate steps."""
         return steps or ceil((epochs or 1) / self.rate)
 
-    def train(self, task: Task, counts: Tensor, steps: int) -> Trained:
-        """Train clients with counts[n] samples. The batches of the task are ignored."""
+    def train(self, task: Task, counts: Tensor, steps: int, most: int = sys.maxsize) -> Trained:
+        """Train clients with counts[n] samples, `most` of them at once. The batches of the task are ignored."""
         self.step_counts.append(steps)
         rows = task.start.clone(memory_format=torch.contiguous_format)
         state = {name: value.clone() for name, value in task.optimizer_state.items()}
@@ -71,7 +72,7 @@ class PrivateSteps:
             for number, optimizer_step in enumerate(task.optimizer_steps):
                 trained = rows[:, optimizer_step.objective.columns]
                 drawn = randomness.draw_values(optimizer_step.objective, *mask.shape)
-                gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask)
+                gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask, most)
                 # All turns of a step are on the same samples, and share its noise.
                 deviation = self.multiplier * self.clip * sqrt(len(task.optimizer_steps))
                 gradients = (add_noise(gradients, deviation, randomness.normal(*gradients.shape)) / self.batch_size).to(
@@ -89,23 +90,35 @@ class PrivateSteps:
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})
 
     def _sum_clipped(
-        self, model: Model, optimizer_step: OptimizerStep, rows: Tensor, batch: tuple[Tensor, ...], mask: Tensor
+        self,
+        model: Model,
+        optimizer_step: OptimizerStep,
+        rows: Tensor,
+        batch: tuple[Tensor, ...],
+        mask: Tensor,
+        most: int,
     ) -> tuple[Tensor, Tensor]:
         """Return the sums of the clipped gradients [n, p] and of the losses [n] over the samples in mask[n, b]."""
         gradients = rows.new_zeros(len(rows), optimizer_step.size, dtype=torch.float64)
         losses = rows.new_zeros(len(rows))
         compute = of_samples(model, optimizer_step.objective)
-        samples = max(1, MOST_NUMBERS // optimizer_step.size)
-        clients = max(1, samples // mask.shape[1])
+        clients, samples = computed_at_once(most, mask.shape[1], optimizer_step.size)
         for some in torch.arange(len(rows)).split(clients):
             for part in torch.arange(mask.shape[1]).split(samples):
                 here = slice(int(some[0]), int(some[-1]) + 1), slice(int(part[0]), int(part[-1]) + 1)
                 sample_gradients, loss = compute(rows[here[0]], *(value[here] for value in batch))
-                sample_gradients = sample_gradients.nan_to_num(0.0, 0.0, 0.0)
+                sample_gradients.nan_to_num_(0.0, 0.0, 0.0)
                 factors = clipping_factors(sample_gradients, self.clip) * mask[here]
                 gradients[here[0]] += sample_gradients.mul_(factors[..., None]).sum(1, dtype=torch.float64)
                 losses[here[0]] += (loss * mask[here]).sum(1)
+                del sample_gradients  # before the next ones are computed
         return gradients, losses
+
+
+def computed_at_once(clients: int, width: int, size: int) -> tuple[int, int]:
+    """Return for how many clients, and how many of the `width` samples of each, gradients [size] are held at once."""
+    samples = max(1, MOST_NUMBERS // size)
+    return min(clients, max(1, samples // width)), min(width, samples)
 
 
 def unfused_attention() -> AbstractContextManager[object]:

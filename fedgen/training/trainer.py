@@ -13,7 +13,7 @@ from fedgen.basics.custom import is_custom
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
-from fedgen.machine.device import HOST, Stack, computing_in, gpu_errors
+from fedgen.machine.device import HOST, OutOfMemory, Stack, computing_in, gpu_errors
 from fedgen.machine.generator import seed_generator
 from fedgen.models.features import add_term
 from fedgen.models.model import Model
@@ -205,6 +205,14 @@ class SummingEngine(Protocol):
         """Train and sum the updates with weights shares float64[n]. Return None if the rows are needed after all."""
 
 
+@runtime_checkable
+class RecordingEngine(Protocol):
+    """An engine that keeps CUDA graphs."""
+
+    def release_graphs(self) -> None:
+        """Free them, and record no more."""
+
+
 class PrivateSteps(Protocol):
     """Local DP-SGD steps, which replace those of an engine (fedgen/privacy/dp_sgd.py)."""
 
@@ -216,7 +224,7 @@ class PrivateSteps(Protocol):
 
     def steps(self, epochs: int | None, steps: int | None) -> int: ...
 
-    def train(self, task: Task, counts: Tensor, steps: int) -> Trained: ...
+    def train(self, task: Task, counts: Tensor, steps: int, most: int) -> Trained: ...
 
 
 @with_old_members
@@ -263,6 +271,17 @@ class Trainer:
         """The number of DP-SGD steps that a client takes in `train`."""
         return 0 if self.noisy is None else self.noisy.steps(self.epochs, self.steps)
 
+    def release_graphs(self) -> None:
+        """Free the engine's CUDA graphs, and record no more."""
+        if isinstance(self.engine, RecordingEngine):
+            self.engine.release_graphs()
+
+    def make_room(self, error: OutOfMemory) -> str:
+        """Use less GPU memory from now on, and return a note. Re-raise the error if nothing is left to give up."""
+        note = self.stack.halve(error)
+        self.release_graphs()
+        return note
+
     def optimizer_of(self, round: int) -> Optimizer:
         return self.optimizer.scaled(self.schedule.factor(round))
 
@@ -299,8 +318,9 @@ class Trainer:
         if self.noisy is None:
             trained = self._run_engine(task)
         else:
-            with computing_in(self.precision, self.model.device), gpu_errors(len(block.clients)):
-                trained = self.noisy.train(task, block.counts, self.noisy_steps)
+            most = min(self.stack.most, len(block.clients))
+            with computing_in(self.precision, self.model.device), gpu_errors(most):
+                trained = self.noisy.train(task, block.counts, self.noisy_steps, most)
         client_state = (
             {OPTIMIZER_PREFIX + name: value.to(self.model.device) for name, value in trained.optimizer_state.items()}
             if self.keep_optimizer

@@ -235,7 +235,7 @@ class SerialPool:
             try:
                 return compute_task(task, self._federation, shared, item)
             except OutOfMemory as error:
-                reason = self._federation.learner.trainer.stack.halve(error)
+                reason = self._federation.learner.trainer.make_room(error)
             self._on_event("memory", reason)
 
     def fetch(self, ref: RemoteRef[Kept]) -> Kept:

@@ -120,7 +120,7 @@ class RankPool:
             try:
                 return self._worker.run(task, shared, item)
             except OutOfMemory as error:
-                add_gpu_note(self.federation.learner.trainer.stack.halve(error))
+                add_gpu_note(self.federation.learner.trainer.make_room(error))
 
     def _free_with(self, ref: RemoteRef[Key]) -> RemoteRef[Key]:
         """Free a value when its owner drops the handle. The other ranks run the same code, and need it no longer."""
