@@ -21,7 +21,7 @@ class Careful(LocalSgd):
         update = super().client_update(broadcast, block)  # rows[n, d]: one for each client of the block
         kinds = torch.tensor([len(y[seen].unique()) for y, seen in zip(block.y, block.mask, strict=True)])
         share = self.least + (1 - self.least) * kinds / self.run_info.targets.classes
-        return replace(update, rows=update.rows * share[:, None])
+        return replace(update, rows=update.rows * share[:, None].to(update.rows.device))
 
 
 def middle(updates, f):

@@ -93,7 +93,7 @@ def add_doctor(add: Add) -> None:
     doctor = add("doctor", _doctor, "check this machine, or every node of a cluster, and say what to fix")
     doctor.add_argument("--address", metavar="ADDRESS", help="a Ray cluster, such as 10.0.0.5:6379")
     doctor.add_argument(
-        "--gpu", action="store_true", help="run a few rounds of each method on every GPU, and compare with the CPU"
+        "--gpu", action="store_true", help="compare each method on every GPU with the CPU, and try a sweep and a resume"
     )
     doctor.add_argument(
         "--out", metavar="FILE", help=f"with --gpu: the file to attach to a bug report (default: {DOCTOR_FILE})"
@@ -124,13 +124,15 @@ def _doctor(parsed: argparse.Namespace) -> int:
 
 
 def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
-    """Exit code 1 if a GPU fails, differs from the CPU or from itself, or if the exchange does; 2 without a GPU."""
-    from fedgen.server import exchange_doctor, transfer_doctor
+    """Exit code 1 if a GPU fails, differs from the CPU or from itself, or another check fails; 2 without a GPU."""
+    from fedgen.machine.device import gpus
+    from fedgen.server import exchange_doctor, transfer_doctor, workflow_doctor
     from fedgen.server.gpu_doctor import as_table, examine_gpus
     from fedgen.server.pools.ray_workers import workers_kept
 
     reports = examine_gpus(parsed.address)
     healthy = all(report.healthy for report in reports)
+    workflows = workflow_doctor.examine_workflows() if gpus() else []  # the head of a cluster may have none
     transfers, exchange = [], []
     if healthy and len(reports) > 1:
         with workers_kept():
@@ -138,20 +140,24 @@ def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
             exchange = exchange_doctor.examine_exchange(parsed.address, len(reports))
     found = {
         "gpus": [*map(asdict, reports)],
+        "workflows": [*map(asdict, workflows)],
         "transfers": [*map(asdict, transfers)],
         "exchange": [*map(asdict, exchange)],
     }
     if parsed.json:
         print(json.dumps(found))
     else:
-        print(as_table(reports), *transfer_doctor.as_lines(transfers), *exchange_doctor.as_lines(exchange), sep="\n")
+        print(as_table(reports), *workflow_doctor.as_lines(workflows), sep="\n")
+        for line in (*transfer_doctor.as_lines(transfers), *exchange_doctor.as_lines(exchange)):
+            print(line)
     path = Path(parsed.out or DOCTOR_FILE)
     try:
         path.write_text(json.dumps(found, indent=2) + "\n", "utf-8")
         print(f"Wrote {path}, which you can attach to a bug report.", file=sys.stderr)
     except OSError as error:
         print(f"note: {path} could not be written ({error.strerror}); name another file with --out", file=sys.stderr)
-    return int(not (healthy and all(check.has_passed for check in transfers) and exchange_doctor.has_passed(exchange)))
+    is_connected = all(check.has_passed for check in transfers) and exchange_doctor.has_passed(exchange)
+    return int(not (healthy and is_connected) or any(check.error for check in workflows))
 
 
 def add_predict(add: Add) -> None:

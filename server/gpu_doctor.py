@@ -113,7 +113,7 @@ def examine_gpus(address: str | None) -> list[GpuReport]:
     if not address and not gpus():
         built = "" if torch.version.cuda or torch.version.hip else f"; torch {torch.__version__} is built for CPUs only"
         raise SettingError(f"no GPU: torch sees none on this machine{built}. For a cluster, add --address")
-    print("Running each method on every GPU and on the CPU; this may take two minutes.", file=sys.stderr)
+    print("Running each method on every GPU and on the CPU; this may take three minutes.", file=sys.stderr)
     if address or gpus() > 1:
         return _examine_on_ray(address, examine_gpu)
     return [examine_gpu()]

@@ -16,7 +16,7 @@ from tracer import Tracer
 import fedgen.judging.judge
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.machine.device import gpus
-from fedgen.server import gpu_doctor
+from fedgen.server import gpu_doctor, workflow_doctor
 from fedgen.server.cli import main
 from fedgen.server.gpu_doctor import CASES, TOLERANCE, GpuReport, MethodCheck, as_table, distance, experiment_of
 from fedgen.server.run.start import run
@@ -27,6 +27,7 @@ Output = pytest.CaptureFixture[str]
 @pytest.fixture(autouse=True)
 def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(workflow_doctor, "WORKFLOWS", {})  # their processes have no mock GPU
 
 
 @pytest.mark.skipif(gpus() > 0, reason="is of machines without a GPU")
@@ -84,6 +85,16 @@ def test_a_faulty_gpu_is_named(fault: str, cells: list[str], monkeypatch: pytest
     assert text.endswith("0 of 1\n")
     (report,) = json.loads(Path("fedgen-doctor.json").read_text())["gpus"]
     assert report["setup"]["memlock_bytes"]
+
+
+@pytest.mark.extra
+@pytest.mark.skipif(gpus() > 0, reason="its process must find no GPU")
+def test_a_failed_workflow_is_named_with_its_reason(monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
+    monkeypatch.setattr(gpu_doctor, "CASES", {})
+    monkeypatch.setattr(workflow_doctor, "WORKFLOWS", {"resume on the GPU": None})
+    with Tracer():
+        assert main(["doctor", "--gpu"]) == 1
+    assert "- resume on the GPU: FAILED; SettingError: training.device" in capsys.readouterr().out
 
 
 def test_the_table_has_the_notes_below_it() -> None:

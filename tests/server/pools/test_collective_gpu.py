@@ -94,6 +94,7 @@ def test_the_doctor_compares_both_backends_and_writes_a_file(is_faulty, groups, 
     if is_faulty:
         monkeypatch.setattr(forked_group, "MockNccl", Damaging)
     monkeypatch.setattr(gpu_doctor, "examine_gpus", lambda address: [GpuReport("GPU", "mock", ())] * 2)
+    monkeypatch.setattr("fedgen.server.workflow_doctor.WORKFLOWS", {})
     monkeypatch.setattr(exchange_doctor, "CASES", {"mean": {"federation": {"cohort": 2, "rounds": 1}}})
     monkeypatch.setattr(transfer_doctor, "TRANSFER_BYTES", 2_000_000)
     monkeypatch.setattr(transfer_doctor, "LOSS_AFTER_S", 0.05)
