@@ -14,7 +14,15 @@ from torch import Tensor
 from fedgen.basics.arrays import Array, coarse
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import LazySamples, Measurement, chunk_slices, chunks, reader_of, scale_samples
+from fedgen.basics.lazy_samples import (
+    SMALL_BYTES,
+    LazySamples,
+    Measurement,
+    chunk_slices,
+    chunks,
+    reader_of,
+    scale_samples,
+)
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import InputReader
 from fedgen.contracts.table import TableSchema
@@ -28,6 +36,24 @@ class Places:
 
     numbers: Array
     total: int
+
+
+@dataclass(frozen=True)
+class RawTest:
+    """The test samples `numbers` int64[k] as the user's data set gave them, for the check at the end of a run.
+
+    The inputs x[k, ...] or the targets y[k, ...] are None if a documented conversion has changed their values.
+    """
+
+    numbers: Tensor
+    x: Tensor | None = None
+    y: Tensor | None = None
+
+    @staticmethod
+    def spread(test_x: Tensor) -> Tensor:
+        """Choose eight evenly spaced samples, or fewer if they are large."""
+        count = min(8, len(test_x), max(2, SMALL_BYTES // (8 * test_x.shape[1:].numel())))
+        return torch.arange(count) * len(test_x) // count
 
 
 class SampleStore(Protocol):
@@ -74,6 +100,7 @@ class Dataset:
         test_client: int64[s], each test sample's owner, if the clients have given test sets of their own.
         samples: For the kind "custom", the samples themselves; `x` and `test_x` then hold their numbers.
         given_labels: See `Targets.given`.
+        raw_test: A few test samples of a user's data set, if it was read for their own module.
     """
 
     name: str
@@ -104,6 +131,7 @@ class Dataset:
     test_client: Tensor | None = None
     samples: SampleStore | None = None
     given_labels: GivenLabels | None = None
+    raw_test: RawTest | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):

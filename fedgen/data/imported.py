@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.basics.own_code import is_function
 from fedgen.basics.scaling import single
-from fedgen.contracts.dataset import Dataset, Places
+from fedgen.contracts.dataset import Dataset, Places, RawTest
 from fedgen.data.class_lists import ClassLists, class_names
 from fedgen.data.custom_samples import custom_dataset
 from fedgen.data.dataset import Source
@@ -200,7 +200,8 @@ class MakerCall:
 class ImportedSplit:
     """Samples x[s, ...], targets y[s, ...] and optional owners client[s]. `images` marks Pillow images.
 
-    x is a tensor if it has its final form already, and may then be lazy.
+    x is a tensor if it has its final form already, and may then be lazy. `read_raw` then reads the input of a sample
+    again, unless it would differ.
     """
 
     x: Array | Tensor
@@ -208,6 +209,7 @@ class ImportedSplit:
     client: Array | None
     images: bool = False
     remarks: tuple[str, ...] = ()
+    read_raw: Callable[[int], object] | None = None
 
     def select(self, chosen: Array) -> ImportedSplit:
         x = subset(self.x, torch.from_numpy(chosen)) if isinstance(self.x, Tensor) else self.x[chosen]
@@ -217,6 +219,7 @@ class ImportedSplit:
 def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Dataset:
     name, reading = call.maker.__name__, call.reading
     parts = [_part(call, splits.pool(number), number, receiver) for number in range(1 + bool(splits.test.sets))]
+    given, test_numbers = parts[-1], np.arange(len(parts[-1].y))
     known, of_classes = class_names(splits.pool(0), reading), tuple[str, ...]()
     if reading > 4 and len((lists := ClassLists.of(name, splits)).lists) > 1:
         known, labels, of_classes = lists.join([part.y for part in parts])
@@ -230,7 +233,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         is_test = splits.draw_test(name, strata, None if reading == 1 else owner)
         training, test = training.select(~is_test), training.select(is_test)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
-        places = Places(np.flatnonzero(~is_test), len(is_test))
+        places, test_numbers = Places(np.flatnonzero(~is_test), len(is_test)), np.flatnonzero(is_test)
     x, test_x = _samples(name, training, test, reading=reading, receiver=receiver)
     clients, client = owners_as_read(reading, owners(owner, len(x) - validation, name), owner)
     targets = own_targets(name, (training.y, test.y), x, receiver) if receiver else None
@@ -239,6 +242,12 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
     classes = targets.names
     if targets.kind == "classes" and known and all(name.isdecimal() and int(name) < len(known) for name in classes):
         classes = tuple(known[int(name)] for name in classes)
+    raw_test = None
+    if receiver:
+        numbers = RawTest.spread(test_x)
+        in_pool = test_numbers[numbers.numpy()]
+        raw_y = None if targets.are_ranks or of_classes else torch.from_numpy(given.y[in_pool].astype(np.float64))
+        raw_test = RawTest(numbers, _raw_inputs(name, given, in_pool, receiver), raw_y)
     remarks = (*splits.remarks, *training.remarks, *test.remarks, *of_classes, *targets.remarks)
     return Dataset(
         name,
@@ -257,7 +266,26 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         remarks=tuple(dict.fromkeys((*remarks, *(receiver.remarks if receiver else ())))),
         given_y=targets.given_y if reading >= 4 else None,
         given_labels=targets.given_labels,
+        raw_test=raw_test,
     )
+
+
+def _raw_inputs(name: str, part: ImportedSplit, numbers: Array, receiver: Receiver) -> Tensor | None:
+    """Return the inputs of these samples as float64, or None if they are images that are scaled to 0 .. 1."""
+    from PIL.Image import Image
+
+    if isinstance(part.x, Tensor):
+        inputs = [*map(part.read_raw, numbers.tolist())] if part.read_raw else []
+    else:
+        inputs = [] if part.images else [*part.x[numbers]]
+    if not inputs or any(isinstance(each, Image) for each in inputs):
+        return None
+    arrays = [array_of(name, each) for each in inputs]
+    for array in arrays:
+        if array.dtype == np.uint8 and array.ndim > 1 and receiver.byte_form(torch.tensor(array[None])) == "pixels":
+            return None
+    is_stacked = len({array.shape for array in arrays}) == 1  # grey images may have become colour images
+    return torch.from_numpy(np.stack(arrays).astype(np.float64)) if is_stacked else None
 
 
 def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) -> ImportedSplit:
@@ -301,7 +329,8 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
         "repeatable; use the global generator of torch, NumPy or Python"
     )
     remarks = reader.remarks if behaviour.is_repeatable else (*reader.remarks, remark)
-    return ImportedSplit(x, reader.targets, _owners(reader.owners), remarks=remarks)
+    read_raw = reader.read_raw if behaviour.is_repeatable else None
+    return ImportedSplit(x, reader.targets, _owners(reader.owners), False, remarks, read_raw)
 
 
 def _is_like_data_set(data: object) -> bool:

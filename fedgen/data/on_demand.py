@@ -135,6 +135,13 @@ class DatasetReader(SampleReader):
                     count_sample()
         return samples
 
+    def read_raw(self, number: int) -> object:
+        """Return a sample's input as the data set gives it, with the random draws that `read` makes for evaluation."""
+        data, generators = self._open()
+        with generators.borrow():
+            generators.seed(number + self._first_seed)
+            return split_record(self.name, data[number])[0]
+
     def _read_again(self, data: Any, number: int) -> Array:
         """Read a sample again. Raises FedgenError if that fails, or if it does not match the first reading."""
         sample = f"data.dataset {self.name!r}: sample {number}"

@@ -38,7 +38,8 @@ def own_targets(name: str, y: Sequence[Array], x: Tensor, receiver: Receiver) ->
     given = GivenLabels(() if are_indices else numbering.labels, ignored, first)
     is_plain = (given == GivenLabels() and labels == numbering.labels) or (numbering.renumbers and ignored is None)
     names = tuple(map(str, numbering.labels))
-    return ImportedTargets("classes", names, indices, given_y, numbering.remarks, None if is_plain else given)
+    given_labels = None if is_plain else given
+    return ImportedTargets("classes", names, indices, given_y, numbering.remarks, given_labels, numbering.renumbers)
 
 
 def _with_ignored_tokens(name: str, y: Sequence[Array], x: Tensor, negative: list[int]) -> ImportedTargets | None:

@@ -95,7 +95,10 @@ def mask_classes(masks: Sequence[Tensor], where: str) -> tuple[Names, tuple[str,
 
 @dataclass(frozen=True)
 class ImportedTargets:
-    """The targets of an imported data set, as `parts` for training and testing. See `Dataset` for the rest."""
+    """The targets of an imported data set, as `parts` for training and testing.
+
+    They `are_ranks` if the user's code gets class indices in place of the labels. See `Dataset` for the rest.
+    """
 
     kind: TargetKind
     names: Names
@@ -103,10 +106,11 @@ class ImportedTargets:
     given_y: Tensor
     remarks: tuple[str, ...] = ()
     given_labels: GivenLabels | None = None
+    are_ranks: bool = False
 
     @classmethod
     def of(cls, kind: TargetKind, names: Names, parts: list[Tensor], remarks: tuple[str, ...] = ()) -> ImportedTargets:
-        return cls(kind, names, parts, parts[0][:0].clone(), remarks)
+        return cls(kind, names, parts, parts[0][:0].clone(), remarks, are_ranks=kind == "classes")
 
 
 def imported_targets(

@@ -63,7 +63,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
         described["unchecked"] = UNCHECKED
         usage.append(f"{UNCHECKED}\n")
     write_files(folder, files)
-    described |= origin_of(run, best, client)
+    described = origin_of(run, best, client) | described
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
     if has_peft:
         with verifying(folder):
