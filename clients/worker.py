@@ -106,7 +106,7 @@ class Worker:
         try:
             with gpu_errors():
                 shared, item = resolve_remote((shared, item), self.federation)
-                if self.federation.experiment.training.device == "cuda":
+                if self.federation.experiment.training.on_gpu:
                     shared, item = place_inputs(shared, item, self.federation.learner.device)
             return compute_task(task, self.federation, shared, item)
         except Exception as error:
@@ -202,7 +202,7 @@ def install_main(pickled: bytes) -> None:
 
 def pack_user_modules(search_path: Sequence[str], names: Collection[str] = ()) -> OwnModules:
     """Collect the imported modules in `search_path` and beside the modules `names`, and their sibling modules."""
-    loaded = dict(_loaded_files())
+    loaded = dict(user_module_files())
     roots = {_root(name, loaded[name]) for name in names if name in loaded}
     roots |= {Path(folder).resolve() for folder in search_path}
     imported = {name: path for name, path in loaded.items() if _root(name, path) in roots}
@@ -217,7 +217,7 @@ def pack_user_modules(search_path: Sequence[str], names: Collection[str] = ()) -
     return OwnModules(tuple(search_path), _read(imported), _read(beside))
 
 
-def _loaded_files() -> Iterator[tuple[str, Path]]:
+def user_module_files() -> Iterator[tuple[str, Path]]:
     """Imported modules that are neither installed nor part of fedgen."""
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)

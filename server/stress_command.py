@@ -43,7 +43,7 @@ def add_stress(add: Add) -> None:
         "--out", metavar="DIR", help="folder of the test; its finished runs are reused (default: runs/NAME-stress)"
     )
     stress.add_argument(
-        "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core)"
+        "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
     )
     stress.add_argument("--address", metavar="ADDRESS", help="a Ray cluster, which executes one run at a time")
     stress.add_argument(

@@ -41,7 +41,7 @@ def add_study_commands(add: Add) -> None:
         "--out", metavar="DIR", help="folder of the study; an existing study is resumed (default: runs/NAME)"
     )
     sweep.add_argument(
-        "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core)"
+        "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
     )
     sweep.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, which executes one run at a time")
     sweep.add_argument("--sites", metavar="FILE", help="sites file of a cross-silo deployment (runtime.sites)")

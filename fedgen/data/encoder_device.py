@@ -12,7 +12,17 @@ import torch
 from torch import Tensor
 
 from fedgen.machine.cores import on_all_cores
-from fedgen.machine.device import HOST, device_name, device_of, gpu_errors, gpus, on_host, release_gpu_memory
+from fedgen.machine.device import (
+    HOST,
+    chosen_gpu,
+    device_name,
+    device_of,
+    gpu_errors,
+    gpus,
+    has_gpu,
+    on_host,
+    release_gpu_memory,
+)
 from fedgen.machine.process import deterministic_if_possible
 
 Batch = TypeVar("Batch")
@@ -23,7 +33,9 @@ _LABEL: ContextVar[str] = ContextVar("label", default="")
 @contextmanager
 def encoding_for(device: str, precision: str) -> Iterator[None]:
     """Set the device and precision of the encoders of data sets that are loaded in this context."""
-    on_gpu = device_name(device) == "cuda"
+    on_gpu = device_name(device) != "cpu"
+    if has_gpu(device) and chosen_gpu(device) is not None:
+        device_of(device)
     token = _LABEL.set("" if not on_gpu else "cuda tf32" if precision == "tf32" else "cuda")
     try:
         yield

@@ -21,26 +21,63 @@ from fedgen.parameters import Array
 
 HOST = torch.device("cpu")
 GPU = torch.device("cuda", 0)
-"""The GPU of this process: the first that it sees, or that of `use_gpu`. Tests replace it and `cuda` with a mock."""
+"""The GPU of this process, which `device_of` or `use_gpu` chooses. Tests replace it and `cuda` with a mock."""
+
+_is_assigned = False
+"""Whether Ray has assigned `GPU` to this process."""
 
 VISIBLE_GPUS = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 """The variables that list the GPUs of a process. Torch numbers them by their position in the first that is set."""
 
 
+def _visible_gpus() -> tuple[str, list[str] | None]:
+    """Return the variable that lists the GPUs of this process, and their ids; None if it sees all."""
+    name = next((name for name in VISIBLE_GPUS if os.environ.get(name)), None)
+    return (name, [each.strip() for each in os.environ[name].split(",")]) if name else ("CUDA_VISIBLE_DEVICES", None)
+
+
+def showing_only(index: int) -> dict[str, str]:
+    """Return the environment variable with which a new process sees only this one of the GPUs."""
+    name, visible = _visible_gpus()
+    return {name: str(index) if visible is None else visible[index]}
+
+
 def use_gpu(gpu_id: str) -> None:
     """Make the GPU with this id that of the process, which may also see others. Ray's ids are those of the node."""
-    global GPU
-    name = next((name for name in VISIBLE_GPUS if os.environ.get(name)), None)
-    visible = None if name is None else [each.strip() for each in os.environ[name].split(",")]
+    global GPU, _is_assigned
+    name, visible = _visible_gpus()
     if visible is not None and gpu_id not in visible:
         raise FedgenError(f"Ray has assigned GPU {gpu_id} to a worker with {name}={','.join(visible)}; unset {name}")
-    GPU = torch.device("cuda", int(gpu_id) if visible is None else visible.index(gpu_id))
+    GPU, _is_assigned = torch.device("cuda", int(gpu_id) if visible is None else visible.index(gpu_id)), True
+
+
+def _current_gpu() -> int:
+    return cuda.current_device() if cuda.is_initialized() else 0
 
 
 def _select_gpu() -> None:
     """Let calls that name no device use this process's GPU. CUDA keeps that choice per thread, and starts with 0."""
-    if GPU.index:
+    if (GPU.index or 0) != _current_gpu():
         cuda.set_device(GPU)
+
+
+@contextmanager
+def current_gpu_kept() -> Iterator[None]:
+    """Restore torch's current GPU on exit."""
+    before = _current_gpu()
+    try:
+        yield
+    finally:
+        if before != _current_gpu():
+            cuda._maybe_exchange_device(before)  # `set_device` would take memory on a GPU that is not used
+
+
+def chosen_gpu(name: str) -> int | None:
+    """Return the GPU that the user has chosen, by a name such as "cuda:1" or by `torch.cuda.set_device`, if any."""
+    kind, _, index = name.partition(":")
+    if kind != "cuda" or _is_assigned:
+        return None
+    return int(index) if index else _current_gpu() or None
 
 
 def device_name(setting: str) -> str:
@@ -50,16 +87,29 @@ def device_name(setting: str) -> str:
     return "cuda" if cuda.is_available() else "cpu"
 
 
+def has_gpu(name: str) -> bool:
+    """Return whether a device name means a GPU that this process has."""
+    return name.startswith("cuda") and cuda.is_available() and (chosen_gpu(name) or 0) < gpus()
+
+
 def device_of(name: str) -> torch.device:
-    """Return the host, or for "cuda" the GPU of this process. Raises SettingError if there is none."""
-    if name != "cuda":
+    """Return the host, or the GPU that the name means, which becomes the current one. Raises SettingError."""
+    global GPU
+    if not name.startswith("cuda"):
         return HOST
     if not cuda.is_available():
         built = "" if torch.version.cuda or torch.version.hip else f", and torch {torch.__version__} is built for CPUs"
         raise SettingError(
-            f'training.device = "cuda": expected a GPU, torch sees none here{built}; set training.device = "cpu", or '
-            "install torch and a driver for the GPU (https://pytorch.org/get-started/locally)"
+            f'training.device = "{name}": expected a GPU, torch sees none here{built}; set training.device = "cpu", '
+            "or install torch and a driver for the GPU (https://pytorch.org/get-started/locally)"
         )
+    if not has_gpu(name):
+        raise SettingError(
+            f'training.device = "{name}": the last GPU that torch sees here is "cuda:{gpus() - 1}"; set '
+            'training.device = "cuda", or check CUDA_VISIBLE_DEVICES'
+        )
+    if not _is_assigned and (index := chosen_gpu(name) or 0) != (GPU.index or 0):
+        GPU = torch.device("cuda", index)
     _select_gpu()
     return GPU
 
@@ -99,7 +149,7 @@ def peak_gpu_bytes(work: Callable[[], object]) -> int:
 
 def gpu_model(name: str) -> str:
     """Return the GPU's name, such as "NVIDIA H200", or "" for the CPU."""
-    return cuda.get_device_name(GPU.index) if name == "cuda" and cuda.is_available() else ""
+    return cuda.get_device_name(GPU.index if _is_assigned else chosen_gpu(name) or 0) if has_gpu(name) else ""
 
 
 def computing_in(precision: str, device: torch.device) -> AbstractContextManager[object]:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from threadpoolctl import ThreadpoolController
 
-from fedgen.machine.device import HOST, NO_DETERMINISTIC_KERNEL
+from fedgen.machine.device import HOST, NO_DETERMINISTIC_KERNEL, current_gpu_kept
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.machine.memory import keep_heap
 
@@ -69,13 +69,13 @@ def _refused_operation(error: BaseException | None) -> str:
 
 @contextmanager
 def process_kept() -> Iterator[None]:
-    """Reset torch's modes inside the block, and restore its settings and the BLAS threads on exit."""
+    """Reset torch's modes inside the block, and restore its settings, its GPU and the BLAS threads on exit."""
     with as_in_a_new_process():
         threads = torch.get_num_threads()
         flushes_denormals = not bool(torch.full((1,), 1e-40).mul(1.0).item())
         kernels = Kernels.present()
         try:
-            with _LIBRARIES:
+            with _LIBRARIES, current_gpu_kept():
                 yield
         finally:
             torch.set_num_threads(threads)
@@ -135,7 +135,7 @@ class Kernels:
 
     @classmethod
     def of(cls, device: str, precision: str) -> Kernels:
-        on_gpu = device == "cuda"
+        on_gpu = device.startswith("cuda")
         rounded = "tf32" if precision == "tf32" else "ieee"
         workspace = os.environ.get(WORKSPACE, ":4096:8" if on_gpu else "")
         return cls(

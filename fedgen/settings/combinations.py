@@ -452,6 +452,8 @@ TABLE: tuple[Combination, ...] = (
         (f.BUFFER, any_set("byzantine.redraw"), "that would change the role of clients while they train",
          "leave byzantine.redraw out"),
         # Clusters.
+        (equals("runtime.backend", "processes"), f.GPU, "local worker processes compute only on the CPU",
+         'set runtime.backend = "auto" or "ray"'),
         (f.COLLECTIVE, f.OWN_SERVER, "every worker would have to run the app's server"),
         (f.COLLECTIVE, f.GPU, f.SHARED_GPUS, "NCCL allows one process per GPU", "leave one of them out"),
         (f.COLLECTIVE, f.RAY_TLS, _absent("runtime.allow_unencrypted"),

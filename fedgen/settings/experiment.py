@@ -496,6 +496,8 @@ class Experiment(SettingsInUse, Section):
         tables, old = move_old_keys(by_name(tables, held))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
+        if "device" not in self.training.model_fields_set:  # only the default gets a note about an idle GPU
+            present.get("training", {}).pop("device", None)
         method = name_of(tables.get("training", {}).get("method", self.training.method))
         if method != self.training.method.name and self.training.optimizer == TrainingSection().optimizer:
             del present["training"]["optimizer"]  # a new method may suggest another one

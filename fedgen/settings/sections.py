@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from math import inf
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -288,14 +289,28 @@ class TrainingSection(Section):
         1024, description="on a GPU: MiB of updates per block or slice, if training.block or aggregation.slice is auto"
     )
     threads: int = Field(1, ge=1, description="torch threads per process")
-    device: Literal["auto", "cpu", "cuda"] = Field(
-        "cpu", description="training device; cuda: a GPU; auto: a GPU if the machine or cluster has one"
+    device: str = Field(
+        "cpu",
+        description="training device, also as a torch.device; cuda: all GPUs; cuda:1: that GPU; auto: cuda if the "
+        "machine or cluster has a GPU",
     )
     precision: Literal["float32", "tf32", "bf16"] = Field(
         "float32",
         description="training precision; tf32: TensorFloat-32 matrix products on GPUs; bf16: forward passes in "
         "bfloat16",
     )
+
+    @field_validator("device", mode="before")
+    @classmethod
+    def _device_name(cls, value: object) -> str:
+        if not re.fullmatch(r"auto|cpu|cuda(:(0|[1-9][0-9]*))?", name := str(value)):
+            raise conflict(f'training.device = {value!r}: expected "cpu", "cuda", a GPU such as "cuda:1", or "auto"')
+        return name
+
+    @property
+    def on_gpu(self) -> bool:
+        """Whether `device` names a GPU, which "auto" does not until it is resolved."""
+        return self.device.startswith("cuda")
 
     @model_validator(mode="after")
     def _one_length(self) -> Self:

@@ -1,22 +1,21 @@
-"""Starts worker processes by forking this one, or by spawning new ones if a fork could not compute."""
+"""Decides whether a fork of this process could compute, and starts processes by forking."""
 
 from __future__ import annotations
 
 import atexit
 import os
 import signal
-import subprocess
 import sys
 import threading
 import traceback
 import warnings
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from socket import socket
-from typing import IO, Protocol
+from typing import Protocol
 
-from fedgen.machine.linux import die_before_parent, end_with_parent, is_linux
+from fedgen.machine.linux import die_before_parent, end_with_parent, is_linux, open_descriptors
 
 QUIET = ("fedgen", "rich", "ipykernel", "IPython", "threading", "flwr")
 """Packages whose threads a fork does not need: they compute nothing, and hold no lock that a worker needs."""
@@ -26,7 +25,7 @@ NATIVE = ("jax", "tensorflow", "xgboost", "lightgbm", "catboost")
 
 
 def can_fork(threads: int) -> bool:
-    """Return whether a fork can compute. It inherits no other thread, and cannot use a GPU that this process used."""
+    """Return whether a fork can compute. It inherits no other thread, and no driver that this process has started."""
     return not why_no_fork(threads)
 
 
@@ -42,7 +41,35 @@ def why_no_fork(threads: int) -> str:
         return "this process has used a GPU"
     others += [package for package in NATIVE if package in sys.modules]
     unsafe = next((package for package in others if package not in QUIET), "")
-    return f"{unsafe} has threads of its own" if unsafe else ""
+    if unsafe:
+        return f"{unsafe} has threads of its own"
+    return "torch has started a GPU's driver or autograd's threads" if sees_gpu() and _is_fork_refused() else ""
+
+
+def sees_gpu() -> bool:
+    """Return whether torch is imported and sees a GPU. Unlike `is_available`, this does not start the driver."""
+    return "torch" in sys.modules and bool(sys.modules["torch"].cuda.device_count())
+
+
+_fork_was_refused = False
+
+
+def _is_fork_refused() -> bool:
+    """Return whether torch would refuse backward passes or CUDA calls in a fork, which only a fork can ask it."""
+    global _fork_was_refused
+    with suppress(OSError):  # then no other fork will start either
+        _fork_was_refused = _fork_was_refused or fork(_try_torch).wait() != 0
+    return _fork_was_refused
+
+
+def _try_torch() -> None:
+    torch = sys.modules["torch"]
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the backward pass would start the driver, which takes long
+    with suppress(RuntimeError), torch.inference_mode(False), torch.enable_grad():
+        if not torch.cuda._is_in_bad_fork():
+            torch.ones((), device="cpu", requires_grad=True).backward()
+            os._exit(0)
+    os._exit(1)
 
 
 def _package(thread: threading.Thread) -> str:
@@ -122,16 +149,10 @@ def fork(work: Callable[[], None], others: Iterable[socket] = ()) -> Process:
         os._exit(code)
 
 
-def spawn(main: str, connection: socket, output: IO[bytes] | None = None) -> Process:
-    """Start a Python process that calls `main`, given as "module:function", with the socket's file descriptor."""
-    module, _, function = main.partition(":")
-    path = os.pathsep.join(place or str(Path.cwd()) for place in sys.path)
-    return subprocess.Popen(
-        [sys.executable, "-P", "-c", f"from {module} import {function}; {function}({connection.fileno()})"],
-        pass_fds=[connection.fileno()],
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=output,
-        start_new_session=True,
-        env={**os.environ, "PYTHONPATH": path},
-    )
+def detach_descriptors(keep: Callable[[int, int], bool]) -> None:
+    """Redirect inherited files to /dev/null, so that their other ends notice a close, unless keep(descriptor, mode)."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in open_descriptors():
+        with suppress(OSError):  # the descriptor of the listing itself
+            if descriptor != null and not keep(descriptor, os.fstat(descriptor).st_mode):
+                os.dup2(null, descriptor)

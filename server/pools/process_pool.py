@@ -21,11 +21,12 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote import portable, resolve_remote
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.linux import cpu_time_s, message_sockets
 from fedgen.parameters import canonical
-from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, spawn, why_no_fork
+from fedgen.server.pools.fork_server import ForkServer, fork_server, spawn
+from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, why_no_fork
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import (
     BlockFailure,
@@ -54,8 +55,11 @@ POLL_S = 0.25
 SENDING_S, BYTES_A_SECOND = 0.001, 1e9
 """The fixed cost of a block's round trip to a worker, and the transfer rate of its tensors."""
 
-START_S = 0.05
-"""The cost of starting workers. They are started once they would have saved this much time."""
+START_S, FORK_SERVER_S, SPAWN_S = 0.05, 0.3, 3.0
+"""The cost of starting workers as forks of this process or of its fork server, or as new processes.
+
+They are started once they would have saved this much time.
+"""
 
 WARM_S = 0.1
 """The first block of a kind may take as much longer than others, as libraries prepare for it."""
@@ -119,6 +123,7 @@ class ProcessPool:
         self._federation, self._interrupt, self._on_event = federation, interrupt, on_event
         self._search_path = search_path
         self._workers = workers
+        self._threads = federation.experiment.training.threads
         self._silent_s = federation.experiment.runtime.block_timeout_s
         self._here = SerialPool(federation, interrupt, on_event)
         self._costs: defaultdict[object, BlockCosts] | None = defaultdict(BlockCosts) if sparing else None
@@ -142,25 +147,44 @@ class ProcessPool:
                 raise
 
     def _start_process(self, ours: socket.socket, theirs: socket.socket) -> Process:
-        if can_fork(self._federation.experiment.training.threads):
+        if can_fork(self._threads):
             worker = Worker()
             worker.federation = self._federation
-            process = fork(lambda: serve(worker, theirs), [ours, *(slot.link for slot in self._slots)])
-        else:
-            if not self._slots and (why := why_no_fork(self._federation.experiment.training.threads)):
-                self._on_event(
-                    "note",
-                    f"workers take some seconds to start, because they cannot be forked from this process: {why}",
-                )
-            process = spawn("fedgen.server.pools.process_worker:serve_spawned", theirs)
-            send(ours, self._setup)
+            return fork(lambda: serve(worker, theirs), [ours, *(slot.link for slot in self._slots)])
+        if not self._slots and self._server is None and (why := why_no_fork(self._threads)):
+            self._on_event(
+                "note", f"workers take some seconds to start, because they cannot be forked from this process: {why}"
+            )
+        setup = self._setup
+        process = spawn("fedgen.server.pools.process_worker:serve_spawned", theirs, server=self._server)
+        send(ours, setup)
         return process
+
+    @lazy_property
+    def _server(self) -> ForkServer | None:
+        return fork_server(self._threads)
+
+    def _pays_to_start(self, saved_s: float) -> bool:
+        """Return whether workers that save this much time are worth starting. Without forks, they need pickles."""
+        if self._slots or saved_s <= START_S:
+            return bool(self._slots)
+        if can_fork(self._threads):
+            return True
+        if not self._allowed or saved_s <= (SPAWN_S if self._server is None else FORK_SERVER_S):
+            return False
+        try:
+            _ = self._setup
+        except SettingError as error:
+            self._allowed = 0
+            self._on_event("note", f"the run uses one CPU core, as {error}")
+        return bool(self._allowed)
 
     @lazy_property
     def _setup(self) -> tuple[WorkerSetup, SharedMessage | None]:
         """The setup of spawned workers, and the data set in shared memory if it is large."""
         federation = self._federation
-        setup = setup_of(federation.experiment, self._search_path, True, federation.probe, federation.synthetic)
+        known = () if self._server is None else self._server.references
+        setup = setup_of(federation.experiment, self._search_path, True, federation.probe, federation.synthetic, known)
         if federation.data.dataset_bytes >= SHARED_DATA_BYTES:
             with suppress(pickle.PicklingError, AttributeError, TypeError):  # then each reads a custom data set itself
                 return setup, SharedMessage.of((federation.data, federation.client_split))
@@ -212,10 +236,9 @@ class ProcessPool:
     ) -> Generator[Result, None, int]:
         """Compute items in this process until workers would save time, and return their number."""
         forgone_s = self._forgone_s
-        start_s = 0.0 if self._slots else max(0.0, START_S - forgone_s)
         for number in range(len(items)):
             saved_s = costs.saved_s(len(items) - number, workers, shared_bytes)
-            if saved_s > start_s:
+            if saved_s > 0 and self._pays_to_start(forgone_s + saved_s):
                 return number
             self._forgone_s = max(self._forgone_s, forgone_s + saved_s)
             began = monotonic()

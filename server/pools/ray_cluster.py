@@ -21,7 +21,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
-from fedgen.machine.device import HOST, device_of, gpus, on_host, use_gpu
+from fedgen.machine.device import HOST, device_of, gpus, on_host, showing_only, use_gpu
 from fedgen.machine.linux import shared_memory_bytes
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
@@ -54,8 +54,13 @@ _USERS: list[RayConnection] = []
 _home: _Home | None = None
 
 
-def connect(address: str | None, workers: int, interrupt: Interrupt | None = None) -> RayConnection:
-    """Reuse the connection to Ray, join the cluster at `address` or RAY_ADDRESS, or start Ray with `workers` CPUs."""
+def connect(
+    address: str | None, workers: int, interrupt: Interrupt | None = None, gpu: int | None = None
+) -> RayConnection:
+    """Reuse the connection to Ray, join the cluster at `address` or RAY_ADDRESS, or start Ray.
+
+    A Ray that is started has `workers` CPUs, and the `gpu` with this index or else all GPUs.
+    """
     global _home
     interrupt = interrupt or Interrupt()
     while not _LOCK.acquire(timeout=POLL_S):
@@ -67,7 +72,7 @@ def connect(address: str | None, workers: int, interrupt: Interrupt | None = Non
         if ray.is_initialized():
             note = _note_of_present(ray, address)
         else:
-            _home = _open_ray(ray, named, "runtime.address" if address else "RAY_ADDRESS", workers, interrupt)
+            _home = _open_ray(ray, named, "runtime.address" if address else "RAY_ADDRESS", workers, interrupt, gpu)
             note = "" if address or named == OWN else (
                 f"joined the Ray cluster at RAY_ADDRESS = {named}; --address local starts one for this run"
             )  # fmt: skip
@@ -223,13 +228,18 @@ def _note_of_present(ray: ModuleType, address: str | None) -> str:
     return f"uses the Ray at {present}, to which this process was connected already{instead}"
 
 
-def _open_ray(ray: ModuleType, address: str, named_by: str, workers: int, interrupt: Interrupt) -> _Home:
+def _open_ray(
+    ray: ModuleType, address: str, named_by: str, workers: int, interrupt: Interrupt, gpu: int | None
+) -> _Home:
     try:
         if address == OWN:
-            environment = _own_token()
+            environment, usable = _own_token(), gpus()
+            if gpu is not None:
+                usable = int(gpu < usable)
+                environment |= showing_only(gpu) if usable else {}
             settings = {
                 "num_cpus": workers,
-                "num_gpus": gpus(),
+                "num_gpus": usable,
                 "include_dashboard": False,
                 "_temp_dir": str(ray_home() / "ray"),
                 **store_settings(ray),
@@ -400,18 +410,39 @@ def register_serializer(ray: ModuleType, is_worker: bool = False) -> None:
 
 
 @dataclass(frozen=True)
+class Bits:
+    """A tensor of a dtype that NumPy lacks, such as bfloat16, as integers of the same size."""
+
+    array: Array
+    dtype: torch.dtype
+
+    @property
+    def nbytes(self) -> int:
+        return self.array.nbytes
+
+
+INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+"""Size in bytes -> the dtype that carries `Bits`."""
+
+
+@dataclass(frozen=True)
 class OnGpu:
     """A tensor of a GPU; the coordinator gets it on the host, and a worker copies it to its own GPU."""
 
-    array: Array
+    array: Array | Bits
 
 
-def _to_array(tensor: Tensor) -> Array | OnGpu:
-    array = on_host(tensor.detach()).contiguous().numpy()
+def _to_array(tensor: Tensor) -> Array | Bits | OnGpu:
+    plain = on_host(tensor.detach()).resolve_conj().resolve_neg().contiguous()
+    array: Array | Bits
+    try:
+        array = plain.numpy()
+    except TypeError:
+        array = Bits(plain.view(INTEGERS[plain.itemsize]).numpy(), plain.dtype)
     return array if tensor.device == HOST else OnGpu(array)
 
 
-def _deserialise(sent: Array | OnGpu) -> Tensor | OnGpu:
+def _deserialise(sent: Array | Bits | OnGpu) -> Tensor | OnGpu:
     """Deserialise a tensor without touching a GPU, because Ray would report an error here as a lost object."""
     if isinstance(sent, OnGpu):
         return sent if _is_worker else _to_tensor(sent.array)
@@ -427,7 +458,9 @@ def on_own_gpu(record: Record) -> Record:
     return with_leaves(record, OnGpu, _to_tensor)
 
 
-def _to_tensor(sent: Array | OnGpu) -> Tensor:
+def _to_tensor(sent: Array | Bits | OnGpu) -> Tensor:
+    if isinstance(sent, Bits):
+        return _to_tensor(sent.array).view(sent.dtype)
     if isinstance(sent, OnGpu):
         return _to_tensor(sent.array).to(device_of("cuda"))
     if sent.nbytes <= COPIED_BYTES:

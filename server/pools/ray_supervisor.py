@@ -13,9 +13,9 @@ from typing import Literal
 
 from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.worker import Greeting, introduction
-from fedgen.errors import FedgenError
+from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.machine.device import GpuLost, OutOfMemory, device_of, gpus
+from fedgen.machine.device import GpuLost, OutOfMemory, chosen_gpu, device_of, gpus
 from fedgen.machine.faults import MachineFault
 from fedgen.server.pools.pool import (
     SHARE,
@@ -107,13 +107,16 @@ class RaySupervisor:
         runtime = federation.experiment.runtime
         self._on_event = on_event
         self._block_timeout_s, self._worker_timeout_s = runtime.block_timeout_s, runtime.worker_timeout_s
-        on_gpu = federation.experiment.training.device == "cuda"
+        on_gpu = federation.experiment.training.on_gpu
         self._per_gpu = 0 if not on_gpu else 1 if runtime.workers_per_gpu == "auto" else int(runtime.workers_per_gpu)
+        gpu = chosen_gpu(federation.experiment.training.device)
         if workers != "auto":
             self._local_workers = workers
+        elif on_gpu:
+            self._local_workers = max(1, (gpus() if gpu is None else 1) * self._per_gpu)
         else:
-            self._local_workers = max(1, gpus() * self._per_gpu) if on_gpu else default_workers()
-        self._connection = connect(runtime.address, self._local_workers, interrupt)
+            self._local_workers = default_workers()
+        self._connection = connect(runtime.address, self._local_workers, interrupt, gpu)
         self._ray = self._connection.ray
         self._grows = workers == "auto" and not self._connection.own
         self._slots = list[WorkerSlot]()
@@ -129,7 +132,12 @@ class RaySupervisor:
             self._on_event("joined", self._connection.note)
         is_local = self._connection.own
         if is_local and self._per_gpu and not self._ray.cluster_resources().get("GPU"):
-            device_of("cuda")  # says why there is none
+            device_of(experiment.training.device)  # says why there is none
+        if not is_local and ":" in experiment.training.device:
+            raise SettingError(
+                f'training.device = "{experiment.training.device}": Ray assigns the GPUs of a cluster; set '
+                'training.device = "cuda", and limit those of a node with CUDA_VISIBLE_DEVICES when you start it'
+            )
         self._room = WorkerPlaces(self._ray, 0 if is_local else experiment.training.threads, self._per_gpu)
         self._machines = Machines(introduction(federation), self._on_event)  # the setup includes this hash of the data
         self._setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)

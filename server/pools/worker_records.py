@@ -34,10 +34,14 @@ def setup_of(
     local: bool,
     probe: ProbeResult | None = None,
     synthetic: SyntheticPool | None = None,
+    known: Collection[str] = (),
 ) -> WorkerSetup:
-    """Build the setup of workers. Those that are not `local` get the user's modules, and the data if it is shipped."""
+    """Build the setup of workers. Those that are not `local` get the user's modules, and the data if it is shipped.
+
+    `known` are the references of the Python objects that they have already.
+    """
     modules = OwnModules(search_path) if local else pack_user_modules(search_path, named_modules(experiment))
-    modules = replace(modules, main=by_value(named_in_main(experiment)), objects=pickle_objects([experiment]))
+    modules = replace(modules, main=by_value(named_in_main(experiment)), objects=pickle_objects([experiment], known))
     data = None if local else _data_to_ship(experiment)
     return WorkerSetup(experiment, modules, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 
@@ -45,7 +49,7 @@ def setup_of(
 def _data_to_ship(experiment: Experiment) -> Loaded | None:
     """Load the data set if `runtime.data` ships it, or if it holds GPU embeddings, whose last bits vary by machine."""
     wanted = experiment.runtime.data == "ship"
-    encoded = experiment.training.device == "cuda" and experiment.data.dataset.name in ("encoded", "text")
+    encoded = experiment.training.on_gpu and experiment.data.dataset.name in ("encoded", "text")
     if not (wanted or encoded):
         return None
     data = load_dataset(experiment)

@@ -294,7 +294,7 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     def aggregation() -> Aggregation:
         return Aggregation(rows.map(total).collect()[0]) if broadcast.reduce == "sum" else decision.aggregation
 
-    lacks_gpu = federation.experiment.training.device == "cuda" and federation.learner.device == HOST
+    lacks_gpu = federation.experiment.training.on_gpu and federation.learner.device == HOST
     return Inbox(
         clients=context.clients,
         weights=weights,

@@ -11,7 +11,7 @@ from typing import Literal
 
 from fedgen.federation import Federation
 from fedgen.federation.resolve import coordinates_on_host, on_device
-from fedgen.machine.device import gpus
+from fedgen.machine.device import chosen_gpu, gpus
 from fedgen.machine.linux import is_linux
 from fedgen.server.pools.pool import cores
 from fedgen.settings.experiment import Experiment
@@ -47,7 +47,7 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("ray", f"{'RAY_ADDRESS' if runtime.address is None else 'runtime.address'} is given")
     if runtime.is_collective:
         return Backend("ray", 'runtime.transport = "collective"')
-    on_gpu = federation.experiment.training.device == "cuda"
+    on_gpu = federation.experiment.training.on_gpu
     if runtime.workers != "auto":
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
     if on_gpu and not gpus() and _has_joined_ray():
@@ -56,6 +56,8 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("ray" if on_gpu else "processes")
     if blocks_a_round(federation) < 2:
         return Backend("serial", "a round is one block, which one worker would train alone")
+    if (gpu := chosen_gpu(federation.experiment.training.device)) is not None:
+        return Backend("serial", f"the run is to use GPU {gpu} alone")
     if _has_joined_ray():
         return Backend("ray", "this program has joined Ray")
     if (gpus() if on_gpu else cores()) < 2:
@@ -65,6 +67,16 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
     few = blocks_a_round(federation)
     idle = f"{few} of {cores()} CPU cores can train, one for each block of clients" if few < cores() else ""
     return Backend("processes", idle, sparing=True)
+
+
+def idle_gpu_notes(experiment: Experiment) -> list[str]:
+    """Return a note if the experiment leaves the device at its default, although this machine has a GPU."""
+    if experiment.training.device != "cpu" or "device" in experiment.training.model_fields_set or not gpus():
+        return []
+    return [
+        'this machine has a GPU, but the default training.device = "cpu" trains on the CPU, also a module that is on '
+        'a GPU; set training.device = "cuda" to use it'
+    ]
 
 
 def _has_joined_ray() -> bool:
@@ -80,7 +92,7 @@ def coordinator_of(experiment: Experiment) -> Federation:
         from fedgen.server.pools.ray_cluster import cluster_gpus
 
         experiment = on_device(experiment, cluster_gpus(runtime.address))
-    undecided = may_use_ray and not coordinates_on_host(experiment) and on_device(experiment).training.device == "cuda"
+    undecided = may_use_ray and not coordinates_on_host(experiment) and on_device(experiment).training.on_gpu
     if not (undecided and (has_cluster or gpus() > 1 or runtime.workers != "auto")):
         return Federation(experiment)
     federation = Federation(experiment, on_host=True)  # the backend depends on its blocks

@@ -68,7 +68,7 @@ def nodes_of_cluster(experiment: Experiment) -> list[Node]:
         entries = [entry for entry in connection.ray.nodes() if entry["Alive"]]
     finally:
         connection.leave()
-    kind, taken = ("GPU", 1) if experiment.training.device == "cuda" else ("CPU", experiment.training.threads)
+    kind, taken = ("GPU", 1) if experiment.training.on_gpu else ("CPU", experiment.training.threads)
     places = [int(entry["Resources"].get(kind, 0)) // taken for entry in entries]
     wanted = sum(places) if experiment.runtime.workers == "auto" else experiment.runtime.workers
     if not 0 < wanted <= sum(places):
@@ -99,7 +99,7 @@ def check_needs(
             "runtime.workers, data.clients or federation.cohort, or choose a smaller model"
         )
     running = format_count(len(nodes), "node") + ("" if complete else " so far")
-    if federation.experiment.training.device == "cuda":
+    if federation.experiment.training.on_gpu:
         memory += f", and a GPU about {human_bytes(of_worker.device().total())} besides activations and frozen weights"
     if is_collective:
         return f"on {running}, a node needs at least {memory}"

@@ -22,7 +22,7 @@ from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.local import LocalLoop
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import StarLoop
-from fedgen.server.run.backend import Backend, backend_of, coordinator_of
+from fedgen.server.run.backend import Backend, backend_of, coordinator_of, idle_gpu_notes
 from fedgen.server.run.cluster_plan import check_cluster
 from fedgen.server.run.earlier_checks import problems_with_earlier_runs
 from fedgen.server.run.ending import notes_after
@@ -100,7 +100,8 @@ class Deployment:
 
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
-        return [*(problem.message for problem in problems_with_earlier_runs(federation)), *notes(federation, of_data)]
+        problems = (problem.message for problem in problems_with_earlier_runs(federation))
+        return [*problems, *notes(federation, of_data), *idle_gpu_notes(federation.unresolved)]
 
     def notes_after(self, federation: Federation, state: Tensors) -> Sequence[str]:
         return notes_after(federation, state)

@@ -35,7 +35,7 @@ def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
         return 0.0
     if isinstance(federation.learner.model.skeleton, LanguageModel):
         return 0.0  # the trial's steps would delay the first round by many seconds
-    lacks_gpu = federation.learner.device == HOST and experiment.training.device == "cuda"
+    lacks_gpu = federation.learner.device == HOST and experiment.training.on_gpu
     if lacks_gpu or (backend.name == "ray" and isinstance(federation.learner.model, SavedModel)):
         return 0.0  # the trial would load and train at the coordinator what only the workers should
     try:

@@ -20,7 +20,8 @@ from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from fedgen.machine.linux import end_with_parent, is_linux, wait_for_child, wait_for_signal
+from fedgen.machine.linux import end_with_parent, wait_for_child, wait_for_signal
+from fedgen.server.pools.forks import can_fork
 
 if TYPE_CHECKING:
     from fedgen.server.pools.pool import Interrupt
@@ -124,9 +125,9 @@ class LostRun:
 
 
 def run_guarded() -> LostRun | None:
-    """Fork on Linux and return None in the child. The parent exits with it, and returns only if its run was lost."""
+    """Fork if possible, and return None in the child. The parent exits with it, unless its run was lost."""
     global _parent
-    if not is_linux():
+    if not can_fork(threads=1):
         return None
     reading, writing = os.pipe()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, *STOPPING})

@@ -235,7 +235,7 @@ class WorkerMemory:
 
     @property
     def _on_gpu(self) -> bool:
-        return self.federation.experiment.training.device == "cuda"
+        return self.federation.experiment.training.on_gpu
 
     @property
     def _is_resident(self) -> bool:

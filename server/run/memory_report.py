@@ -37,7 +37,7 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
     """Return the plans of a pretrained model, of a GPU, and of the host of Ray workers, as far as the run has these."""
     if federation.declared.traits.own_server:  # whose model is unknown
         return []
-    on_gpu, on_ray = federation.experiment.training.device == "cuda", deployment.backend(federation).name == "ray"
+    on_gpu, on_ray = federation.experiment.training.on_gpu, deployment.backend(federation).name == "ray"
     pretrained = memory_plan(federation)
     lines = [] if pretrained is None else pretrained.lines()
     if federation.experiment.cross_silo or not (on_gpu or on_ray):
@@ -71,7 +71,7 @@ def _planned_nodes(federation: Federation) -> Sequence[Node]:
         nodes := nodes_of_cluster(experiment)
     ):
         return nodes
-    here = max(1, gpus()) if experiment.training.device == "cuda" else default_workers()
+    here = max(1, gpus()) if experiment.training.on_gpu else default_workers()
     return [Node("", "", here if runtime.workers == "auto" else runtime.workers, 0, 0)]
 
 
@@ -97,12 +97,12 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
     memory = WorkerMemory(federation, {}, assumed_broadcast(federation), workers)
     with suppress(Exception):  # this builds a state, for which there may be no memory either
         memory = worker_memory(federation, loop, workers)
-    if (place == "GPU") == (experiment.training.device == "cuda"):
+    if (place == "GPU") == (experiment.training.on_gpu):
         parts += memory.device()
     if place == "host" and workers:
         parts += memory.host()
     advice = []
-    if experiment.training.batch_size > 1 and (place == "GPU" or experiment.training.device != "cuda"):
+    if experiment.training.batch_size > 1 and (place == "GPU" or not experiment.training.on_gpu):
         advice.append("lower training.batch_size for fewer activations")
     uses_by_remedy = defaultdict(list)
     for use, size in parts.most_common():

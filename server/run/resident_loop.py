@@ -103,7 +103,7 @@ class ResidentLoop(Loop):
             return self._run_on_group(session, evaluate)
         except WorkLost:
             self._losses[round] += 1
-            if self._losses[round] > 1 and session.federation.experiment.training.device == "cuda":
+            if self._losses[round] > 1 and session.federation.experiment.training.on_gpu:
                 self._group.replace_survivors()
             raise
 

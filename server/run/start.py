@@ -20,6 +20,7 @@ from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import process_kept
 from fedgen.old_names import with_old_names
 from fedgen.server import experiment_file
+from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
@@ -96,6 +97,7 @@ def _run(
         experiment = experiment_file.load_experiment(file)
     search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
     use_objects(experiment)
+    keep_fork_server(experiment.objects)
     folder = run_folder.choose(out, experiment.experiment.name)
     registry.search_in(search_path)
     if is_debugging():
@@ -165,6 +167,7 @@ def resume(
     changes |= {**(overrides or {}), **({} if rounds is None else {"federation.rounds": rounds})}
     experiment = recorded.experiment(changes)
     use_objects(experiment, resumed=folder)
+    keep_fork_server(experiment.objects)
     check_situation(experiment, resumes=True)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from fedgen.basics import objects
@@ -12,11 +12,11 @@ from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 
 
-def pickle_objects(experiments: Iterable[Experiment]) -> dict[str, bytes]:
-    """Return {reference: pickle} for `objects.receive`. Raises SettingError for an object that cannot be sent."""
+def pickle_objects(experiments: Iterable[Experiment], known: Collection[str] = ()) -> dict[str, bytes]:
+    """Return {reference: pickle} for `objects.receive`, except `known` ones. Raises SettingError if that fails."""
     keys = {reference: key for each in experiments for key, reference in objects.references_in(each.model_dump())}
     pickled = {}
-    for held in filter(None, map(objects.lookup, keys)):
+    for held in filter(None, (objects.lookup(reference) for reference in keys if reference not in known)):
         try:
             pickled[held.reference] = _dumps((held.value, held.modules))
         except Exception as error:

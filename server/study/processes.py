@@ -25,8 +25,9 @@ from fedgen.clients.worker import install_main
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import reusing_data
-from fedgen.machine.linux import open_descriptors
-from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, spawn
+from fedgen.machine.device import showing_only
+from fedgen.server.pools.fork_server import fork_server, spawn
+from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
 from fedgen.server.pools.ray_workers import workers_kept
 from fedgen.server.store.file_names import RESOLVED
@@ -185,25 +186,23 @@ def _receive(connection: Connection, jobs: SimpleQueue[RunJob | None]) -> None:
             jobs.put(message)
 
 
-def start_process(connection: socket.socket, log: Path, threads: int) -> Process:
-    """Start a process that receives runs over the connection, prints to `log`, and uses `threads` torch threads."""
+def start_process(
+    connection: socket.socket, log: Path, threads: int, variables: Mapping[str, str] | None = None
+) -> Process:
+    """Start a process that receives runs over the connection, prints to `log`, and uses `threads` torch threads.
+
+    `variables` are added to its environment.
+    """
     if can_fork(threads):
-        return fork(lambda: _serve(connection.fileno(), log))
+        return fork(lambda: _serve(connection.fileno(), log, variables or {}))
     with log.open("ab") as output:
-        return spawn("fedgen.server.study.processes:main", connection, output)
+        return spawn("fedgen.server.study.processes:main", connection, output, fork_server(threads), variables)
 
 
-def _serve(connection: int, log: Path) -> None:
-    """Redirect inherited files and sockets to /dev/null, so that their other ends notice a close, and serve runs."""
-    null = os.open(os.devnull, os.O_RDWR)
+def _serve(connection: int, log: Path, variables: Mapping[str, str]) -> None:
+    os.environ.update(variables)
     output = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
-    for descriptor in open_descriptors():
-        if descriptor not in (connection, null, output):
-            try:
-                os.fstat(descriptor)
-            except OSError:  # the descriptor of the listing itself
-                continue
-            os.dup2(null, descriptor)
+    detach_descriptors(keep=lambda descriptor, _: descriptor in (connection, output))
     for descriptor in (1, 2):
         os.dup2(output, descriptor)
     sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
@@ -220,15 +219,16 @@ Listener = Callable[[Progress | Happened | Ended], None]
 
 
 class PoolProcess:
-    """One process of the pool, with the run that it executes."""
+    """One process of the pool, with the run that it executes. It sees only the GPU number `gpu`, if given."""
 
-    def __init__(self, log: Path, threads: int) -> None:
+    def __init__(self, log: Path, threads: int, gpu: int | None) -> None:
+        self.gpu = gpu
         ours, theirs = socket.socketpair()
         self.connection = Connection(ours.detach())
         self.job: RunJob | None = None
         self.share = Share()
         with theirs:
-            self.process = start_process(theirs, log, threads)
+            self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu))
 
     def send(self, message: RunJob | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
@@ -252,16 +252,22 @@ class PoolProcess:
 
 
 class RunPool:
-    """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their reports."""
+    """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their reports.
 
-    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener) -> None:
+    Several processes take one each of this many `gpus`, in turn.
+    """
+
+    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener, gpus: int = 0) -> None:
         self.waiting = deque(jobs)
         self.at_once = min(at_once, len(jobs))
         self.log = log
         self.listener = listener
         self.tries: Counter[str] = Counter()
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
-        self.members = [PoolProcess(log, self.threads) for _ in range(self.at_once)]
+        divides_gpus = gpus and self.at_once > 1
+        self.members = [
+            PoolProcess(log, self.threads, number % gpus if divides_gpus else None) for number in range(self.at_once)
+        ]
 
     def __enter__(self) -> Self:
         return self
@@ -327,6 +333,6 @@ class RunPool:
                 member.send(share)
 
     def _replace(self, member: PoolProcess) -> PoolProcess:
-        new = PoolProcess(self.log, self.threads)
+        new = PoolProcess(self.log, self.threads, member.gpu)
         self.members[self.members.index(member)] = new
         return new

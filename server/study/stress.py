@@ -94,7 +94,7 @@ def stress(
         quick: Run about half of the suite, for at most 60 rounds.
         overrides: Values that replace those of the experiment, by dotted key.
         out: The folder of the test. Runs that it already holds are reused. Default: runs/NAME-stress.
-        runs_at_once: The number of concurrent runs; "auto" for one per CPU core.
+        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs.
         accept_code: Keep existing runs although the user's modules have changed.
         metric: The metric that is scored, optionally with its better direction as "NAME:min" or "NAME:max". Default:
             the accuracy, or else the leading metric.

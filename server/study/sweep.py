@@ -21,14 +21,16 @@ from fedgen.basics.own_code import notebook
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
-from fedgen.machine.device import device_name
+from fedgen.machine.device import chosen_gpu, device_name, gpus
 from fedgen.machine.linux import is_linux
 from fedgen.server.compare.differences import decisive, is_within
 from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.experiment_file import home_of, read_text
+from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt, cores
 from fedgen.server.run import guard as signals
+from fedgen.server.run.backend import idle_gpu_notes
 from fedgen.server.run.given_objects import use_objects
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
@@ -89,7 +91,7 @@ def sweep(
     Args:
         experiment: An `Experiment`, or the path of a TOML file, which may have a table [sweep].
         out: The folder of the study. Runs that it already holds are kept. Default: runs/NAME.
-        runs_at_once: The number of concurrent runs; "auto" for one per CPU core.
+        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs.
         accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
         **varying: The keys of [sweep], such as grid={"training.optimizer.lr": [0.01, 0.1]} and seeds=3.
 
@@ -154,6 +156,7 @@ def study_of(
     `part` = (k, n) executes only every n-th run, starting with the k-th. `by_label` names runs by label and seed alone.
     With `hides_test`, no test metric is shown and no comparison is written.
     """
+    keep_fork_server()
     registry.search_in(search_path)
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
     sweep_table = parse_sweep(base.pop("sweep", {}), source)
@@ -189,7 +192,7 @@ def study_of(
         runner = StudyRunner(folder, runs_at_once, paths, accept_code, drawn, view, interrupt, refused, pin, hides_test)
         pending = [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)]
         keys = [*settings_of(tables.get("sweep", {})), *(key for run in runs for key in run.experiment.old.keys)]
-        notes = [*OldKeys(old_keys(keys)).notes(), *warning_texts]
+        notes = [*OldKeys(old_keys(keys)).notes(), *warning_texts, *idle_gpu_notes(first)]
         if sweep_table.select and sweep_table.select.rounds and parts > 1:
             notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
         runner.run(first.experiment.name, runs, pending, [f"note: {note}" for note in notes])
@@ -261,12 +264,13 @@ class StudyRunner:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
             return
-        at_once = _at_once(self.runs_at_once, runs[0].experiment, len(pending))
+        on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
+        typical = next(on_gpus, runs[0].experiment)
+        at_once = _at_once(self.runs_at_once, typical, len(pending))
         pickled = pickle_objects(run.experiment for run in pending)
-        jobs = [self._job(run, at_once, pickled) for run in pending]
-        with RunPool(
-            jobs, at_once, self.folder / file_names.PRINTED, partial(_on_report, self.view, self.refused)
-        ) as pool:
+        jobs = [self._job(run, pickled) for run in pending]
+        listener = partial(_on_report, self.view, self.refused)
+        with RunPool(jobs, at_once, self.folder / file_names.PRINTED, listener, _gpus_to_divide(typical)) as pool:
             if self.view is not None:  # after the processes have begun, as it may start a thread
                 self.view.begin(title, str(self.folder), len(runs), len(runs) - len(pending), at_once)
                 for note in notes:
@@ -274,13 +278,11 @@ class StudyRunner:
             with importing_in_background():
                 pool.run(self.interrupt)
 
-    def _job(self, run: Planned, at_once: int, pickled: Mapping[str, bytes]) -> RunJob:
-        """Build a run's job. Concurrent runs share the cores or a cluster's workers; on a GPU, each is one process."""
+    def _job(self, run: Planned, pickled: Mapping[str, bytes]) -> RunJob:
         experiment = self.pin(run.experiment)
-        runtime = experiment.runtime
-        shares_machine = at_once > 1 and runtime.backend == "auto" and runtime.workers == "auto"
-        if shares_machine and not _names_cluster(experiment) and device_name(experiment.training.device) != "cpu":
-            experiment = experiment.replace(runtime={"backend": "serial"})
+        gpu = chosen_gpu(device_name(experiment.training.device))
+        if gpu is not None and not _names_cluster(experiment):  # other processes do not inherit the current GPU
+            experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
         main = by_value(named_in_main(experiment))
         folder = self.folder / file_names.RUNS / run.name
         objects = {held.reference: pickled[held.reference] for held in experiment.objects}
@@ -317,8 +319,14 @@ def _names_cluster(experiment: Experiment) -> bool:
     return runtime.address is not None or (runtime.backend == "auto" and bool(os.environ.get("RAY_ADDRESS")))
 
 
+def _gpus_to_divide(experiment: Experiment) -> int:
+    """Return the number of this machine's GPUs on which runs may train; 0 if they use none, or one that is chosen."""
+    device = device_name(experiment.training.device)
+    return gpus() if device == "cuda" and chosen_gpu(device) is None and not _names_cluster(experiment) else 0
+
+
 def _at_once(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
-    """Return the number of concurrent runs. "auto" fills the CPU cores, or is 1 with Ray or a GPU."""
+    """Return the number of concurrent runs. "auto" fills the CPU cores or the GPUs, or is 1 with Ray."""
     runtime = experiment.runtime
     if runtime.sites is not None:  # sites train for one run at a time
         return 1
@@ -326,9 +334,13 @@ def _at_once(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
         return min(wanted, max(runs, 1))
     asks_for_workers = runtime.backend == "processes" or (runtime.backend == "auto" and runtime.workers != "auto")
     uses_ray = runtime.backend == "ray" or _names_cluster(experiment) or (asks_for_workers and not is_linux())
-    has_shared_hardware = uses_ray or device_name(experiment.training.device) != "cpu"
+    if uses_ray:
+        return 1
+    if device_name(experiment.training.device) != "cpu":
+        has_ray_workers = runtime.workers != "auto" or runtime.is_collective
+        return 1 if has_ray_workers else max(1, min(_gpus_to_divide(experiment), runs))
     cores_per_run = 1 if runtime.workers == "auto" else runtime.workers
-    return 1 if has_shared_hardware else max(1, min(cores() // cores_per_run, runs))
+    return max(1, min(cores() // cores_per_run, runs))
 
 
 def _with_study_defaults(tables: Table) -> Table:

@@ -236,6 +236,9 @@ class Cuda:
     def device_count(self) -> int:
         return self.count
 
+    def current_device(self) -> int:
+        return 0
+
     def get_device_name(self, index: int) -> str:
         return "Mock GPU"
 
