@@ -66,7 +66,7 @@ def choose_engine(
     batch_size: int = 1,
     precision: str = "float32",
 ) -> tuple[str, str]:
-    """Return the engine, and why no faster one fits, from trials on the host with one batch x[s, ...], y[s].
+    """Return the engine, and why no faster one fits, from trials with one batch x[s, ...], y[s].
 
     `torch_for` names a setting that only torch supports, or is "". `largest` is the parameter limit of lockstep. Raises
     SettingError if the requested engine cannot train the model.
@@ -260,7 +260,8 @@ def _sum_over_layers(
         try:
             with own_generator(), torch.no_grad(), warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                model.run(module, x[:TRIED_ALONE], None if y is None else y[:TRIED_ALONE])
+                few = x[:TRIED_ALONE].to(model.device), None if y is None else y[:TRIED_ALONE].to(model.device)
+                model.run(module, *few)
         except Exception:  # training reports a module that fails
             return 0.0
     return total

@@ -16,7 +16,8 @@ from fedgen.basics.debugging import is_debugging, skipped_when_debugging
 from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.engines.reach import gradient_reach
 from fedgen.errors import SettingError
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.device import beside
+from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.attributes import first_changed_attribute, memory_of
 from fedgen.models.changing import unsaved_buffers, untrained_of
 from fedgen.models.frozen_guard import FrozenChecksums
@@ -131,9 +132,9 @@ def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
 def draws_randomly(model: Model, x: Tensor, y: Tensor) -> bool:
     """Return whether training draws from torch's generator. NumPy's and Python's are refused, as none is reseeded."""
     with model.trial_module() as module, own_generator(), _watching_generators() as others:
-        before = torch.default_generator.get_state()
+        before = generator_state(x.device)
         _training_losses(model, module, x, y)
-        drawn = not torch.equal(before, torch.default_generator.get_state())
+        drawn = before != generator_state(x.device)
         if others():
             raise SettingError(
                 f"model.name {type(module).__name__}: a training pass draws from numpy's or Python's random numbers, "
@@ -166,12 +167,12 @@ def lockstep_fails(
     row = model.row_of(model.module)[None].requires_grad_()
     with own_generator():
         seed_generator(0)
-        drawn = _fixed_draws(objective, count + 1)
+        drawn = _fixed_draws(objective, count + 1, x.device)
         call = partial(model.forward, model.layout.view(row[0]))
         (whole,) = torch.autograd.grad(objective.losses(call, real, model.own(y[:2]), drawn[:count]).mean(), row)
         expected = whole[:, objective.columns]
     rows = row.detach().expand(2, -1).contiguous()
-    gradients = torch.empty(2, expected.shape[1])
+    gradients = expected.new_empty(2, expected.shape[1])
     for padding in (torch.zeros_like(x[:1]), x[-1:]):
         for common in (True, False):
             sizes = np.array([count, count])
@@ -181,7 +182,7 @@ def lockstep_fails(
                 x=torch.cat([real, padding]).expand(2, count + 1, *x.shape[1:]).contiguous(),
                 y=torch.cat([y[:2], y[-1:]]).expand(2, count + 1, *y.shape[1:]).contiguous(),
                 sizes=sizes,
-                counts=torch.from_numpy(sizes),
+                counts=beside(sizes, rows),
                 common=common,
                 drawn=drawn.expand(2, *drawn.shape).contiguous(),
                 generators=[torch.Generator().manual_seed(0) for _ in range(2)],
@@ -206,12 +207,13 @@ def _close(gradients: Tensor, expected: Tensor) -> bool:
 
 
 def length_matters(model: Model, x: Tensor, y: Tensor) -> bool:
-    """Return whether the results for two samples depend on the size of their batch."""
+    """Return whether the results for two samples depend on the size of their batch, for a few sizes up to len(x)."""
+    sizes = {*range(3, 9), *(2**power for power in range(4, len(x).bit_length())), len(x) - 1, len(x)}
     module = model.fresh()
     with own_generator(), torch.no_grad():
         expected = _first_results(model, module, x[:2], y[:2])
         close = 1e-4 * expected.abs().max() + 1e-6
-        for count in range(3, len(x) + 1):
+        for count in sorted(size for size in sizes if 2 < size <= len(x)):
             if not bool(((_first_results(model, module, x[:count], y[:count]) - expected).abs() <= close).all()):
                 return True
     return False
@@ -222,7 +224,7 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
     if not isinstance(module, AlternatingModel):
         outputs: Tensor = module(model.own(model.arrange(x)))
         return outputs[:2]
-    drawn = [_fixed_draws(objective, len(x)) for objective in model.objectives]
+    drawn = [_fixed_draws(objective, len(x), x.device) for objective in model.objectives]
     each = [
         objective.losses(module, model.arrange(x), y, draw)
         for objective, draw in zip(model.objectives, drawn, strict=True)
@@ -233,14 +235,17 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
 def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     with torch.set_grad_enabled(model.policy.is_checked):  # custom code may differentiate, or test for this mode
         losses = [
-            objective.losses(module, model.own(model.arrange(x)), model.own(y), _fixed_draws(objective, len(x)))
+            objective.losses(
+                module, model.own(model.arrange(x)), model.own(y), _fixed_draws(objective, len(x), x.device)
+            )
             for objective in model.objectives
         ]
     return torch.cat(losses).detach()
 
 
-def _fixed_draws(objective: TrainingObjective, samples: int) -> Tensor:
-    return torch.rand(samples, objective.normals + objective.uniforms, generator=torch.Generator().manual_seed(0))
+def _fixed_draws(objective: TrainingObjective, samples: int, device: torch.device) -> Tensor:
+    generator = torch.Generator().manual_seed(0)
+    return torch.rand(samples, objective.normals + objective.uniforms, generator=generator).to(device)
 
 
 @contextmanager

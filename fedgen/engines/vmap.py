@@ -70,8 +70,6 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
         torch.cat([tensors[name].reshape(len(x), -1) for name in trained_names], dim=1, out=out)
         return losses
 
-    known = recordings or Recordings()
-
     def write(step: LockstepStep) -> Tensor:
         if objective.term and not step.real.all():  # padding would enter the term's statistics of the batch
             return torch.cat([write(part) for part in step.without_padding()])
@@ -79,7 +77,10 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
         name = (model, objective.name, step.common)
         direct = partial(compute, step.common)  # a recording would keep the tensors that a term has captured
-        losses = direct(*inputs, step.gradients) if objective.term else known(name, direct, inputs, step.gradients)
+        if recordings is None or objective.term:
+            losses = direct(*inputs, step.gradients)
+        else:
+            losses = recordings(name, direct, inputs, step.gradients)
         sums: Tensor = losses * step.counts
         return sums
 

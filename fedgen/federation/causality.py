@@ -9,7 +9,9 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
+from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.moving import cuda_as_host
 from fedgen.models.model import Model
 from fedgen.models.task_modules import LanguageModel
 from fedgen.settings.experiment import Experiment
@@ -72,7 +74,8 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
         with model.trial_module() as module, torch.no_grad(), own_generator(), evaluating(module):
             seed_generator(model.seed)
             try:
-                outputs.append(module(sample.to(model.device))[:, :half].float())
+                with cuda_as_host(model.device == HOST):
+                    outputs.append(module(sample.to(model.device))[:, :half].float())
             except Exception:  # it may reject the changed tokens; other checks report a module that always fails
                 return False
     return bool(half) and float((outputs[0] - outputs[1]).abs().max()) > 1e-4 * float(outputs[0].abs().max())

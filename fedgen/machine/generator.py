@@ -36,6 +36,12 @@ def seed_generator(seed: int) -> None:
         torch.cuda.manual_seed_all(seed)
 
 
+def generator_state(device: torch.device) -> bytes:
+    """Return the state of the global generators from which code on this device may draw, to notice a draw."""
+    states = [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
+    return b"".join(state.numpy().tobytes() for state in states)
+
+
 @contextmanager
 def own_global_generators() -> Iterator[None]:
     """Like `own_generator`, and also restore the global generators of NumPy and Python afterwards."""

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.frozen import Compute, FrozenLayers, LayerCall
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.tensor_kinds import measured_by
@@ -133,13 +133,13 @@ def _is_float_tensor(leaf: object) -> TypeGuard[Tensor]:
 
 def _draws(watching: FrozenLayers, tried: nn.Module, x: Tensor, calls: Sequence[LayerCall]) -> bool:
     """Whether a training pass draws random numbers up to the last of the calls."""
-    before = torch.default_generator.get_state()
+    before = generator_state(x.device)
     drawn = False
 
     def note(call: LayerCall, compute: Compute, inputs: object) -> Any:
         nonlocal drawn
         outputs = compute()
-        drawn |= call in calls and not torch.equal(before, torch.default_generator.get_state())
+        drawn |= call in calls and before != generator_state(x.device)
         return outputs
 
     tried.train()
@@ -158,7 +158,7 @@ def _agrees(frozen: FrozenLayers, module: nn.Module, x: Tensor, still: bool) -> 
         for training in (False, *([] if frozen.draws else [True])):
             outputs = []
             for each in (plain, keeping):
-                torch.default_generator.manual_seed(round)
+                seed_generator(round)
                 with torch.no_grad():
                     outputs.append(each.train(training)(x.clone()))
             near = 1e-4 * float(outputs[0].abs().max())

@@ -43,7 +43,7 @@ class FrozenChecksums:
             differences[name] = checksum(weight) != self._checksums[name]
             if replacement.shape != weight.shape:
                 differences[name].fill_(True)
-            elif not replacement.is_set_to(weight):
+            elif replacement.device != weight.device or not replacement.is_set_to(weight):
                 differences[name] |= checksum(replacement.to(weight)) != self._checksums[name]
         return names_with_any(differences)
 

@@ -73,6 +73,7 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
 
     try:
         tried = copy(module).eval()  # running it may change what it remembers
+        device = next(tried.parameters()).device
         for parameter in tried.parameters():
             parameter.requires_grad_(parameter.is_floating_point())
         for path, layer in tried.named_modules():

@@ -29,7 +29,7 @@ from fedgen.models.in_parts import measured_in_parts, samples_at_once
 from fedgen.models.last_layer import FindLastLayer, made_last
 from fedgen.models.low_rank import merge_adapters
 from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
-from fedgen.models.placing import compute_in_bfloat16, never_flatten, place
+from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place
 from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
@@ -253,10 +253,12 @@ class Model:
 
     def _place_module(self, module: nn.Module) -> nn.Module:
         if isinstance(module, nn.Module):  # else the caller says what it is
-            never_flatten(module)
+            keep_weights_in_place(module)
             if self.frozen_dtype != torch.float32:
                 place(module, HOST, self.frozen_dtype, {})
-        return module if self.device == HOST else module.to(self.device)
+            if self.device != HOST or torch.cuda.is_initialized():  # the user's function may have moved it
+                module.to(self.device)
+        return module
 
     def _prepare_module(self, module: nn.Module) -> nn.Module:
         """Equip a module and put it in training mode; transformers builds its models in evaluation mode."""

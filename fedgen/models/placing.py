@@ -62,9 +62,15 @@ def compute_in_bfloat16(module: nn.Module, device: torch.device) -> None:
     override_members(module, {"forward": autocast_forward})
 
 
-def never_flatten(module: nn.Module) -> None:
-    """Disable `flatten_parameters()`: with cuDNN it moves a recurrent layer's weights out of the trained row."""
+def keep_weights_in_place(module: nn.Module) -> None:
+    """Stop layers from moving their weights out of the trained row.
+
+    With cuDNN, `flatten_parameters()` of a recurrent layer would do that. `DataParallel` would copy them to all GPUs,
+    and instead calls its module directly, as on a machine without a GPU.
+    """
     for part in module.modules():
+        if isinstance(part, nn.DataParallel):
+            part.device_ids = []
         if isinstance(part, nn.RNNBase):
             part.flatten_parameters = _stay  # type: ignore[method-assign]
             warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")

@@ -21,7 +21,7 @@ from fedgen.machine.memory import free_heap
 from fedgen.models.low_rank import detach_adapters
 from fedgen.models.mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
-from fedgen.models.placing import compute_in_bfloat16, never_flatten, place, place_views
+from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place, place_views
 from fedgen.models.stand_ins import copy_module, fake_copy, stored_dtype, without_weights
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Tensors
@@ -74,7 +74,7 @@ class SavedModel(SingleModel):
         module = self._build(self.seed)
         if any(type(weight.data) is Tensor and weight.is_meta for weight in module.parameters()):
             raise SettingError("model.name: the model cannot be checked without its weights, which its folder lacks")
-        never_flatten(module)
+        keep_weights_in_place(module)
         if "skeleton" not in vars(self):
             vars(self)["skeleton"] = without_weights(module).train()
         row = torch.empty(self.layout.size, device=self.device)
