@@ -176,7 +176,7 @@ class OwnModules:
     """A user's modules by name: those that the coordinator has `imported`, and others `beside` them.
 
     `main` holds the definitions of the coordinator's notebook or script, pickled by value, and `objects` the Python
-    objects of the experiment.
+    objects of the experiment. `import_path` is its `sys.path`, for workers on its machine.
     """
 
     search_path: tuple[str, ...] = ()
@@ -184,9 +184,11 @@ class OwnModules:
     beside: Mapping[str, ModuleSource] = field(default_factory=dict)
     main: bytes = b""
     objects: Mapping[str, bytes] = field(default_factory=dict)
+    import_path: tuple[str, ...] = ()
 
     def install(self) -> None:
         """Let this process import them; `imported` takes precedence over local modules of the same name."""
+        sys.path[:] = dict.fromkeys([*self.import_path, *sys.path])
         registry.search_in(self.search_path)
         sys.meta_path.insert(0, _Finder(self.imported))
         sys.meta_path.append(_Finder(self.beside, (*self.imported, *self.beside)))

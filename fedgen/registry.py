@@ -74,6 +74,7 @@ FUNCTIONS = {
     "metric": "",
     "rule": "fedgen.aggregation.function:FunctionRule",
     "attack": "fedgen.attacks.function:FunctionAttack",
+    "schedule": "fedgen.training.schedules:FunctionSchedule",
     "selection": "fedgen.scheduling.selection:FunctionSelection",
     "augmentation": "fedgen.generative.augmentations.function:ImageFunction",
 }
@@ -85,6 +86,7 @@ ADAPTED = {
     "loss": "fedgen.evaluation.torch_losses:loss_of",
     "metric": "fedgen.evaluation.torch_losses:loss_of",
     "optimizer": "fedgen.training.torch_optimizers:optimizer_of",
+    "schedule": "fedgen.training.schedules:schedule_of",
     "rule": "fedgen.aggregation.function:rule_of",
     "attack": "fedgen.attacks.function:attack_of",
 }
@@ -421,6 +423,8 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
             return for_targets(injected["targets"])
         if kind in ("rule", "attack"):
             return of_function(kind, member, params, injected.get("function_setup"))
+        if kind == "schedule":
+            return of_function(kind, member, name, params, injected.get("planned_rounds"))
         return of_function(kind, member)
     if ":" in name:
         params = {key: argument_of(value) for key, value in params.items()}

@@ -55,12 +55,13 @@ def _expand(node: object) -> None:
 
 
 def _choices(kind: str, default: str | None) -> Schema:
-    tables = []
+    tables, named = [], {"type": ["string", "object"]}
     for name, member in registry.members(kind).items():
         parameters = registry.parameters(member).model_json_schema()
         properties = {"name": {"const": name}, **parameters.get("properties", {})}
         if kind == "model":
-            properties |= {"loss": {"type": "string"}, "metrics": {"type": "array", "items": {"type": "string"}}}
+            properties |= {"loss": named, "metrics": {"type": "array", "items": named}}
+            properties["ignored_target"] = {"anyOf": [{"type": "integer"}, {"const": "auto"}]}
             properties |= {"init": {"enum": ["module", "xavier"]}, "weights": {"type": "string"}}
             properties |= {"label_smoothing": {"type": "number"}, "class_weights": {"type": ["string", "array"]}}
             properties |= {"frozen_dropout": {"type": "boolean"}, "save_trained_only": {"type": "boolean"}}

@@ -100,7 +100,7 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
             added = None if control is None else control[:active, optimizer_step.objective.columns]
             task.adjustment.apply(step.gradients, trained, start[:active, optimizer_step.objective.columns], added)
             moments = {name: value[:active] for name, value in optimizer_step.own(state).items()}
-            optimizer_step.apply(trained, step.gradients, moments)
+            optimizer_step.apply(trained, step.gradients, moments, task.without_gradient(task.model.reach.unused))
 
     losses = total / beside(np.maximum(sizes.sum(1), 1), total)[:, None]
     if order is None:

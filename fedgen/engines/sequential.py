@@ -139,6 +139,11 @@ class Workspace:
         for parameter in self.parameters.values():
             parameter.grad = None
 
+    @property
+    def unreached(self) -> set[str]:
+        """The names of the parameters without a gradient."""
+        return {name for name, parameter in self.parameters.items() if parameter.grad is None}
+
     def descend(self, lr: float, own: Collection[str]) -> None:
         """Take a plain SGD step of the parameters `own`, without copying their gradients."""
         gradients = {name: slope for name in own if (slope := self.parameters[name].grad) is not None}
@@ -193,7 +198,7 @@ def _train_one(
                 row, slope = workspace.row[:, columns], workspace.slope(trained_names[place])[:, columns]
                 control = None if task.adjustment.control is None else task.adjustment.control[here, columns]
                 task.adjustment.apply(slope, row, task.start[here, columns], control)
-                optimizer_step.optimizer.step(row, slope, optimizer_step.own(state))
+                optimizer_step.apply(row, slope, optimizer_step.own(state), task.without_gradient(workspace.unreached))
             workspace.forget()
     rows[client] = workspace.finish()
     for name, value in buffers.items():

@@ -96,6 +96,13 @@ def with_targets(measure: PerSample, convert: Callable[[Tensor], Tensor]) -> Per
     return converted
 
 
+def without_padding(measure: PerSample, padding: int | None) -> PerSample:
+    """Return a loss or metric that also leaves out this target. Only the built-in ones know IGNORED."""
+    if padding in (None, IGNORED) or not declared_traits(measure).takes_logits:
+        return measure
+    return with_targets(measure, lambda y: y.masked_fill(y == padding, IGNORED))
+
+
 def with_call(measure: object, call: PerSample) -> PerSample:
     """Give a new function the traits of a loss or metric."""
     if isinstance(measure, Measure):

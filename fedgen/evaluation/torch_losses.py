@@ -103,6 +103,17 @@ def loss_of(member: Any) -> Any:
         function, options = (loss.func, dict(loss.keywords)) if isinstance(loss, partial) else (loss, {})
     if not any(function is known for known in FUNCTIONS.values()):
         return member
+    return _torch_loss(function, options)
+
+
+def with_options(loss: TorchLoss, options: Mapping[str, Any]) -> TorchLoss:
+    """Change arguments of a loss of torch, of which lists become tensors. Raises TypeError for unknown ones."""
+    inspect.signature(loss.function).bind(None, None, **options)
+    given = {key: torch.tensor(value).float() if isinstance(value, list) else value for key, value in options.items()}
+    return _torch_loss(loss.function, {**loss.options, "reduction": loss.reduction, **given})
+
+
+def _torch_loss(function: Callable[..., Tensor], options: dict[str, Any]) -> TorchLoss:
     reduction = options.pop("reduction", "mean")
     if reduction == "sum":
         raise SettingError(

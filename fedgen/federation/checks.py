@@ -43,7 +43,7 @@ def check_target_types(setting: str, kind: str, name: str, part: Callable[..., o
 
 def supported_kinds(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
     """Return the kinds of targets that the loss supports, and those of each metric."""
-    named = [("loss", experiment.model.loss), *(("metric", name) for name in experiment.model.metrics)]
+    named = [("loss", experiment.model.loss_name), *(("metric", name) for name in experiment.model.metric_names)]
     return [declared_traits(registry.find(kind, name)).target_types for kind, name in named]
 
 
@@ -62,14 +62,14 @@ def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:
     partition = ("data.partition", "partition", experiment.data.partition.name)
-    metrics = [("model.metrics", "metric", metric) for metric in experiment.model.metrics]
+    metrics = [("model.metrics", "metric", metric) for metric in experiment.model.metric_names]
     is_exempt = has_own_data(experiment) or targets.kind == "custom" or partitions_by_rank(experiment, targets)
     chosen = [
         *([] if is_exempt else [partition]),
         ("training.method", "method", experiment.training.method.name),
         *(("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers),
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),
-        *([] if experiment.training.compute_loss else [("model.loss", "loss", experiment.model.loss), *metrics]),
+        *([] if experiment.training.compute_loss else [("model.loss", "loss", experiment.model.loss_name), *metrics]),
     ]
     errors = ErrorCollector()
     for setting, kind, name in chosen:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from fedgen import registry
@@ -25,6 +26,7 @@ def client_optimizer(experiment: Experiment, model: Model, engine: str) -> Optim
         raise SettingError(f'{start} cannot train networks in alternation, as a GAN needs; write "adam" or "sgd"')
     if engine == "reference":
         raise SettingError(f"training.engine 'reference' takes only built-in optimisers, not {name!r}; use 'auto'")
+    optimizer = replace(optimizer, skips_unused=training.skip_unused)
     fitted = partial(for_parameters, optimizer, name, model.parameters, device=model.device)
     try:
         return fitted(takes_steps=training.fit is None)

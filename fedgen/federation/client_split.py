@@ -185,9 +185,10 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
     clients = experiment.data.clients
     name = experiment.data.partition.name
     if clients > len(training):
+        of_lists = "; with training.compute_loss, clients that are plain lists must come in a dictionary"
         raise SettingError(
             f"data.clients = {clients} is more than the {len(training)} training samples of {dataset.name!r}; "
-            "lower data.clients or data.validation"
+            f"lower data.clients or data.validation{of_lists if dataset.kind == 'custom' else ''}"
         )
     partition = _partition(experiment)
     generator = np.random.default_rng(streams.seed_for("partition"))

@@ -35,6 +35,7 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
+from fedgen.federation.measures import KEYS, build_measure
 from fedgen.federation.model_checks import check_tokens
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
 from fedgen.federation.task_trial import as_task_model, probe_task, with_findings
@@ -57,6 +58,7 @@ from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.models.weight_files import fit_weights
 from fedgen.parameters import Tensors
 from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.settings.choice import Choice, name_of
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 from fedgen.streams import Streams
@@ -104,7 +106,7 @@ def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
         _check_float32(experiment.model, model.skeleton)
         model = probe_task(model, experiment.model, dataset)
     else:
-        model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], probe.task)
+        model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], experiment.model, probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
 
 
@@ -123,7 +125,7 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
     elif traits.alternating or not traits.gradients:
         why_local = f"as training.method {experiment.training.method.name!r} does not send them"
     is_checked = ":" in section.name and section.aggregate_changes
-    names = section.name, section.loss, *section.metrics
+    names = section.name, section.loss_name, *section.metric_names
     return model.but(
         policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
@@ -163,7 +165,7 @@ def unprobed_model(
     loss = _loss(section, example_data)
     return _without_measures(section, example_data, streams, probe).but(
         loss=loss,
-        metrics={name: _measure("metric", name, example_data) for name in section.metrics},
+        metrics={name: _measure("metric", metric, example_data) for name, metric in section.named_metrics.items()},
         answers=_answers(section, example_data, loss),
     )
 
@@ -309,9 +311,9 @@ def _loss(section: ModelSection, dataset: Dataset) -> Any:
     return WeighedCrossEntropy(tuple(map(float, class_weights)), smoothing)
 
 
-def _measure(kind: str, name: str, dataset: Dataset) -> Any:
-    part = registry.build(kind, name, {}, targets=dataset.targets)
-    check_target_types("model.loss" if kind == "loss" else "model.metrics", kind, name, part, dataset.targets)
+def _measure(kind: str, setting: str | Choice, dataset: Dataset) -> Any:
+    part = build_measure(kind, setting, dataset.targets)
+    check_target_types(KEYS[kind], kind, str(name_of(setting)), part, dataset.targets)
     return part
 
 

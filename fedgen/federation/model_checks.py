@@ -92,7 +92,7 @@ def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> N
 @skipped_when_debugging(None)
 def check_measures(section: ModelSection, model: Model, outputs: Tensor, y: Tensor) -> None:
     """The loss must give one number a sample; so must a metric, or have a `finish` that makes one of what it gives."""
-    means: dict[str, PerSample] = {f"model.loss {section.loss!r}": model.loss}
+    means: dict[str, PerSample] = {f"model.loss {section.loss_name!r}": model.loss}
     means |= {f"model.metrics {name!r}": measure for name, measure in model.metrics.items() if is_mean(measure)}
     for name, measure in means.items():
         got = _shape_of(partial(measure, outputs.clone(), y.clone()))

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from fedgen.basics.debugging import is_debugging
 from fedgen.federation.components import Components
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
+from fedgen.models.custom_task import TaskModel
 from fedgen.models.functional import spectral_vectors
+from fedgen.training.torch_optimizers import TorchOptimizer
 
 NAMED = 3
 """The number of tensors that a note names."""
@@ -15,7 +17,9 @@ NAMED = 3
 
 def module_notes(federation: Components) -> list[str]:
     checks = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
-    return [*filter(None, (check(federation) for check in (*checks, _lightning_note)))]
+    model = federation.learner.model
+    of_task = model.findings.notes if isinstance(model, TaskModel) else ()
+    return [*filter(None, (check(federation) for check in (*checks, _lightning_note, _groups_note))), *of_task]
 
 
 def attribute_note(name: str) -> str:
@@ -81,12 +85,28 @@ def _decay_note(federation: Components) -> str:
     """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
     experiment, names = federation.experiment, federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
-    if experiment.training.fit or not names or not getattr(optimizer, "weight_decay", 0):
+    skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
+    if experiment.training.fit or not names or skips or not getattr(optimizer, "weight_decay", 0):
         return ""
     return (
         f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
         "trial step, but weight decay still shrinks them; an optimiser of torch.optim skips them, and "
         "requires_grad_(False) freezes them"
+    )
+
+
+def _groups_note(federation: Components) -> str:
+    optimizer = federation.learner.trainer.optimizer
+    if not isinstance(optimizer, TorchOptimizer):
+        return ""
+    problems = [f"its parameter group {number} is empty" for number in optimizer.empty_groups]
+    problems += [f"it leaves out {_listed(optimizer.left_out)}"] if optimizer.left_out else []
+    if not problems:
+        return ""
+    return (
+        f"training.optimizer {federation.experiment.training.optimizer.name!r}: {' and '.join(problems)}; it gets a "
+        "client's copies of the trained parameters, in the order of model.parameters(), so choose them by position or "
+        "shape rather than by identity"
     )
 
 

@@ -13,10 +13,11 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
 from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
-from fedgen.evaluation.adapting import adapted, with_call, with_targets
+from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.outputs import scale_by_values, seems_bounded
+from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.experiment import Experiment
@@ -34,7 +35,7 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
     form = form_of(targets, outputs.shape[1:], y)
     if form is None:
         named = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
-        for name, measure in {f"model.loss {section.loss!r}": model.loss, **named}.items():
+        for name, measure in {f"model.loss {section.loss_name!r}": model.loss, **named}.items():
             if declared_traits(measure).takes_logits:
                 shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
                 raise SettingError(
@@ -79,10 +80,11 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
 def with_form(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Adapt the built-in loss and metrics to the outputs. Others get the targets as the user's data set gave them."""
     given = dataset.given_y if dataset.is_converted else None
+    padding = _padding(section, model.loss) if dataset.kind == "tokens" else None
 
     def adapt(measure: PerSample, form: OutputForm | None) -> PerSample:
         if declared_traits(measure).takes_logits:
-            return measure if form is None else adapted(measure, form)
+            return without_padding(measure if form is None else adapted(measure, form), padding)
         if given is None or (dataset.kind == "numbers" and is_built_in(measure)):
             return measure
         return with_targets(measure, partial(as_given, given, labels=dataset.given_labels))
@@ -91,13 +93,19 @@ def with_form(section: ModelSection, model: Model, form: OutputForm | None, data
         return getattr(measure, "__module__", "").startswith("fedgen.evaluation.")
 
     # A built-in loss that stands in for one of torch gets the raw values, as that would.
-    loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss else form)
+    loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss_name else form)
     metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
     if given is not None and (labels := dataset.given_labels) is not None:
         # A loop gets class indices as [b], even if the data set has them as [b, 1].
         like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else given
         model = model.but(given_targets=partial(as_given, like, labels=labels))
     return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)
+
+
+def _padding(section: ModelSection, loss: PerSample) -> int | None:
+    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in OF_CLASSES:
+        return loss.ignore_index
+    return section.ignored_target if isinstance(section.ignored_target, int) else None
 
 
 def with_deferred_form(section: ModelSection, model: Model, dataset: Dataset) -> Model:
@@ -129,9 +137,9 @@ def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
     if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
         return []
-    readers = "built-in metrics and predictions" if ":" in section.loss else "the loss, metrics and predictions"
+    readers = "built-in metrics and predictions" if ":" in section.loss_name else "the loss, metrics and predictions"
     second = "" if form.scale == "logits" else ", without a second softmax or sigmoid"
-    raw = f"; model.loss {section.loss!r} gets the outputs unchanged" if ":" in section.loss else ""
+    raw = f"; model.loss {section.loss_name!r} gets the outputs unchanged" if ":" in section.loss_name else ""
     return [
         f"model.name {section.name!r} gives {form.describe()} (model.output_kind); {readers} take that into "
         f"account{second}{raw}"

@@ -21,6 +21,7 @@ from fedgen.evaluation.losses import absolute_error, huber, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
 from fedgen.federation.checks import supported_kinds, target_types
+from fedgen.federation.measures import build_measure, find_measure
 from fedgen.machine.generator import own_global_generators
 from fedgen.models.objectives import AlternatingModel
 from fedgen.settings.experiment import Experiment
@@ -105,7 +106,7 @@ class OwnModel:
 
     @lazy_property
     def _loss(self) -> Any:
-        return registry.find("loss", self._experiment.model.loss)
+        return find_measure("loss", self._experiment.model.loss)
 
     @property
     def _takes_indices(self) -> bool:
@@ -161,9 +162,7 @@ class OwnModel:
         """Return the loss of the first outputs with each of the labels."""
         targets = Targets("classes", len(labels), tuple(map(str, labels)))
         with _trying():
-            loss: Callable[[Tensor, Tensor], Tensor] = registry.build(
-                "loss", self._experiment.model.loss, {}, targets=targets
-            )
+            loss: Callable[[Tensor, Tensor], Tensor] = build_measure("loss", self._experiment.model.loss, targets)
             return loss(outputs[[0] * len(labels)], torch.tensor(labels))
 
     def _is_taken(self, outputs: Tensor, labels: tuple[int, ...]) -> bool:
@@ -198,7 +197,7 @@ class OwnModel:
         """Number the labels from 0, as torch would fail on them. Raises SettingError if that does not help."""
         misfit = (
             f"the labels run from {labels[0]} to {labels[-1]}, which does not fit model.loss "
-            f"{self._experiment.model.loss!r} and the {width} output{'s' * (width > 1)} of {self._model}"
+            f"{self._experiment.model.loss_name!r} and the {width} output{'s' * (width > 1)} of {self._model}"
         )
         if len(labels) > max(2, width) or self._ignore_index in range(len(labels)):
             marker = next((label for label in MARKERS if label in labels), None)

@@ -13,29 +13,41 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import KINDS, Targets
 from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model
 from fedgen.errors import FedgenError, SettingError
-from fedgen.evaluation.adapting import adapted
+from fedgen.evaluation.adapting import adapted, without_padding
 from fedgen.evaluation.measure import Measure, Weigh, declared_traits, is_mean
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.outputs import find_outputs
 from fedgen.federation.custom_training import function_of
+from fedgen.federation.measures import build_measure
+from fedgen.federation.padding import with_padding
 from fedgen.machine.generator import own_generator, seed_generator
-from fedgen.models.custom_task import BatchScalar, CustomTask, TaskFindings, TaskModel, predictions_of, scalar_names
+from fedgen.models.custom_task import (
+    PREDICTIONS,
+    BatchScalar,
+    CustomTask,
+    TaskFindings,
+    TaskModel,
+    WeightedScalar,
+    predictions_of,
+    scalar_names,
+)
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.arguments import declared_by
+from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
 
 def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Model:
-    compute_loss = function_of("training.compute_loss", experiment.training.compute_loss, "model", "batch")
+    training = experiment.training
+    compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
     collate = function_of("data.collate", experiment.data.collate, "samples")
     assert compute_loss is not None
-    task = CustomTask(compute_loss, collate, dataset.samples, experiment.training.batch_size)
+    task = CustomTask(compute_loss, collate, dataset.samples, training.batch_size, training.batch_weight)
     return model.as_a(TaskModel, task=task)
 
 
@@ -66,51 +78,67 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset) -> Model:
                 "train_, validation_ or client_, which fedgen adds itself"
             )
     findings = TaskFindings(scalar_names(trained), scalar_names(evaluated))
-    tried = with_findings(model.but(task=task), _with_metrics(findings, section, trained, evaluated, len(y)))
+    if task.batch_weight not in (None, *findings.evaluated):
+        raise SettingError(
+            f"training.batch_weight = {task.batch_weight!r}: training.compute_loss returns no such scalar in "
+            f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
+        )
+    tried = with_findings(model.but(task=task), section, _with_metrics(findings, section, trained, evaluated, len(y)))
     return measure_model(tried, x[:TRIED], y[:TRIED]).but(task=model.task, channels_last=False)
 
 
-def with_findings(model: Model, findings: TaskFindings) -> Model:
+def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -> Model:
     """Give the model the metrics that the trial has found."""
     assert isinstance(model, TaskModel)
-    scalars = {name: BatchScalar(_direction(model.task, name)) for name in findings.evaluated}
-    computed = {name: _metric_of_outputs(name, findings.form) for name in findings.metrics}
-    return model.but(findings=findings, metrics={**computed, **scalars})
+    task = model.task
+
+    def scalar(name: str, lower_is_better: bool | None) -> PerSample:
+        return BatchScalar(lower_is_better) if task.batch_weight in (None, name) else WeightedScalar(lower_is_better)
+
+    scalars = {name: scalar(name, _direction(task, name)) for name in findings.evaluated}
+    computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
+    return model.but(findings=findings, loss=scalar("loss", True), metrics={**computed, **scalars})
 
 
 def _with_metrics(
     findings: TaskFindings, section: ModelSection, trained: Mapping[str, Any], evaluated: Mapping[str, Any], size: int
 ) -> TaskFindings:
     """Add the `model.metrics` that are no scalars already. The default, accuracy, is added only if it applies."""
-    names = tuple(name for name in section.metrics if name not in findings.evaluated)
-    if not names:
+    metrics = {name: metric for name, metric in section.named_metrics.items() if name not in findings.evaluated}
+    if not metrics:
         return findings
     try:
         outputs, targets = predictions_of(evaluated, size)
         if isinstance(of_training := trained.get("outputs"), Tensor) and of_training.shape == outputs.shape:
             outputs = of_training  # whose autograd graph tells a sigmoid from small logits
-        traits = [declared_traits(registry.find("metric", name)) for name in names]
+        traits = [declared_traits(registry.find("metric", metric.name)) for metric in metrics.values()]
         kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
         scale = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
         interprets = any(each.target_types != KINDS for each in traits)
         form = find_outputs(outputs, targets, kinds, scale) if interprets else None
-        for name in names:
-            values = (metric := _metric_of_outputs(name, form))(outputs.detach(), targets).double()
+        found = replace(findings, metrics=tuple(metrics), form=form)
+        if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
+            found = with_padding(found, section, trained)
+        for name, chosen in metrics.items():
+            metric = _metric_of_outputs(chosen, found)
+            values = metric(outputs.detach().clone(), targets.clone()).double()
             if len(values) != size or (is_mean(metric) and values.dim() != 1):
                 raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
     except Exception as error:
-        if section.metrics == ModelSection(name=section.name).metrics:
-            return findings
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
-        raise SettingError(f"model.metrics = {[*names]} cannot be computed: {why}") from error
-    return replace(findings, metrics=names, form=form)
+        if section.metrics != ModelSection(name=section.name).metrics:
+            raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
+        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluated.keys())
+        note = f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
+        return replace(findings, notes=(note,) if is_wanted else ())
+    return found
 
 
-def _metric_of_outputs(name: str, form: OutputForm | None) -> PerSample:
-    targets = Targets("custom", 0) if form is None else form.targets
-    metric: PerSample = registry.build("metric", name, {}, targets=targets)
+def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
+    form = findings.form
+    metric: PerSample = build_measure("metric", chosen, Targets("custom", 0) if form is None else form.targets)
     if form is not None:
-        metric = adapted(metric, form, always=True)
+        metric = without_padding(adapted(metric, form, always=True), findings.padding)
     weigh = declared_traits(metric).weigh
     return metric if weigh is None else _WeightedMean(metric, weigh)
 

@@ -19,6 +19,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
 from fedgen.errors import FedgenError
+from fedgen.evaluation.measure import Measure
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators
 from fedgen.machine.moving import to_device
@@ -39,6 +40,7 @@ class CustomTask:
     collate: Callable[[list[Any]], object] | None
     samples: SampleStore | None
     batch_size: int
+    batch_weight: str | None = None
 
     def batch(self, x: Tensor, y: Tensor) -> Any:
         """Read and collate a batch, and move it to the device of x. Its random numbers follow from torch's."""
@@ -106,6 +108,20 @@ class BatchScalar:
         return value.expand(len(y))
 
 
+class WeightedScalar(Measure):
+    """A loss or metric of a whole batch, given as [value, weight], whose mean weights the batches accordingly."""
+
+    def __init__(self, lower_is_better: bool | None) -> None:
+        vars(self).update(lower_is_better=lower_is_better)
+
+    def __call__(self, pair: Tensor, y: Tensor) -> Tensor:
+        value, weight = pair
+        return (torch.stack([value.where(weight != 0, 0) * weight, weight]) / len(y)).expand(len(y), 2)
+
+    def finish(self, values: Tensor) -> Tensor:
+        return values[:, 0].sum() / values[:, 1].sum()
+
+
 @dataclass(frozen=True)
 class TaskFindings:
     """What `compute_loss` has returned in a trial.
@@ -115,12 +131,16 @@ class TaskFindings:
         evaluated: The same in evaluation mode.
         metrics: The names of the `model.metrics` that are computed from its outputs and targets.
         form: The meaning of these outputs, if a built-in metric needs it.
+        padding: The target that built-in metrics leave out.
+        notes: What the user should know about these metrics.
     """
 
     trained: tuple[str, ...] = ()
     evaluated: tuple[str, ...] = ()
     metrics: tuple[str, ...] = ()
     form: OutputForm | None = None
+    padding: int | None = None
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -184,8 +204,10 @@ class TaskModel(Model):
         names = self.findings.evaluated
         scalars = dict(zip(names, _scalars(result, names, torch.float64), strict=True), loss=result["loss"])
         predictions = predictions_of(result, len(y), self.findings.form) if self.findings.metrics else ()
+        if (weight := self.task.batch_weight) is not None:
+            scalars |= {name: torch.stack([scalars[name], scalars[weight]]) for name in scalars.keys() - {weight}}
         return {
-            name: (measure(scalars[name], y) if name in scalars else measure(*predictions)).double()
+            name: (measure(scalars[name], y) if name in scalars else measure(*map(torch.clone, predictions))).double()
             for name, measure in self.measures.items()
         }
 

@@ -84,7 +84,8 @@ class PrivateSteps:
                     else task.adjustment.control[:, optimizer_step.objective.columns]
                 )
                 task.adjustment.apply(gradients, trained, task.start[:, optimizer_step.objective.columns], control)
-                optimizer_step.apply(trained, gradients, optimizer_step.own(state))
+                unused = task.without_gradient(task.model.reach.unused)
+                optimizer_step.apply(trained, gradients, optimizer_step.own(state), unused)
                 total[:, number] += losses
         losses = total / seen.clamp_min(1)[:, None].to(total)
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})

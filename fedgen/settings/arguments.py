@@ -1,4 +1,4 @@
-"""Binds the arguments of a custom function: a rule, an attack, `training.fit`, `training.server` or `compute_loss`.
+"""Binds the arguments of a custom function: a rule, an attack, a loss, a schedule, `training.fit` and the like.
 
 A function gets its leading arguments by position, the optional ones that it names, and the keys of its table.
 """
@@ -60,6 +60,7 @@ CONVENTIONS = {
         "aggregation.rule", ("updates",), ("f", "round", "shapes", "memory", "clients", "weights"), True
     ),
     "attack": Convention("byzantine.attack", ("honest",), ("own", "round", "shapes", "memory", "f", "model")),
+    "schedule": Convention("training.schedule", ("round",), ("planned_rounds",)),
 }
 """The kinds of components whose functions have settings."""
 

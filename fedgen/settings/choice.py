@@ -80,6 +80,16 @@ def _function_form(value: object, handler: ValidatorFunctionWrapHandler) -> obje
 CustomFunction = Annotated[str | Choice | None, WrapValidator(_function_form)]
 """A user's function: `"mine:fit"`, or with keyword arguments `{ name = "mine:fit", weight = 0.5 }`."""
 
+
+def _name_or_table(value: object, handler: ValidatorFunctionWrapHandler) -> object:
+    if not isinstance(name_of(value), str):
+        raise PydanticCustomError("function", "expected a name, or a table with a name")
+    return _function_form(value, handler)
+
+
+NameOrTable = Annotated[str | Choice, WrapValidator(_name_or_table)]
+"""A built-in part by its name, or a `CustomFunction`."""
+
 PARTS = "parts"
 """The key in a validation context of a function (kind, name) -> parameter model, which replaces the import."""
 
@@ -98,7 +108,7 @@ def check_known(kind: str, name: str, info: ValidationInfo | None) -> type[BaseM
 
 @dataclass(frozen=True)
 class Named:
-    """Marks a text that names a part without parameters, or one of the words `besides`."""
+    """Marks a text that names a part, or one of the words `besides`. Only a custom part can have a table instead."""
 
     kind: str
     besides: tuple[str, ...] = ()
@@ -106,10 +116,16 @@ class Named:
     def __get_pydantic_core_schema__(self, source: object, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         return core_schema.with_info_after_validator_function(self.checked, handler(source))
 
-    def checked(self, name: str, info: ValidationInfo) -> str:
+    def checked(self, value: str | Choice, info: ValidationInfo) -> str | Choice:
+        name = value if isinstance(value, str) else value.name
         if name not in self.besides:
             check_known(self.kind, name, info)
-        return registry.resolve_alias(self.kind, name)
+        if isinstance(value, str):
+            return registry.resolve_alias(self.kind, name)
+        if ":" not in name:
+            key = "model.loss" if self.kind == "loss" else "model.metrics"
+            raise conflict(f"{key}: the built-in {name!r} has no setting {next(iter(value.params))!r}")
+        return value
 
 
 @dataclass(frozen=True)

@@ -211,7 +211,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "model",
         "output_kind label_smoothing frozen_dropout frozen_statistics frozen_dtype save_trained_only init "
-        "aggregate_changes aggregated_tensors local_tensors",
+        "aggregate_changes aggregated_tensors local_tensors ignored_target",
         name=PolicyRow(kind="model"),
         loss=PolicyRow(kind="loss"),
         metrics=PolicyRow(kind="metric"),
@@ -232,13 +232,14 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "training",
         "keep_optimizer proximal clip_norm epochs steps batch_size block threads device precision "
-        "micro_batch_size checkpoint_activations gpu_budget_mb",
+        "micro_batch_size checkpoint_activations skip_unused gpu_budget_mb",
         method=PolicyRow(kind="method"),
         wrappers=PolicyRow(kind="wrapper"),
         fit=PolicyRow(only(None, why=SIMULATED)),
         server=PolicyRow(only(None, why=SIMULATED)),
         send_weights=PolicyRow(only(True, why=SIMULATED)),
         compute_loss=PolicyRow(only(None, why=SIMULATED)),
+        batch_weight=PolicyRow(only(None, why=SIMULATED)),
         compression=PolicyRow(kind="compression"),
         optimizer=PolicyRow(kind="optimizer"),
         schedule=PolicyRow(kind="schedule"),

@@ -151,7 +151,7 @@ TABLE: tuple[Combination, ...] = (
          "a buffer takes the first updates anyway", "set concurrency instead"),
         (any_set("federation.finetune_steps"), f.NO_LOCAL_TESTS,
          "clients hold out no local test set", "set data.client_test, such as 0.2"),
-        (any_set("data.collate"), _absent("training.compute_loss"),
+        (any_set("data.collate", "training.batch_weight"), _absent("training.compute_loss"),
          "fedgen makes the batches of (x, y) itself", "set training.compute_loss, or leave {them} out"),
         (any_set("data.label"), f.NO_CUSTOM_SAMPLES, "the targets are the labels"),
         (_keys("model", "loss label_smoothing class_weights"), f.COMPUTE_LOSS,

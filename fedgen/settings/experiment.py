@@ -88,6 +88,9 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "model.frozen_dtype": ("float32",),
     "model.frozen_statistics": (True,),
     "model.aggregate_changes": (True,),
+    "model.ignored_target": ("auto",),
+    "training.batch_weight": (None,),
+    "training.skip_unused": (True,),
     **dict.fromkeys(("model.aggregated_tensors", "model.local_tensors"), ((), [])),
     "federation.server_optimizer.nesterov": (False,),
     "federation.server_optimizer.weight_decay": (0.0,),
@@ -388,7 +391,7 @@ class Experiment(SettingsInUse, Section):
         decisive["privacy"].pop("epsilon_budget")
         if self.split_seed == self.experiment.seed:
             decisive["data"]["split_seed"] = None
-        if ":" in self.model.loss:  # which gets the raw outputs, whatever they mean
+        if ":" in self.model.loss_name:  # which gets the raw outputs, whatever they mean
             decisive["model"].pop("output_kind")
         for part in (decisive["aggregation"]["rule"], *decisive["aggregation"]["wrappers"]):
             for name, key, value in LATER_OF_RULES:

@@ -309,7 +309,7 @@ def _is_gan(setup: ExperimentSetup) -> bool:
 
 def _has_other_loss(setup: ExperimentSetup) -> bool:
     try:
-        return registry.find("loss", setup["model.loss"]) is not registry.find("loss", "cross_entropy")
+        return registry.find("loss", setup.experiment.model.loss_name) is not registry.find("loss", "cross_entropy")
     except SettingError:  # building the loss reports it
         raise Undecided from None
 

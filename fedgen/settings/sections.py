@@ -10,7 +10,7 @@ from pydantic import Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
 from fedgen.basics.idle import NoEffect
-from fedgen.settings.choice import Choice, Count, CustomFunction, Named, PartKind, Section, Share, conflict
+from fedgen.settings.choice import Choice, Count, CustomFunction, Named, NameOrTable, PartKind, Section, Share, conflict
 from fedgen.settings.idle import SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
 
@@ -115,8 +115,10 @@ class DataSection(Section):
     """The data set and its partition among the clients."""
 
     dataset: Annotated[Choice, PartKind("dataset", "digits")] = _component("digits", "data set")
-    collate: str | None = Field(
-        None, description="with training.compute_loss: 'module:function' from a list of samples to a batch"
+    collate: CustomFunction = Field(
+        None,
+        description="with training.compute_loss: 'module:function' from a list of samples and its table's keys to a "
+        "batch",
     )
     label: str | None = Field(
         None, description="with training.compute_loss: 'module:function' from a sample to its label, for the partition"
@@ -176,13 +178,20 @@ class ModelSection(Choice):
     """The model every participant trains; further keys are the model's parameters."""
 
     name: str = Field("mlp", description="model, or a custom torch.nn.Module as 'module:Class'")
-    loss: Annotated[str, Named("loss")] = Field("cross_entropy", description="loss that training minimises")
+    loss: Annotated[NameOrTable, Named("loss")] = Field(
+        "cross_entropy", description="loss that training minimises; a custom one gets the other keys of its table"
+    )
     label_smoothing: float = Field(0.0, ge=0, lt=1, description="label smoothing of cross_entropy")
     class_weights: ClassWeights = Field(
         None, description="class weights of cross_entropy: one number per class, or balanced (inverse frequency)"
     )
-    metrics: Annotated[tuple[Annotated[str, Named("metric")], ...], Field(strict=False)] = Field(
-        ("accuracy",), description="metrics computed in addition to the loss"
+    metrics: Annotated[tuple[Annotated[NameOrTable, Named("metric")], ...], Field(strict=False)] = Field(
+        ("accuracy",), description="metrics computed in addition to the loss; a custom one may be a table too"
+    )
+    ignored_target: int | Literal["auto", "none"] = Field(
+        "auto",
+        description="padding token, or with compute_loss any target, that metrics leave out; auto: the ignore_index of "
+        "torch's loss",
     )
     output_kind: Literal["auto", "logits", "log_probabilities", "probabilities", "legacy"] = Field(
         "auto",
@@ -223,6 +232,27 @@ class ModelSection(Choice):
         "module", description="initialisation: the module's own, or Xavier uniform with zero biases"
     )
 
+    @property
+    def loss_name(self) -> str:
+        return self.loss if isinstance(self.loss, str) else self.loss.name
+
+    @property
+    def named_metrics(self) -> dict[str, Choice]:
+        """The metrics by their reported names. Those of one function are told apart by their settings."""
+        metrics = [*map(Choice.model_validate, self.metrics)]
+        names = [metric.name for metric in metrics]
+
+        def label(metric: Choice) -> str:
+            settings = metric.params.items() if names.count(metric.name) > 1 else ()
+            return metric.name + "".join(f"_{key}_{value}" for key, value in settings)
+
+        return {label(metric): metric for metric in metrics}
+
+    @property
+    def metric_names(self) -> list[str]:
+        """The names under which the metrics are registered or imported."""
+        return [metric.name for metric in self.named_metrics.values()]
+
 
 class TrainingSection(Section):
     """The federated method and the clients' local training."""
@@ -253,15 +283,23 @@ class TrainingSection(Section):
         description="any task, as 'module:function' from (model, batch) and its table's keys to the loss, or to loss "
         "and metrics",
     )
+    batch_weight: str | None = Field(
+        None,
+        description="scalar of compute_loss, such as a number of tokens, that weights the batches in evaluation; "
+        "default: their samples",
+    )
     optimizer: Annotated[Choice, PartKind("optimizer", "sgd")] = _component(
         "sgd", "client optimiser; default for fedsyn and servergen: Adam with betas (0.5, 0.9)"
+    )
+    skip_unused: bool = Field(
+        True, description="an optimiser of torch.optim skips parameters without a gradient; false: their gradient is 0"
     )
     keep_optimizer: bool | None = Field(
         None,
         description="keep each client's optimiser state between rounds; default: true for gossip, fedsyn and servergen",
     )
     schedule: Annotated[Choice, PartKind("schedule", "constant")] = _component(
-        "constant", "learning-rate schedule over the rounds"
+        "constant", "learning-rate schedule over the rounds, or a function from the round to a factor"
     )
     compression: Annotated[Choice, PartKind("compression", "none")] = _component(
         "none", "compression of updates; in gossip, as CHOCO-SGD"
@@ -291,7 +329,7 @@ class TrainingSection(Section):
     threads: int = Field(1, ge=1, description="torch threads per process")
     device: str = Field(
         "cpu",
-        description="training device, also as a torch.device; cuda: all GPUs; cuda:1: that GPU; auto: cuda if the "
+        description="device, also as a torch.device; cuda: all GPUs; cuda:1: that GPU; auto: cuda if the "
         "machine or cluster has a GPU",
     )
     precision: Literal["float32", "tf32", "bf16"] = Field(

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from math import cos, pi
-from typing import Annotated, Protocol
+from functools import partial
+from math import cos, inf, pi
+from typing import Annotated, Any, Protocol
 
 from pydantic import Field
+from torch.optim.lr_scheduler import LRScheduler
 
+from fedgen.basics.own_code import format_exception
+from fedgen.errors import SettingError
 from fedgen.registry import register
+from fedgen.settings.arguments import CONVENTIONS, bind
+
+RETURN_FACTOR = "return the factor of the learning rate"
 
 Rounds = Annotated[
     int | None,
@@ -80,6 +88,39 @@ class Cosine:
             return (round + 1) / (self.warmup + 1)
         span = self.rounds or max(1, self.planned_rounds - self.warmup)
         return (1 + cos(pi * min(1.0, (round - self.warmup) / span))) / 2
+
+
+class FunctionSchedule:
+    """A user's function from the round to the factor, as for torch's `LambdaLR`. It may take `planned_rounds`."""
+
+    def __init__(
+        self, function: Callable[..., Any], name: str, settings: Mapping[str, object], planned_rounds: int | None
+    ) -> None:
+        binding = bind(CONVENTIONS["schedule"], name, function, settings)
+        self._function = partial(function, **binding.arguments({"planned_rounds": planned_rounds})[1])
+        self._name = name
+        self.factor(0)
+
+    def factor(self, round: int) -> float:
+        try:
+            factor = float(self._function(max(round, 0)))
+        except Exception as error:
+            raise SettingError(
+                f"the schedule {self._name!r} gives no number for round {round} ({format_exception(error)})"
+            ) from error
+        if not 0 <= factor < inf:
+            raise SettingError(f"the schedule {self._name!r} gives {factor} for round {round}; {RETURN_FACTOR}")
+        return factor
+
+
+def schedule_of(member: Any) -> Any:
+    """Refuse a scheduler of torch, which belongs to one optimiser. Return others unchanged."""
+    if issubclass(member if isinstance(member, type) else type(member), LRScheduler):
+        raise SettingError(
+            f"a scheduler of torch needs an optimiser of its own; use it in training.fit, or {RETURN_FACTOR} from a "
+            "function of the round, such as lambda round: 0.9**round"
+        )
+    return member
 
 
 def standstill(schedule: Schedule, rounds: int) -> int | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
@@ -19,7 +19,10 @@ from fedgen.machine.generator import own_generator
 from fedgen.parameters import Layout, Tensors
 
 STARTED = "started"
-"""The state that is 1 after a client's first step. Until then, torch initialises its state itself."""
+"""The state that is 1 after the first step of a client, or with `skips_unused` of each of its parameters.
+
+Until then, torch initialises its state itself.
+"""
 
 OWN_LOOP = "use it in a training loop of your own, training.fit, or choose another optimiser, such as adamw"
 
@@ -39,7 +42,8 @@ class Slot(NamedTuple):
 class TorchOptimizer:
     """Takes each client's steps with one torch optimiser, whose parameters and state are views of the client's rows.
 
-    The state is where torch puts it: on a GPU, counters usually stay on the host, so that no step waits.
+    The state is where torch puts it: on a GPU, counters usually stay on the host, so that no step waits. `empty_groups`
+    are the numbers of the parameter groups without parameters, and `left_out` the parameters that no group has.
     """
 
     create: Callable[[list[nn.Parameter]], Any]
@@ -48,6 +52,9 @@ class TorchOptimizer:
     rate: float = 1.0
     weight_decay: float = 0.0
     slots: tuple[Slot, ...] = ()
+    skips_unused: bool = True
+    empty_groups: tuple[int, ...] = ()
+    left_out: tuple[str, ...] = ()
     _training: dict[tuple[int, ...], _ClientOptimizer] = field(default_factory=dict, init=False, repr=False)
 
     @property
@@ -59,21 +66,24 @@ class TorchOptimizer:
         return replace(self, factor=self.factor * factor)
 
     def state(self, rows: Tensor) -> Tensors:
-        widths = {slot.name: slot.columns.stop for slot in self.slots} | ({STARTED: 1} if self.slots else {})
+        flags = len(self.layout.shapes) if self.skips_unused else 1
+        widths = {slot.name: slot.columns.stop for slot in self.slots} | ({STARTED: flags} if self.slots else {})
         on_device = {slot.name for slot in self.slots if not slot.on_host}
         return {
             name: rows.new_zeros(len(rows), width, device=rows.device if name in on_device else HOST)
             for name, width in widths.items()
         }
 
-    def step(self, rows: Tensor, gradients: Tensor, state: Tensors) -> None:
+    def step(self, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str] = ()) -> None:
+        """Step rows[k, p] and the state in place. The parameters `unused` have no gradient, rather than zeros."""
+        skipped = unused if self.skips_unused else ()
         earlier = dict(self._training)
         self._training.clear()  # the clients that take no further step
         for client, (row, gradient) in enumerate(zip(rows, gradients, strict=True)):
             own_state = {name: value[client] for name, value in state.items()}
             key = tuple(each.data_ptr() for each in (row, *own_state.values()))  # clients may use one row in turn
             own = self._training[key] = earlier.get(key) or _ClientOptimizer(self, row, own_state)
-            own.step(self.layout.view(gradient).values())
+            own.step([None if name in skipped else view for name, view in self.layout.view(gradient).items()])
 
     def reference(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer: torch.optim.Optimizer = self.create(parameters)
@@ -94,9 +104,10 @@ class _ClientOptimizer:
         self._parameters = [nn.Parameter(view) for view in self._weights]
         self._optimizer = optimizer.reference(self._parameters)
         self._views = [(slot, state[slot.name][slot.columns].view(slot.shape)) for slot in optimizer.slots]
-        self._started = state.get(STARTED, torch.zeros(1))
-        if self._started:
-            for slot, view in self._views:
+        self._flags = state.get(STARTED, torch.zeros(1))
+        self._started = self._flags.expand(len(self._parameters)).bool().tolist()
+        for slot, view in self._views:
+            if self._started[slot.parameter]:
                 value = view.cpu() if slot.on_host else view
                 self._state_of(slot)[slot.name] = value if slot.kind is Tensor else slot.kind(value)
 
@@ -104,7 +115,7 @@ class _ClientOptimizer:
         state: dict[str, Any] = self._optimizer.state[self._parameters[slot.parameter]]
         return state
 
-    def step(self, gradients: Iterable[Tensor]) -> None:
+    def step(self, gradients: Sequence[Tensor | None]) -> None:
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
             parameter.grad = gradient
         self._optimizer.step()
@@ -113,10 +124,15 @@ class _ClientOptimizer:
             if _write(view, parameter.detach()):
                 parameter.data = view
         for slot, view in self._views:
+            if gradients[slot.parameter] is None:
+                continue
             value = self._state_of(slot)[slot.name]
             if _write(view, torch.as_tensor(value)) and isinstance(value, Tensor) and value.device == view.device:
                 self._state_of(slot)[slot.name] = view
-        self._started.fill_(1)
+        started = [was or gradient is not None for was, gradient in zip(self._started, gradients, strict=True)]
+        if started != self._started:
+            self._started = started
+            self._flags.copy_(torch.tensor(started[: len(self._flags)]))
 
 
 def _write(view: Tensor, value: Tensor) -> bool:
@@ -157,13 +173,16 @@ def for_parameters(
             f"its class, or a function {example}"
         ) from error
     groups = trial.param_groups if isinstance(trial, torch.optim.Optimizer) else []
-    if not groups or {id(each) for group in groups for each in group["params"]} - {*map(id, parameters)}:
+    grouped = {id(each) for group in groups for each in group["params"]}
+    if not groups or grouped - {*map(id, parameters)}:
         raise SettingError(f"{start} must return a torch optimiser of the parameters that it is given, {example}")
     if not all(isinstance(group.get("lr"), float | int | Tensor) for group in groups):
         raise SettingError(f"{start} has no learning rate; give it one as lr")
     return replace(
         optimizer,
         layout=layout,
+        empty_groups=tuple(number for number, group in enumerate(groups) if not group["params"]),
+        left_out=tuple(name for name, each in zip(layout.shapes, parameters, strict=True) if id(each) not in grouped),
         rate=float(groups[0]["lr"]),
         weight_decay=max(float(group.get("weight_decay", 0)) for group in groups),
         slots=_find_slots(start, trial, parameters) if takes_steps else (),

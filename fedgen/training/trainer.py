@@ -26,6 +26,7 @@ from fedgen.training.kept_buffers import as_client_state, from_client_state
 from fedgen.training.loader import clients_at_once
 from fedgen.training.optimizers import SLOPE, Adjustment, Optimizer, Sgd, Standstill, fuse_optimizer
 from fedgen.training.schedules import Constant, Schedule
+from fedgen.training.torch_optimizers import TorchOptimizer
 
 OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the names under which an optimiser's state is stored in the client state."""
@@ -54,14 +55,19 @@ class OptimizerStep:
         prefix = self.objective.prefix
         return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 
-    def apply(self, rows: Tensor, gradients: Tensor, state: Tensors) -> None:
-        """Step rows[k, p] and state {name: [k, ...]} in place. A custom optimiser gets one client at a time."""
-        if not is_custom(self.optimizer):
+    def apply(self, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str] = ()) -> None:
+        """Step rows[k, p] and state {name: [k, ...]} in place. A custom optimiser gets one client at a time.
+
+        An optimiser of torch skips the parameters `unused`, whose gradient the others take as zero.
+        """
+        if isinstance(self.optimizer, TorchOptimizer):
+            self.optimizer.step(rows, gradients, state, unused)
+        elif not is_custom(self.optimizer):
             self.optimizer.step(rows, gradients, state)
-            return
-        for client in range(len(rows)):
-            own = slice(client, client + 1)
-            self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
+        else:
+            for client in range(len(rows)):
+                own = slice(client, client + 1)
+                self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
 
 
 def optimizer_steps_of(
@@ -111,6 +117,10 @@ class Task:
         """Return whether the optimiser step is plain SGD, w <- w - lr g."""
         nothing = self.adjustment.control is None and self.adjustment.clip_norm is None and not self.adjustment.proximal
         return nothing and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
+
+    def without_gradient(self, unreached: Collection[str]) -> Collection[str]:
+        """Return the parameters that the loss has not reached, unless a further term gives all of them a gradient."""
+        return () if self.adjustment.proximal or self.adjustment.control is not None else unreached
 
     def draws(self, clients: Sequence[int]) -> ObjectiveDraws:
         """Return the random numbers that these clients draw for their objectives, starting at the first step."""

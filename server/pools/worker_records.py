@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -40,7 +42,10 @@ def setup_of(
 
     `known` are the references of the Python objects that they have already.
     """
-    modules = OwnModules(search_path) if local else pack_user_modules(search_path, named_modules(experiment))
+    if local:
+        modules = OwnModules(search_path, import_path=tuple(map(os.path.abspath, sys.path)))
+    else:
+        modules = pack_user_modules(search_path, named_modules(experiment))
     modules = replace(modules, main=by_value(named_in_main(experiment)), objects=pickle_objects([experiment], known))
     data = None if local else _data_to_ship(experiment)
     return WorkerSetup(experiment, modules, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)

@@ -52,7 +52,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         section.class_weights is not None or section.label_smoothing or federation.experiment.training.compute_loss
     )
     if "loss" in metrics and not is_changed:
-        metrics.setdefault(section.loss, metrics["loss"])
+        metrics.setdefault(section.loss_name, metrics["loss"])
     verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics)
     if verdict is None or verdict.holds:
         return ""

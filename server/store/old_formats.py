@@ -139,6 +139,11 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
         lambda resolved: ":" in get(resolved, "model.name", "") or get(resolved, "model.trained.name", "all") != "all",
     ),
     "model.aggregate_changes": (False, lambda resolved: ":" in get(resolved, "model.name", "")),
+    "model.ignored_target": (
+        "none",
+        lambda resolved: bool(get(resolved, "training.compute_loss")) or ":" in get(resolved, "model.loss", ""),
+    ),
+    "training.skip_unused": (False, lambda resolved: ":" in get(resolved, "training.optimizer.name", "")),
     "aggregation.scope": (
         "update",
         lambda resolved: (

@@ -113,8 +113,9 @@ UNPAIRED_KEYS = {
     "data": "dataset collate label clients validation split_seed standardise standardise_images "
     "augment_dataset seed_loading synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
-    "frozen_dtype aggregate_changes aggregated_tensors local_tensors",
-    "training": "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
+    "frozen_dtype aggregate_changes aggregated_tensors local_tensors ignored_target",
+    "training": "batch_weight skip_unused "
+    "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
     "federation": "rounds cohort min_clients concurrency staleness_exponent max_staleness evaluate_every",
     "gossip": "self_weight consensus_step seed_agreement hops signatures",
     "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "

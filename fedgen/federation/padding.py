@@ -1,0 +1,61 @@
+"""Finds the target that the loss of `training.compute_loss` ignores, so that metrics leave it out too."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts.targets import IGNORED, GivenLabels
+from fedgen.engines.reach import graph_nodes
+from fedgen.models.custom_task import PREDICTIONS, TaskFindings
+from fedgen.settings.sections import ModelSection
+
+
+def with_padding(findings: TaskFindings, section: ModelSection, result: Mapping[str, Any]) -> TaskFindings:
+    """Add `model.ignored_target` to the findings, given the `result` of a batch in training mode."""
+    outputs, targets = (result.get(key) for key in PREDICTIONS)
+    form, setting = findings.form, section.ignored_target
+    if form is None or setting == "none":
+        return findings
+    padding = setting if isinstance(setting, int) else _ignore_index(result["loss"], targets)
+    notes = []
+    if setting == "auto" and padding not in (None, IGNORED):
+        notes.append(
+            f"built-in metrics leave out the target {padding} as padding, because the loss ignores it; to weight the "
+            "reported loss by the other targets, set training.batch_weight"
+        )
+    if padding in (None, IGNORED) and form.targets.kind == "tokens" and _has_unused(result["loss"], outputs, targets):
+        notes.append(
+            "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
+            f'token, or return {IGNORED} for it in "targets"'
+        )
+    if padding is not None and form.targets.kind == "classes":
+        form = replace(form, targets=replace(form.targets, given=GivenLabels(ignore_index=padding)))
+    return replace(findings, form=form, padding=padding, notes=tuple(notes))
+
+
+def _ignore_index(loss: Tensor, targets: object) -> int | None:
+    """Return the `ignore_index` with which torch's cross-entropy got these targets, if it did."""
+    found = set[int]()
+    for node in graph_nodes(loss) if isinstance(targets, Tensor) else ():
+        with suppress(AttributeError, RuntimeError):  # another operation, or targets that were changed in place
+            if torch.equal(node._saved_target.flatten(), torch.as_tensor(targets).flatten()):
+                found.add(ctypes.c_int64(node._saved_ignore_index).value)  # torch returns it unsigned
+    return found.pop() if len(found) == 1 else None
+
+
+def _has_unused(loss: Tensor, outputs: object, targets: object) -> bool:
+    """Return whether the loss has no gradient for the outputs[b, t, c] of some targets[b, t] other than IGNORED."""
+    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)):
+        return False
+    try:
+        (gradient,) = torch.autograd.grad(loss, outputs)
+        return bool((~gradient.any(-1) & (targets != IGNORED)).any())
+    except RuntimeError:  # the loss does not come from these outputs
+        return False
