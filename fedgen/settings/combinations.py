@@ -88,8 +88,8 @@ def _absent(key: str) -> Feature:
 
 def _inner_method(setup: ExperimentSetup) -> Any:
     built = setup.built("method")
-    for _ in setup["training.wrappers"]:
-        built = getattr(built, "inner", built)
+    while not hasattr(built, "own_names") and hasattr(built, "inner"):  # also the wrappers of custom functions
+        built = built.inner
     return built
 
 
@@ -462,6 +462,9 @@ TABLE: tuple[Combination, ...] = (
     ),
     *_rows(
         "refused", Stage.NEW_RUN,
+        (f.MOVES_PIXELS, f.PIXEL_TARGETS, "it moves the pixels of an image, and its mask would stay in place",
+         "leave it out, or transform both together in training.fit"),
+        (f.GGEUR, f.UNLABELLED, "it models the samples of each class", "remove these samples, or leave {them} out"),
         (f.USES_LOSSES, f.FLOWER, "fedgen cannot compute losses on the data that a Flower app loads", _UNIFORM),
         (part_is("federation.selection", "by_size"), f.FLOWER,
          "fedgen does not know how many samples a Flower app loads before it asks the app to train", _UNIFORM),
@@ -472,6 +475,8 @@ TABLE: tuple[Combination, ...] = (
     ),
     *_rows(
         "note", Stage.NEW_RUN,
+        (f.MAY_MOVE_PIXELS, f.PIXEL_TARGETS, "it changes only the image, so the mask is wrong if it moves any pixels",
+         'transform both together in training.fit, or if it moves none, give it target_types = ("masks",)'),
         (f.SERVER_FUNCTION, f.NONLINEAR | f.ROBUST,
          "the rule protects only the aggregate, and the function gets `sent` and `model` of every admitted reply",
          "check them there, as Byzantine clients are among them"),

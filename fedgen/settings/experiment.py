@@ -136,7 +136,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
             *("#null!", "#div/0!", "#value!"),
         ),
     ),
-    "data.dataset.reading": (2, 3, 4),
+    "data.dataset.reading": (2, 3, 4, 5),
     "data.dataset.revision": (None,),
     "data.dataset.same": ({},),
     "data.dataset.every_row": (False,),

@@ -363,3 +363,10 @@ def test_an_export_takes_bytes_and_names_further_outputs(tmp_path):
     result = fedgen.run(experiment(labelled(0, 2), net, BYTES), tmp_path / "run")
     exported = alone.Model(export_model(result.folder, tmp_path / "export"))
     assert [each["prediction"] for each in exported.predict(BYTES)] == result.predict(BYTES).labels.tolist()
+
+
+def test_ggeur_takes_gaps_but_no_ignored_labels(tmp_path):
+    training = {"wrappers": [{"name": "ggeur", "start": "none"}]}
+    assert fedgen.run(experiment(labelled(1, 3), linear(4), training=training), tmp_path / "gaps").state == "completed"
+    with pytest.raises(SettingError, match=r"ggeur.*ignores"):
+        fedgen.run(experiment(labelled(0, 1, -100), linear(2), training=training), tmp_path / "ignored")

@@ -19,6 +19,7 @@ from fedgen.engines.vmap import Vmap
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.run.result import Result
+from fedgen.settings.conflicts import combination_notes, find_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.client.policy import Policy
 from fedgen.training.loader import client_batches
@@ -214,3 +215,33 @@ def test_a_loader_of_the_training_function_is_augmented_except_in_stored_runs(ti
     resolved = trained("old", 1, augment=[CROP], augment_dataset=False).folder / "resolved.toml"
     resolved.write_text(resolved.read_text().replace("augment_dataset = false\n", ""))
     assert fedgen.resume(resolved.parent, rounds=2).sha256 == plain
+
+
+def on_masks(targets, **data):
+    x = torch.rand(8, 1, 8, 8, generator=torch.Generator().manual_seed(0))
+    samples = torch.utils.data.TensorDataset(x, targets(x))
+    loss = {"metrics": ["dice"]} if targets is masks else {"loss": "mean_squared_error", "metrics": []}
+    data = {"train": [samples, samples], "test": samples, **data}
+    experiment = Experiment(data=data, model={"name": torch.nn.Conv2d(1, 1, 1), **loss}, federation={"cohort": 1.0})
+    federation = Federation(experiment)
+    return find_conflicts(experiment, federation), combination_notes(experiment, federation)
+
+
+def masks(x):
+    return (x[:, 0] > 0.5).long()
+
+
+@pytest.mark.parametrize("targets", [masks, torch.neg])
+@pytest.mark.parametrize(
+    "data", [*({"augment": [name]} for name in ("crop", "flip", "translate", "affine")), {"feature_skew": "rotation"}]
+)
+def test_what_moves_pixels_is_refused_with_a_target_for_each(targets, data):
+    (refusal,), _ = on_masks(targets, **data)
+    assert f"data.{next(iter(data))}" in refusal
+    assert "mask" in refusal
+
+
+def test_what_may_move_pixels_gets_a_note_with_masks():
+    assert on_masks(masks, augment=["cutout"], feature_skew="noise") == ([], [])
+    refusals, (note,) = on_masks(masks, augment=[lambda image: image.flip(-1)])
+    assert (refusals, "data.augment" in note, "mask" in note) == ([], True, True)

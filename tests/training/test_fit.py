@@ -94,6 +94,8 @@ def test_a_training_function_runs_on_a_gpu(on_both):
         ({"training": {"fit": two_arguments}}, r"function of \(model, loader, context\)"),
         ({"training": {"fit": "absent:fit"}}, "cannot be imported"),
         ({"training": {"fit": plain, "method": "scaffold"}}, 'set training.method = "sgd"'),
+        ({"training": {"fit": plain, "method": "fedbn"}}, 'set training.method = "sgd"'),
+        ({"training": {"fit": plain, "method": "fedrep"}}, 'set training.method = "sgd"'),
         ({"training": {"fit": plain, "proximal": 0.1}}, "training.proximal .* acts on fedgen's training loop"),
         (
             {"training": {"fit": plain}, "privacy": {"epsilon": 5.0, "unit": "sample"}},

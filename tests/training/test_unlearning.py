@@ -16,6 +16,8 @@ from scipy.optimize import brentq
 from torch import Tensor, nn
 
 from fedgen import Experiment, Result, resume, run
+from fedgen.contracts.outputs import OutputForm
+from fedgen.contracts.targets import Targets
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.generator import Noise
@@ -205,3 +207,20 @@ def test_the_baselines_of_a_stress_test_do_not_unlearn(tiny: Tiny) -> None:
 def test_it_is_refused_where_it_cannot_work(tables: dict[str, Any], reason: str, tiny: Tiny) -> None:
     with pytest.raises(SettingError, match=f"unlearning_samples = 100 .*{reason}"):
         Federation(tiny(**ON | tables))
+
+
+@pytest.mark.usefixtures("short")
+@pytest.mark.parametrize("scale", ["logits", "probabilities"])
+def test_one_output_is_unlearned_as_the_second_of_two_logits(scale) -> None:
+    class Padded(nn.Module):
+        def forward(self, outputs):
+            return nn.functional.pad(outputs, (1, 0))
+
+    def unlearned(last, form):
+        model = Model(lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 1), last), cross_entropy, {}, form=form)
+        return unlearn_backdoors(model, model.row_of(model.module).detach(), x, y, 2, 0.05, seed=7)
+
+    x, y, cross_entropy = Noise(4).uniform(6, 1, 8, 8), torch.arange(6) % 2, nn.functional.cross_entropy
+    form = OutputForm(Targets("classes", 2, ("0", "1")), scale, binary=True)
+    found = unlearned(nn.Identity() if scale == "logits" else nn.Sigmoid(), form)
+    torch.testing.assert_close(found, unlearned(Padded(), None), atol=1e-3, rtol=0)
