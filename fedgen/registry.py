@@ -103,6 +103,7 @@ PLUGINS = {
     "module_snapshot": "fedgen.models.module_copy:snapshot",
     "build_seeded": "fedgen.machine.seeding:build_seeded",
     "with_personal_models": "fedgen.methods.algorithm:WithPersonalModels",
+    "server_step": "fedgen.methods.server_step:ServerStep",
     "with_server_function": "fedgen.methods.algorithm:WithServerFunction",
     "unshared_module": "fedgen.models.module_copy:unshared",
 }

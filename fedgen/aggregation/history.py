@@ -130,13 +130,13 @@ class History(RuleWrapper):
         """Return the mask bool[n] of the rows to aggregate, which earlier rounds alone decide, and their context."""
         n, f = len(context.clients), context.f
         anomaly = np.zeros(n)
-        if CLIENTS in context.memory:
-            known = context.memory[COUNTS] >= FEWEST_ROUNDS
-            scores = context.memory[SCORES].where(known, torch.nan).numpy()
-            scores = _lookup(scores, context.memory[CLIENTS], context.clients)
+        if CLIENTS in (own := _own_memory(context)):
+            known = own[COUNTS] >= FEWEST_ROUNDS
+            scores = own[SCORES].where(known, torch.nan).numpy()
+            scores = _lookup(scores, own[CLIENTS], context.clients)
             by_score = anomalies(scores, self.tolerance, self.strict)
-            if LARGE in context.memory:
-                large = torch.isin(context.clients, context.memory[CLIENTS][context.memory[LARGE]]).numpy()
+            if LARGE in own:
+                large = torch.isin(context.clients, own[CLIENTS][own[LARGE]]).numpy()
                 by_score[large, DEVIATION : INNOVATION + 1] = 0
             anomaly = by_score.max(1)
         suspects = np.argsort(-anomaly, kind="stable")[:f]
@@ -150,7 +150,7 @@ class History(RuleWrapper):
         return kept, replace(context, clients=context.clients[kept], f=f, memory=memory)
 
     def _remember(self, sketches: Tensor, context: Context) -> Tensors:
-        senders, memory = context.clients, context.memory
+        senders, memory = context.clients, _own_memory(context)
         clients = torch.cat([memory.get(CLIENTS, senders), senders]).unique()
         scores, counts = np.zeros((2, len(clients), len(SCORE_COLUMNS)))
         profiles, large = np.zeros((len(clients), 2)), np.zeros(len(clients), dtype=bool)
@@ -175,6 +175,11 @@ class History(RuleWrapper):
                 large[places] = _are_large(profiles[places], large[places]) & (rounds >= FEWEST_ROUNDS)
             tables |= {PROFILES: torch.from_numpy(profiles), LARGE: torch.from_numpy(large)}
         return {CLIENTS: clients, **tables, SENDERS: senders, SKETCHES: sketches}
+
+
+def _own_memory(context: Context) -> Tensors:
+    """Return the wrapper's part of the memory on the host. A run that has changed its device finds it on the GPU."""
+    return {name: on_host(value) for name, value in context.memory.items() if name.startswith(PREFIX)}
 
 
 def scores_of(updates: Array, previous: Array, group: int, strict: bool = False) -> Array:

@@ -425,7 +425,7 @@ class Inbox:
     derive: Callable[[Derived], Aggregation] | None = None
     root: Tensor | None = None
     expected: float | None = None
-    on_gpu: Callable[[Callable[..., Tensor], Tensors], Tensor] | None = None
+    on_gpu: Callable[[Callable[..., Any], Tensors], Any] | None = None
     extras: Mapping[int, bytes] = field(default_factory=dict)
     metrics: dict[str, float] = field(default_factory=dict)
     once: Callable[[Callable[[Callable[[], Tensor]], Any]], Any] | None = None

@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from fedgen.contracts.targets import IGNORED, TargetKind
 from fedgen.evaluation.measure import Measure, measure
-from fedgen.machine.device import HOST, constant
+from fedgen.machine.device import HOST, constant, unrounded
 from fedgen.registry import register
 
 
@@ -20,7 +20,7 @@ from fedgen.registry import register
 @measure("classes", "masks", lower_is_better=True, takes_logits=True)
 def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     """-log softmax(outputs[b, c])[targets[b]]: classification; of masks, the mean over the pixels."""
-    return _negated_at(functional.log_softmax(outputs, dim=-1), targets)
+    return _negated_at(functional.log_softmax(unrounded(outputs), dim=-1), targets)
 
 
 def _negated_at(values: Tensor, targets: Tensor) -> Tensor:
@@ -111,6 +111,7 @@ class WeighedCrossEntropy(Measure):
     takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        outputs = unrounded(outputs)
         logs = constant(self.weights, outputs.device, outputs.dtype) * functional.log_softmax(outputs, dim=-1)
         return (1 - self.smoothing) * _negated_at(logs, targets) - self.smoothing * logs.mean(-1)
 

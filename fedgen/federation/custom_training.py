@@ -47,19 +47,18 @@ def with_functions(
 ) -> Method:
     """Wrap a method for `training.fit` and `training.server`, if they are set. counts[N] are the clients' samples."""
     training = experiment.training
-    function = function_of("training.server", training.server, "model", "replies", "context")
+    load = partial(function_of, "training.server", training.server, "model", "replies", "context")
     method: Method = inner
-    if function is not None:
-        method = registry.plugin("with_server_function")(
-            inner=inner,
-            run_info=run_info,
-            learner=learner,
-            function=function,
+    if load() is not None:
+        step = registry.plugin("server_step")(
+            load=load,
+            streams=run_info.streams,
             counts=counts,
             sends_weights=training.send_weights,
             hidden=_guarantee_against_replies(experiment),
             watches=any(map(SettingValues(experiment, "", {}, {}).is_set, OF_AGGREGATE)),
         )
+        method = registry.plugin("with_server_function")(inner=inner, run_info=run_info, learner=learner, step=step)
     elif training.fit:
         method = registry.plugin("with_personal_models")(inner=inner, run_info=run_info, learner=learner)
     return method

@@ -25,6 +25,7 @@ from fedgen.federation.samples import Evaluation, Loaded, held_out, load_dataset
 from fedgen.federation.scheduling import local_steps
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.federation.unlearning import trusted_of
+from fedgen.machine.device import HOST
 from fedgen.machine.process import prepare_process
 from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
@@ -108,6 +109,11 @@ class Federation(Components):
     def server(self) -> Tensor:
         """The client number under which the server trains on its root samples, as the tensor [N]."""
         return torch.tensor([len(self.shards)])
+
+    @property
+    def only_workers_have_gpus(self) -> bool:
+        """Whether the run trains on GPUs, and this process stays on the host."""
+        return self.experiment.training.on_gpu and self.learner.device == HOST
 
     @lazy_property
     def why_no_epsilon(self) -> list[str]:

@@ -196,7 +196,8 @@ class ServerGen(Generative):
         gradients = partial(_generator_gradients, self.run_info.input_shape, words.tolist())
         tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": y.to(discriminators.device)}
         tensors |= self.constants(state)
-        return gradients(self.learner, tensors) if inbox.on_gpu is None else inbox.on_gpu(gradients, tensors)
+        result: Tensor = inbox.on_gpu(gradients, tensors) if inbox.on_gpu else gradients(self.learner, tensors)
+        return result
 
     def _step_generator(self, state: Tensors, update: Tensor, round: int, updates: int) -> Tensors:
         trainer = self.learner.trainer

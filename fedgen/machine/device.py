@@ -159,6 +159,11 @@ def computing_in(precision: str, device: torch.device) -> AbstractContextManager
     return torch.autocast(device.type, torch.bfloat16, cache_enabled=False)  # weights change in it
 
 
+def unrounded(outputs: Tensor) -> Tensor:
+    """Return outputs from which a loss is computed in float32, as a GPU's autocast does and the CPU's does not."""
+    return outputs.float() if outputs.dtype == torch.bfloat16 else outputs
+
+
 def on_host(tensor: Tensor) -> Tensor:
     return tensor if tensor.device == HOST else tensor.detach().cpu()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -62,7 +63,8 @@ def _refused_operation(error: BaseException | None) -> str:
     operation = ""
     while error is not None:
         before, found, _ = str(error).partition(NO_DETERMINISTIC_KERNEL)
-        operation = before if found else operation
+        # An error from another process has lost its causes, and quotes them.
+        operation = re.split(r"\w(?:Error|deterministic): ", before)[-1] if found else operation
         error = error.__cause__
     return operation
 

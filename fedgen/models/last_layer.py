@@ -11,6 +11,9 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.machine.device import HOST
+from fedgen.machine.generator import own_generator
+from fedgen.machine.moving import cuda_as_host
 from fedgen.models.stand_ins import fake_copy
 from fedgen.models.task_modules import LanguageModel
 
@@ -79,8 +82,8 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
         for path, layer in tried.named_modules():
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
-        with torch.random.fork_rng(devices=[]), torch.enable_grad():
-            outputs = tried(x.clone())
+        with own_generator(), torch.enable_grad(), cuda_as_host(device == HOST and copy is not fake_copy):
+            outputs = tried(x.to(device, copy=True))
     except Exception:  # other checks say what is wrong with it
         return set()
     owners = {id(parameter): name.rpartition(".")[0] for name, parameter in tried.named_parameters()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from time import monotonic, sleep, thread_time
@@ -206,6 +207,7 @@ class RayPool(RaySupervisor):
         try:
             computed: TaskResult = self._ray.get(flight.ref)
         except exceptions.RayTaskError as error:
+            self._read_errors(flight)
             if isinstance(error.cause, GpuLost):
                 self._replace_dead(slot, error.cause)
                 return
@@ -236,6 +238,12 @@ class RayPool(RaySupervisor):
                 vars(ref).update(value=handle, node=slot.node)
             flight.job.results[flight.number] = computed.result
             self._forward(flight)
+
+    def _read_errors(self, flight: SentBlock) -> None:
+        """Read the further results of a failed task, which repeat its error. Ray would print each as unhandled."""
+        for handle in flight.kept:
+            with suppress(self._ray.exceptions.RayError):
+                self._ray.get(handle)
 
     def _forward(self, flight: SentBlock) -> None:
         """Start to move what items have left on their nodes to the nodes that will read it.

@@ -67,10 +67,11 @@ class RayWorker(Worker, Receiver):
         blame_machine_for_files(self._absent_files)
 
     def locate(self) -> str:
-        """Free what an earlier run has shared, and return the id of this worker's node."""
+        """Forget what an earlier run has shared and noted, and return the id of this worker's node."""
         import ray
 
         self.share({}, ())
+        take_gpu_notes()
         self._rank = None
         return str(ray.get_runtime_context().get_node_id())
 
@@ -196,6 +197,8 @@ def in_short(error: Exception) -> str:
     """Shorten an error of Ray to its first line, or to the last line of its traceback."""
     without_colours = re.sub(r"\x1b\[[0-9;]*m", "", str(error))
     lines = [line.strip() for line in without_colours.splitlines() if line.strip()]
+    if isinstance(cause := getattr(error, "cause", None), Exception):  # a task has raised it
+        return in_short(cause)
     if "creation task" in str(error):  # "... ray::RayWorker.__init__() (pid=1, ip=10.0.0.5, ...)", then a traceback
         node = re.search(r"ip=([^,)\s]+)", lines[0])
         return f"{lines[-1]} on node {node[1]}" if node else lines[-1]
@@ -216,6 +219,8 @@ def address_of(ray: ModuleType, node: str) -> str:
 def cause_of(error: Any, by_ray: type[Exception]) -> Exception:
     """Return a task's exception. An exception of Ray's own means that an input was lost."""
     cause: Exception = error.cause
+    while isinstance(cause, by_ray) and isinstance(inner := getattr(cause, "cause", None), Exception):
+        cause = inner  # of the task that was to compute an input
     return lost(cause) if isinstance(cause, by_ray) else cause
 
 

@@ -26,10 +26,9 @@ from fedgen.clients.reduction import reduction_of
 from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
-from fedgen.server.pools.pool import BlockFailure, results_of
+from fedgen.server.pools.pool import BlockFailure, Result, results_of
 from fedgen.server.rounds.answers import NOBODY as NOBODY
 from fedgen.server.rounds.answers import ExchangeResults, collect_results
 from fedgen.server.rounds.answers import note_failures as note_failures
@@ -142,9 +141,10 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     inputs = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
     results = collect_results(session, inputs, blocks)
     if federation.privacy_mechanism.fixed_divisor is not None and not len(results.clients):
-        return _empty_outcome(session, broadcast, results)
-    outcome_of = _summed_outcome if inputs.summed else _rows_outcome
-    return _with_extras(outcome_of(session, inputs, results))
+        outcome = _empty_outcome(session, broadcast, results)
+    else:
+        outcome = _with_extras((_summed_outcome if inputs.summed else _rows_outcome)(session, inputs, results))
+    return _with_gpu(session, outcome) if federation.only_workers_have_gpus else outcome
 
 
 def _check_protections(session: Session, broadcast: Broadcast) -> None:
@@ -169,6 +169,10 @@ def _with_extras(outcome: Outcome) -> Outcome:
         return outcome
     admitted = {client: extras[client] for client in outcome.inbox.clients.tolist()}
     return replace(outcome, inbox=replace(outcome.inbox, extras=admitted))
+
+
+def _with_gpu(session: Session, outcome: Outcome) -> Outcome:
+    return replace(outcome, inbox=replace(outcome.inbox, on_gpu=partial(_on_gpu, session)))
 
 
 def _empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResults) -> Outcome:
@@ -294,7 +298,6 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     def aggregation() -> Aggregation:
         return Aggregation(rows.map(total).collect()[0]) if broadcast.reduce == "sum" else decision.aggregation
 
-    lacks_gpu = federation.experiment.training.on_gpu and federation.learner.device == HOST
     return Inbox(
         clients=context.clients,
         weights=weights,
@@ -304,19 +307,18 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
         derive=derivation,
         root=context.root,
         expected=federation.privacy_mechanism.fixed_divisor,
-        on_gpu=partial(_on_gpu, session) if lacks_gpu else None,
         once=partial(run_once if derivation is None else derivation.run_once, collect=rows.collect),
     )
 
 
-def _on_gpu(session: Session, function: Callable[[Learner, Tensors], Tensor], tensors: Tensors) -> Tensor:
+def _on_gpu(session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
     """Implement `Inbox.on_gpu` as a task of a worker, for which Ray has reserved the GPU."""
     results = session.pool.map(_with_learner, [function], tensors)
     (result,) = results_of(results, f"{round_name(session.run_state.round)}: the server could not train")
     return result
 
 
-def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[Learner, Tensors], Tensor]) -> Tensor:
+def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[Learner, Tensors], Result]) -> Result:
     return function(federation.learner, tensors)
 
 

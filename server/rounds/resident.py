@@ -19,7 +19,7 @@ from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, portable, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
-from fedgen.machine.device import on_host
+from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.pools.pool import WorkLost
@@ -113,6 +113,7 @@ class RoundReport:
     changed_clients: dict[str, tuple[Form, list[int]]]
     ledger: Ledger | None
     tallies: Tensors
+    on_host: tuple[str, ...] = ()
     used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
@@ -146,7 +147,7 @@ def _spread(rank: Rank, rows: Tensor) -> Tensor:
     return concat_rows(pages)
 
 
-def load_tables(rank: Rank, tables: Any) -> None:
+def load_tables(rank: Rank, tables: Any, host_names: tuple[str, ...] = ()) -> None:
     """Complete the state from `RunState.tables` with placeholders for the pieces; None stands for the initial state."""
     resident: Resident = rank.resident
     session, run_state = resident.session, resident.session.run_state
@@ -156,6 +157,7 @@ def load_tables(rank: Rank, tables: Any) -> None:
         tables = with_leaves(tables, Tensor, Tensor.clone)  # else each would keep the whole message alive
         run_state.tables = with_leaves(tables, Placeholder, lambda each: concat_rows(resident.loading.pop(each.number)))
     run_state.state = resident.loop.resident_state(session)
+    run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
     rank.checksums = _checksums(session.run_state)
 
@@ -177,7 +179,8 @@ def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_w
     tables = restore_leaves(outline, [_outline(number, tensor) for number, tensor in enumerate(tensors)])
     new_ledger = None if run_state.ledger is ledger else run_state.ledger
     tallies = {name: on_host(tally) for name, tally in session.tallies.items()} if record.evaluated else {}
-    return RoundReport(record, resident.journal.calls, tables, resident.clients.changed, new_ledger, tallies)
+    names = () if session.federation.learner.device == HOST else run_state.host_names()
+    return RoundReport(record, resident.journal.calls, tables, resident.clients.changed, new_ledger, tallies, names)
 
 
 def _outline(number: int, tensor: Tensor) -> Tensor | Placeholder:

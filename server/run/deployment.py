@@ -17,6 +17,7 @@ from fedgen.federation.checks import check_test_categories
 from fedgen.federation.notes import notes
 from fedgen.federation.resolve import check_schema_declared
 from fedgen.files.atomic import atomic_path
+from fedgen.machine.device import has_gpu
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.local import LocalLoop
@@ -68,8 +69,8 @@ class Deployment:
         return coordinator_of
 
     def rebuild(self, folder: Path, experiment: Experiment) -> Federation:
-        """Build the federation of a stored run, without contacting anybody."""
-        return Federation(experiment)
+        """Build the federation of a stored run, without contacting anybody; on the host if its GPU is not here."""
+        return Federation(experiment, on_host=not has_gpu(experiment.training.device))
 
     def check(self, federation: Federation, begins: bool) -> None:
         """Raise SettingError if the data or the machines do not allow the run."""

@@ -14,7 +14,7 @@ from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.result import Result, State
-from fedgen.server.run.scoring import is_scored, read_initial_metrics, with_saved_metrics
+from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, with_saved_metrics
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
@@ -32,11 +32,12 @@ def finish(
     state: State,
     message: str,
     room: bool = True,
+    scorer: Scorer | None = None,
 ) -> Result:
     """Complete the run folder. If it cannot be written, the run has failed.
 
     `room` is whether to write a checkpoint. It is false after a failed write to a log, which then matches the
-    newest checkpoint, and if the client state is damaged.
+    newest checkpoint, and if the client state is damaged. The `scorer` evaluates the model of a run that has ended.
     """
     folder, federation, loop = recovery.folder, recovery.federation, recovery.loop
     try:
@@ -44,8 +45,8 @@ def finish(
         result = _result(recovery, run_state, state, message)
         loop.write_model(folder / file_names.MODEL, federation, run_state, {"sha256": result.sha256})
         recovery.best.write(run_state)
-        if state in ("completed", "degraded") and is_scored(federation):
-            result = _score(recovery, result, journal, observers)
+        if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
+            result = _score(scorer, result, journal, observers)
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
             result = replace(result, report=try_report(folder, observers))
@@ -58,10 +59,10 @@ def finish(
     return result
 
 
-def _score(recovery: Recovery, result: Result, journal: Journal, observers: Observers) -> Result:
+def _score(scorer: Scorer, result: Result, journal: Journal, observers: Observers) -> Result:
     """Score the saved model. An obstacle becomes a note, as it must not fail a run that has ended."""
     try:
-        return with_saved_metrics(result, recovery.federation, recovery.interrupt)
+        return with_saved_metrics(result, scorer.federation, scorer)
     except FedgenError as error:
         reason = f"the saved model was not scored: {error}"
         journal.event("note", reason=reason)

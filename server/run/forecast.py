@@ -9,7 +9,6 @@ from time import perf_counter
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.engines.choose import ALONE
 from fedgen.federation import Federation
-from fedgen.machine.device import HOST
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel
 from fedgen.server.pools.pool import default_workers
@@ -35,8 +34,9 @@ def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
         return 0.0
     if isinstance(federation.learner.model.skeleton, LanguageModel):
         return 0.0  # the trial's steps would delay the first round by many seconds
-    lacks_gpu = federation.learner.device == HOST and experiment.training.on_gpu
-    if lacks_gpu or (backend.name == "ray" and isinstance(federation.learner.model, SavedModel)):
+    if federation.only_workers_have_gpus or (
+        backend.name == "ray" and isinstance(federation.learner.model, SavedModel)
+    ):
         return 0.0  # the trial would load and train at the coordinator what only the workers should
     try:
         blocks = blocks_a_round(federation)

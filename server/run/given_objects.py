@@ -9,6 +9,7 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.files.keys import paths
 from fedgen.server import experiment_file
+from fedgen.server.run.adjustments import ADJUSTABLE
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment, parse_experiment
@@ -45,7 +46,7 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     now = _flat(given)
     changes = {key: now.get(key) for key in now | begun if now.get(key) not in (begun.get(key), resolved.get(key))}
     for key, value in changes.items():
-        if key == "federation.rounds" or key.startswith(MAY_CHANGE):
+        if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
             continue
         why = ""
         if any(objects.references_in([value, begun.get(key)])):

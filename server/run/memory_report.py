@@ -15,10 +15,13 @@ from fedgen.models.saved import SavedModel
 from fedgen.server.pools.limits import exhausted_memory, limit_reached
 from fedgen.server.pools.pool import Node, default_workers
 from fedgen.server.rounds.loop import Loop
+from fedgen.server.run.adjustments import ADJUSTABLE, why_fixed
 from fedgen.server.run.cluster_plan import needs_from, nodes_of_cluster
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.memory_estimate import Parts, Use, WorkerMemory, assumed_broadcast
 from fedgen.server.words import format_count
+
+SMALLER_MODEL = "choose a smaller model in a new run"
 
 SMALL_SHARE = 0.1
 """The advice omits uses that take less than this share of the peak."""
@@ -103,33 +106,45 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
         parts += memory.host()
     advice = []
     if experiment.training.batch_size > 1 and (place == "GPU" or not experiment.training.on_gpu):
-        advice.append("lower training.batch_size for fewer activations")
+        advice.append(f"{_lower('training.batch_size', federation)} for fewer activations")
     uses_by_remedy = defaultdict(list)
     for use, size in parts.most_common():
         if size >= SMALL_SHARE * parts.total() and (remedies := _remedies(use, federation, workers, place)):
             uses_by_remedy[" or ".join(remedies)].append(f"{use.value} ({human_bytes(size)})")
     advice += [f"for {' and '.join(uses)}, {remedy}" for remedy, uses in uses_by_remedy.items()]
     shortage = error.shortage if isinstance(error, OutOfMemory) else message
-    return "; ".join([shortage, *(advice or ["choose a smaller model"])])
+    return "; ".join([shortage, *(advice or [SMALLER_MODEL])])
+
+
+def _lower(key: str, federation: Federation) -> str:
+    """Advise a lower value, and say so if `resume` would refuse it."""
+    is_fixed = key not in ADJUSTABLE or why_fixed(key, federation.experiment)
+    return f"lower {key}{' in a new run' if is_fixed else ''}"
 
 
 def _remedies(use: Use, federation: Federation, workers: int, place: str) -> list[str]:
     """Return the changes that make this use smaller in this experiment."""
     experiment = federation.experiment
     is_collective, is_gossip = experiment.runtime.is_collective, federation.run_info.gossip
-    fewer = "lower data.clients" if is_gossip else "lower federation.cohort"
+    fewer = _lower("data.clients" if is_gossip else "federation.cohort", federation)
+    fewer_with_state = _lower("data.clients", federation) if workers else fewer
     more_workers = ["raise runtime.workers" if place == "GPU" else "add nodes"] if is_collective else []
     other_transport = ['set runtime.transport = "object_store"'] if is_collective else []
     on_ray = ['set runtime.backend = "ray"'] if place == "GPU" and not workers else []
     off_gpu = other_transport + on_ray if place == "GPU" else []
     return {
-        Use.WEIGHTS: ["choose a smaller model", *off_gpu],
+        Use.WEIGHTS: [SMALLER_MODEL, *off_gpu],
         Use.BLOCK: ["lower training.block"] if int(experiment.training.block) > 1 else [],
         Use.SUMS: [*more_workers, fewer, *off_gpu],
         Use.UPDATES: [*more_workers, fewer, *off_gpu],
         Use.GATHERED: [fewer, *off_gpu],
         Use.PEERS: [*more_workers, fewer, *off_gpu],
         Use.SLICE: [] if federation.declared.traits.replicated else ["lower aggregation.slice"],
-        Use.CLIENT_STATE: [*more_workers, "lower data.clients" if workers else fewer, *other_transport, *on_ray],
+        Use.CLIENT_STATE: [
+            *more_workers,
+            fewer_with_state,
+            *other_transport,
+            *on_ray,
+        ],
         Use.TRANSIT: [*more_workers, fewer, *off_gpu],
     }.get(use, [])

@@ -35,6 +35,7 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
 from fedgen.server.directions import directions
+from fedgen.server.run.adjustments import ADJUSTABLE, why_fixed, with_fitting_engine
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
 from fedgen.server.store.file_names import PRIVACY
@@ -48,6 +49,9 @@ from fedgen.settings.experiment import Experiment, experiment_of, tables_of
 from fedgen.settings.old_keys import new_path
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
+
+ADJUSTMENTS = "adjustments"
+"""In environment.json: for each resume that changed settings, its round, their values and the identity before it."""
 
 
 @dataclass(frozen=True)
@@ -101,22 +105,34 @@ class Recorded:
             raise SettingError(f"{self.folder} has simulated clients; leave --sites out")
         if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not data_folder(planned.runtime.data_dir).exists():
             changes = {"runtime.data_dir": moved, **changes}
-        experiment = self._load_resolved(changes)
-        if experiment.identity != planned.identity:
-            now, before = experiment.decisive, planned.decisive
-            differing = [key for key in changes if get(now, new_path(key)) != get(before, new_path(key))]
-            which = "".join(f"{key} = {changes[key]} differs; " for key in differing)
-            raise SettingError(
-                f"{path} and --set no longer describe the experiment this run began with; {which}only [runtime], "
-                "[tracking], the name, privacy.epsilon_budget and a larger --rounds may change: start a new run for "
-                "anything else"
-            )
+        experiment = self._load_resolved(with_fitting_engine(planned, changes))
+        self._check_changes(planned, experiment, changes)
         if experiment.federation.rounds < planned.federation.rounds:
             raise SettingError(
                 f"--rounds {experiment.federation.rounds}: this run is planned for {planned.federation.rounds} rounds; "
                 "give a larger number, or start a new run"
             )
         return self._as_begun(experiment)
+
+    def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
+        """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
+        if experiment.identity == planned.identity:
+            return
+        now, before = experiment.decisive, planned.decisive
+        differing = [key for key in changes if get(now, new_path(key)) != get(before, new_path(key))]
+        for key in differing:
+            if key in ADJUSTABLE and (why := why_fixed(key, planned)):
+                raise SettingError(f"{self.folder} cannot continue with {key} = {changes[key]}: {why}; start a new run")
+        others = {key: value for key, value in changes.items() if key not in ADJUSTABLE}
+        if "aggregation.f" in differing and "federation.cohort" not in differing:  # it may only follow the cohort
+            others["aggregation.f"] = changes["aggregation.f"]
+        if self._load_resolved(others).identity != planned.identity:
+            which = "".join(f"{key} = {changes[key]} differs; " for key in differing if key in others)
+            raise SettingError(
+                f"{self.folder / file_names.RESOLVED} and --set no longer describe the experiment this run began with; "
+                f"{which}only [runtime], [tracking], the name, privacy.epsilon_budget, a larger --rounds, "
+                "training.device and the settings that save memory may change: start a new run for anything else"
+            )
 
     def _as_begun(self, experiment: Experiment) -> Experiment:
         """Apply the defaults and the data reading of the version that began the run.
@@ -148,7 +164,9 @@ class Recorded:
         identities = {experiment.identity, self._as_begun(experiment).identity}
         if old_formats.format_of(self.environment) == 0:
             identities.add(old_formats.identity_0(tables))
-        return self.environment["identity"] in identities
+        # A process may have died between writing the two files of an adjustment.
+        earlier = [each["identity"] for each in self.environment.get(ADJUSTMENTS, [])[-1:]]
+        return not identities.isdisjoint([self.environment["identity"], *earlier])
 
     def _load_planned(self, path: Path, tracking: Mapping[str, object]) -> Experiment:
         """The experiment of resolved.toml, with `tracking` changed, as an observer may no longer exist."""
@@ -192,9 +210,12 @@ class Recorded:
                 )
         return ""
 
-    def upgrade(self, experiment: Experiment, code: Sources) -> dict[str, Json]:
+    def upgrade(self, experiment: Experiment, code: Sources, adjustment: Table | None = None) -> dict[str, Json]:
         """environment.json of the present format, for a run that continues with this experiment and code."""
-        now = {"format": old_formats.FORMAT, "identity": experiment.identity, "code": code}
+        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, "code": code}
+        if adjustment:
+            latest = {**adjustment, "identity": self.environment["identity"]}
+            now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
         return {**now, "run_id": uuid4().hex, **self.environment, **now}
 
     def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Sources, list[str]]:
@@ -221,9 +242,17 @@ class Recorded:
         self.check_code(experiment)
         return deployment_of(experiment).rebuild(self.folder, experiment)
 
+    def _is_encoded_again(self, federation: Federation) -> bool:
+        """Return whether the data are as many embeddings as before, but from a device that rounds differently."""
+        data, device = self.environment["data"], federation.experiment.training.device
+        is_encoded = federation.experiment.data.dataset.name in ("encoded", "text")
+        sizes = {"training": len(federation.training), "test": len(federation.dataset.test_y)}
+        has_moved = self.environment.get("device", "cpu") != (gpu_model(device) or device)
+        return is_encoded and has_moved and all(data.get(name) == size for name, size in sizes.items())
+
     def check(self, federation: Federation) -> None:
         """Raise SettingError if data, pretrained weights or graph have changed since the run began."""
-        if federation.dataset.sha256 != self.environment["data"]["sha256"]:
+        if federation.dataset.sha256 != self.environment["data"]["sha256"] and not self._is_encoded_again(federation):
             raise SettingError(
                 f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
                 "restore the data or start a new run"

@@ -11,6 +11,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.clients.remote import move_tensor
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.machine.device import HOST
 from fedgen.server.pools.pool import Interrupt, Usage
 from fedgen.server.run.best_round import BestModel, stopping_of
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
@@ -117,6 +118,8 @@ class Recovery:
     def save(self, run_state: RunState, journal: Journal) -> None:
         """Write a checkpoint, with the best model so far and the privacy ledger."""
         with self.usage.outside_rounds("checkpoints"), self.schedule.writing(), self.interrupt.postpone():
+            if self.federation.learner.device != HOST:
+                run_state.on_host = run_state.host_names()
             self.best.write(run_state, final=False)
             facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds())
             checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)

@@ -148,12 +148,13 @@ class ResidentLoop(Loop):
                 tensors[number] = Placeholder(number, form_of(tensor), table=True)
         for name, clients, rows in run_state.clients.by_piece():
             group.call(resident.load_clients, name, clients, rows)
-        group.call(resident.load_tables, fetch_remote(restore_leaves(outline, tensors)))
+        group.call(resident.load_tables, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
 
     def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
         """Let the run state stand for that of the workers after a round."""
         self._round = run_state.round = run_state.round + 1
         run_state.tables = with_leaves(report.tables, Placeholder, self._remote)
+        run_state.on_host = report.on_host
         run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
         for name, ((shape, dtype), changed) in report.changed_clients.items():
             if name not in self._client_tables:  # the server's own state follows that of the clients

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,7 @@ from fedgen.server.run.recorded import record_of, tries_before, write_privacy
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import with_rejections
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
-from fedgen.server.run.scoring import INITIAL_METRICS, read_initial_metrics, score_initial_weights
+from fedgen.server.run.scoring import INITIAL_METRICS, Scorer, read_initial_metrics, score_initial_weights
 from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.run.unused_settings import UnusedSettings
 from fedgen.server.run.utilisation import OBSERVED_S, idle_note, stripe_note, transport_note, write_usage
@@ -86,6 +86,8 @@ class Runner:
         self._rounds_s = 0.0
         self._nodes: list[Node] = []  # of a cluster that the run has joined
         self._ray_workers = 0
+        self._pools = ExitStack()  # closes them
+        self._open_pool: Pool | None = None
         self._room_bytes: int | None = None  # for client state with the workers
         self._all_started = True  # whether these nodes have all workers that the run asks for
         self._reported: int | None = None  # the last round that was reported to the observers
@@ -113,7 +115,7 @@ class Runner:
         self.opening.add_notes()
         backend = self._backend(run_state)
         cause: Exception | None = None
-        with closing(Journal(self.folder, self.observers.event, self.federation.owners)) as journal:
+        with closing(Journal(self.folder, self.observers.event, self.federation.owners)) as journal, self._pools:
             rounds, earlier_s = self._rounds_left(run_state), self.recovery.seconds()
             self.opening.announce(journal, self.observers, backend, run_state.round, rounds, earlier_s, self._usage)
             self._usage.record_time("preparation", monotonic() - self._began)
@@ -137,7 +139,8 @@ class Runner:
             if cause is not None:
                 message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_workers)
             room = not isinstance(cause, Unwritable | Unreadable)
-            result = finish(self.recovery, run_state, journal, self.observers, state, message, room)
+            scorer = Scorer(self.federation, self.interrupt, partial(self._scoring_pool, journal, backend))
+            result = finish(self.recovery, run_state, journal, self.observers, state, message, room, scorer)
         if result.state == "failed":
             raise RunFailed(result) from cause
         if result.state == "stopped":
@@ -186,12 +189,21 @@ class Runner:
                     self._note(journal, "note", note)
                 self._deliver(lambda: pool, run_state, journal)
         finally:
-            with self._usage.outside_rounds("stopping workers"), closing(pool), self.interrupt.postpone():
+            if self.federation.only_workers_have_gpus:  # one of them scores the saved model
+                self._open_pool = self._pools.enter_context(closing(pool))
+            ending = nullcontext() if self._open_pool else closing(pool)
+            with self._usage.outside_rounds("stopping workers"), ending, self.interrupt.postpone():
                 if run_state.is_remote:
                     self.recovery.retrieve(run_state, journal)
             if backend.name == "ray":
                 write_usage(self.folder, self._usage.totals())
         return self._verdict(journal)
+
+    def _scoring_pool(self, journal: Journal, backend: Backend) -> Pool:
+        """Return the pool of the rounds, or start one if no round was left to run."""
+        if self._open_pool is None:
+            self._open_pool = self._pools.enter_context(closing(self._pool(journal, backend)))
+        return self._open_pool
 
     def _score_start(self, session: Session) -> None:
         """Log the metrics of given or pretrained weights, once and before the first exchange."""

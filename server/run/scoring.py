@@ -3,35 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from math import isclose, isnan
 from pathlib import Path
+from typing import TypeVar
 
 import torch
+from torch import nn
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.own_code import format_exception
 from fedgen.clients.evaluate import SampleRange, evaluate_state
+from fedgen.clients.worker import compute_task
 from fedgen.data.hub import LARGE
+from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.measure import BLOCK, finish_metric
 from fedgen.federation import Federation
-from fedgen.federation.learning import is_pretrained
+from fedgen.federation.learning import is_pretrained, module_with
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.samples import Evaluation, with_domain_means
-from fedgen.machine.device import HOST, on_host
+from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
 from fedgen.server.pools.limits import free_bytes
-from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
+from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
-from fedgen.server.run.trained_model import TrainedModel, saved_model
-from fedgen.server.store.file_names import EVENTS
+from fedgen.server.run.trained_model import saved_model
+from fedgen.server.store.file_names import EVENTS, MODEL
 from fedgen.server.store.journal import read_lines
 from fedgen.server.words import format_metric, leading_metric
 from fedgen.tracking.record import Metrics, parse_metrics
 from fedgen.tracking.result import Result
+
+Answer = TypeVar("Answer")
 
 INITIAL_METRICS = "initial_metrics"
 """The event with the metrics of the initial weights."""
@@ -76,29 +84,53 @@ def read_initial_metrics(folder: Path) -> Metrics | None:
     return parse_metrics(next(events, {}).get("metrics"))
 
 
-def with_saved_metrics(result: Result, federation: Federation, interrupt: Interrupt) -> Result:
+def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -> Result:
     """Add the metrics of the saved models to a result, and a remark if they differ from its headline."""
-    saved = score_saved_model(result.folder, federation, interrupt)
+    saved = score_saved_model(result.folder, federation, scorer)
     best = result.best
     if best is not None and differing(saved, result.metrics):  # else the logs describe the best model too
         is_last = best.round == result.records[-1].round
-        of_best = saved if is_last else score_saved_model(result.folder, federation, interrupt, best=True)
+        of_best = saved if is_last else score_saved_model(result.folder, federation, scorer, best=True)
         best = replace(best, saved_metrics=of_best)
     message = "; ".join(filter(None, [result.message, _describe_difference(federation, saved, result.metrics)]))
     return replace(result, saved_metrics=saved, best=best, message=message)
 
 
-def score_saved_model(folder: Path, federation: Federation, interrupt: Interrupt, best: bool = False) -> Metrics:
+@dataclass(frozen=True)
+class Scorer:
+    """Runs a task in this process, or on one of the `workers` if only they have the run's GPUs."""
+
+    federation: Federation
+    interrupt: Interrupt
+    workers: Callable[[], Pool]
+
+    def __call__(self, task: Callable[[Federation, Interrupt | None, Item], Answer], item: Item) -> Answer:
+        try:
+            if not self.federation.only_workers_have_gpus:
+                return compute_task(task, self.federation, self.interrupt, item)
+            (answer,) = results_of(self.workers().map(task, [item], None), "a worker failed")
+            return answer
+        except FedgenError:
+            raise
+        except Exception as error:  # custom modules and metrics may raise anything
+            raise FedgenError(format_exception(error)) from error
+
+
+def score_saved_model(folder: Path, federation: Federation, scorer: Scorer, best: bool = False) -> Metrics:
     """Load the final or the best model as `predict` does, and evaluate it. Raises FedgenError with the obstacle."""
+    size = (folder / MODEL).stat().st_size
+    if federation.only_workers_have_gpus and size > SHIPPED_BYTES_MOST:
+        most = human_bytes(SHIPPED_BYTES_MOST)
+        raise SettingError(f"it has {human_bytes(size)}, and at most {most} are sent to a worker with a GPU")
+    return scorer(_score_weights, saved_model(folder, federation.experiment, best))
+
+
+def _score_weights(federation: Federation, interrupt: Interrupt | None, saved: tuple[Preparation, Tensors]) -> Metrics:
+    preparation, tensors = saved
     _check_resources(federation)
-    try:
-        trained = saved_model(folder, federation.experiment, best)
-        trained.module.to(federation.learner.device)
-        return _reduce(federation, lambda _, evaluation: _measure(federation, trained, evaluation, interrupt))
-    except FedgenError:
-        raise
-    except Exception as error:  # custom modules and metrics may raise anything
-        raise FedgenError(format_exception(error)) from error
+    module = module_with(federation.experiment, preparation.example_data, tensors, MODEL).to(federation.learner.device)
+    measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
+    return _reduce(federation, lambda _, evaluation: measure(evaluation))
 
 
 def _check_resources(federation: Federation) -> None:
@@ -107,8 +139,6 @@ def _check_resources(federation: Federation) -> None:
     parameters = count_parameters(model)
     if parameters < LARGE:
         return
-    if federation.learner.device == HOST and federation.experiment.training.device != "cpu":
-        raise SettingError(f"it has {parameters:,} parameters, and the coordinator uses no GPU")
     model.release()
     needed, free = 2 * 4 * parameters, free_bytes()  # float32, in the file's tensors and in the module
     if free is not None and needed > free:
@@ -116,15 +146,15 @@ def _check_resources(federation: Federation) -> None:
 
 
 def _measure(
-    federation: Federation, trained: TrainedModel, evaluation: Evaluation, interrupt: Interrupt
+    federation: Federation, module: nn.Module, preparation: Preparation, interrupt: Interrupt, evaluation: Evaluation
 ) -> Iterable[Tensors]:
     """Yield {metric: float64[b, ...]} block by block. Samples are already standardised, as `predict` would do."""
     at_once = min(BLOCK, max(1, INPUT_NUMBERS // max(1, evaluation.x.shape[1:].numel())))
     for part in columns_of(len(evaluation.y), federation.learner.model.whole_batches(at_once)):
         interrupt.check()
-        x = trained.preparation.normalise(evaluation.x[part])
+        x = preparation.normalise(evaluation.x[part])
         with federation.seeded("method", "evaluate"):
-            values = federation.learner.model.evaluate_module(trained.module, x, evaluation.y[part])
+            values = federation.learner.model.evaluate_module(module, x, evaluation.y[part])
         yield {name: on_host(value) for name, value in evaluation.wanted(values).items()}
 
 

@@ -25,6 +25,7 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
+from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.given_objects import changes_in, use_objects
@@ -144,9 +145,10 @@ def resume(
     Args:
         folder: The run folder.
         experiment: The experiment with which the run began, if it has Python objects, which the folder does not store.
-            Its rounds, [runtime] and [tracking] may differ.
+            It may differ in its rounds, and in what `overrides` may change.
         rounds: A new, larger number of rounds.
-        overrides: New values for dotted keys of [runtime] and [tracking]. Changes that affect the result are refused.
+        overrides: New values for dotted keys of [runtime] and [tracking]. The device and the settings that save
+            memory may also change, and the hash with them. Other changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
         accept_code: Resume although the user's modules have changed.
 
@@ -189,7 +191,15 @@ def resume(
         if changed:
             runner.opening.add("code_changed", f"{' and '.join(changed)} changed", files=changed)
             _write_main(folder, experiment)
-        environment = recorded.upgrade(experiment, code)
+        adjustment = None
+        if not changes.keys().isdisjoint(ADJUSTABLE):
+            experiment = with_settings_of(experiment, federation.experiment)
+            others = {key: value for key, value in changes.items() if key not in ADJUSTABLE}
+            if settings := adjusted_settings(recorded.experiment(others), experiment):
+                runner.opening.add("note", describe_adjustment(settings))
+                runner.recovery.given_up.clear()  # the blocks may have other clients now
+                adjustment = {"round": run_state.round, "settings": settings}
+        environment = recorded.upgrade(experiment, code, adjustment)
         if environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         runner.opening.repair_file(file_names.PARTITION, partition_record(federation))

@@ -33,6 +33,7 @@ from fedgen.federation.learning import is_pretrained, module_with
 from fedgen.federation.probing import ProbeResult
 from fedgen.files.folders import data_folder
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.moving import cuda_as_host
 from fedgen.machine.process import process_kept
 from fedgen.models.in_parts import TOKENS
 from fedgen.parameters import Tensors
@@ -75,7 +76,8 @@ class StoredModels:
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
         needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
         probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
-        components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
+        with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
+            components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
         return cls(folder, partition, counts, example_data, components, loaded[0])
 
     def row(self, client: str | int | None = None, best: bool = False) -> Tensor:
@@ -139,11 +141,15 @@ NUMBERS_AT_ONCE = 1 << 20
 
 @dataclass(frozen=True, eq=False)
 class TrainedModel:
-    """A module with its preprocessing. `folder` is the data directory, from which tokenizers may read files."""
+    """A module with its preprocessing. `folder` is the data directory, from which tokenizers may read files.
+
+    It predicts on the host, also if the module `is_of_gpu_run` and its code names a GPU.
+    """
 
     module: nn.Module
     preparation: Preparation
     folder: Path
+    is_of_gpu_run: bool = False
 
     def predict(self, data: Any, skip: bool = False, max_new_tokens: int | None = None) -> Predictions:
         """Predict for a file, a folder or samples in memory; see `Result.predict`."""
@@ -213,7 +219,7 @@ class TrainedModel:
         """Run the module on preprocessed samples x[s, ...], and return float32[s, ...]."""
         numbers = NUMBERS_AT_ONCE if x.is_floating_point() else TOKENS
         size = max(1, numbers // max(1, prod(x.shape[1:])))
-        with torch.no_grad(), own_generator():
+        with torch.no_grad(), own_generator(), cuda_as_host(self.is_of_gpu_run):
             seed_generator(0)  # for a module that draws in evaluation too
             try:
                 outputs = torch.cat([self.module(block) for block in x.split(size)]).float()
@@ -294,15 +300,15 @@ def trained_model(
     return _model_with(folder, experiment, preparation, tensors)
 
 
-def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> TrainedModel:
-    """Load what `trained_model` does from the files of a run that has ended, given its experiment."""
+def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> tuple[Preparation, Tensors]:
+    """Read the preprocessing and the weights of a run that has ended, as `trained_model` does."""
     tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
-    return _model_with(folder, experiment, _read_preparation(folder, experiment), tensors)
+    return _read_preparation(folder, experiment), tensors
 
 
 def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
     module = module_with(experiment, preparation.example_data, tensors, str(folder))
-    return TrainedModel(module, preparation, data_folder(experiment.runtime.data_dir))
+    return TrainedModel(module.cpu(), preparation, data_folder(experiment.runtime.data_dir), experiment.training.on_gpu)
 
 
 def _best_so_far(folder: Path, experiment: Experiment, preparation: Preparation) -> Tensors:
@@ -330,7 +336,7 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
     if path.exists():
         return _read_preparation(recorded.folder, experiment)
     try:
-        federation = Federation(experiment)
+        federation = Federation(experiment, on_host=True)
         recorded.check(federation)
     except SettingError as error:
         raise SettingError(

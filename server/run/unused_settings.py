@@ -75,9 +75,10 @@ class UnusedSettings:
             return
         simulated = not federation.run_info.cross_silo  # sites do not report what they use
         if simulated and (names := self._names([*METHOD, "training.fit"])):
-            keys = [
-                key for key in KEYS.values() if key != "training.epochs" or federation.experiment.training.epochs != 1
-            ]
+            # A resumed run has resolved values, which are not the user's if they are what the defaults give.
+            resolved = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
+            values = SettingValues(federation.experiment, "", {}, {})
+            keys = [key for key in KEYS.values() if key not in resolved or values[key] != resolved[key]]
             yield self._entry(keys, names, "use {them} in your code")
         if (simulated or not federation.run_info.gossip) and (names := self._names(METHOD)):
             aggregated = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())

@@ -9,18 +9,18 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from fedgen.basics.leaves import extract_leaves, with_leaves
+from fedgen.basics.leaves import extract_leaves
 from fedgen.clients.merging import Memories
 from fedgen.clients.remote import Remote, move_tensor
 from fedgen.clients.sharded import Sharded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.atomic import writing
+from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.store.client_store import PIECE_BYTES, ClientStore, Unreadable
@@ -29,9 +29,6 @@ from fedgen.server.store.old_formats import FORMAT, check_format, checkpoint_gro
 from fedgen.server.store.tensor_file import Pieces, Storable
 from fedgen.server.store.tensor_file import digest as digest
 from fedgen.server.store.tensor_file import save_tensors as save_tensors
-
-Tree = TypeVar("Tree")
-"""Tensors in records and tables."""
 
 Tables = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
 
@@ -45,6 +42,7 @@ class RunState:
         loop_state: Tensors that only the loop interprets, such as messages in flight; stored as "virtual_time".
         best: The "model" of the best round so far, if a validation metric chooses one.
         schedule: The simulated clock, the memory of client selection, the clients in flight, and gossip's links.
+        on_host: The stored names of the tensors of state and memories that a GPU run keeps on the host.
     """
 
     round: int
@@ -57,6 +55,7 @@ class RunState:
     best: Tensors = field(default_factory=dict)
     ledger: Ledger = field(default_factory=Ledger)
     schedule: Tensors = field(default_factory=dict)
+    on_host: tuple[str, ...] = ()
 
     def groups(self) -> dict[str, Storable]:
         return {
@@ -96,18 +95,41 @@ class RunState:
         """Whether a part of it is with the workers, and may be lost with a node."""
         return self.clients.is_remote or bool(extract_leaves(self.tables, Remote)[1])
 
-    def on(self, device: torch.device) -> RunState:
-        """A copy with state and memories on that device; client state and the loop's state stay on the host."""
+    def _movable(self) -> dict[str, Tensors]:
+        """The groups that belong on the device; client state and the loop's state stay on the host."""
+        inboxes = {"inbox_rule": flat(self.memories.rule), "inbox_attack": flat(self.memories.attack)}
+        return {"state": self.state, "rule": self.rule_memory, "attack": self.attack_memory, **inboxes}
 
-        def to_device(tree: Tree) -> Tree:
-            return with_leaves(tree, Tensor, lambda value: move_tensor(value, device))
+    def host_names(self) -> tuple[str, ...]:
+        """Find `on_host`, in a process whose device is a GPU."""
+        return tuple(
+            f"{group}/{name}"
+            for group, tensors in self._movable().items()
+            for name, tensor in tensors.items()
+            if not isinstance(tensor, Remote) and tensor.device == HOST
+        )
+
+    def on(self, device: torch.device) -> RunState:
+        """A copy with state and memories on that device, except for those `on_host`."""
+        on_host = frozenset(self.on_host)
+
+        def moved(group: str, tensors: Tensors) -> Tensors:
+            return {
+                name: move_tensor(value, HOST if f"{group}/{name}" in on_host else device)
+                for name, value in tensors.items()
+            }
+
+        def of_inboxes(group: str, memories: Mapping[int, Tensors]) -> dict[int, Tensors]:
+            return {receiver: moved(f"{group}/{receiver}", memory) for receiver, memory in memories.items()}
 
         return replace(
             self,
-            state=to_device(self.state),
-            rule_memory=to_device(self.rule_memory),
-            attack_memory=to_device(self.attack_memory),
-            memories=to_device(self.memories),
+            state=moved("state", self.state),
+            rule_memory=moved("rule", self.rule_memory),
+            attack_memory=moved("attack", self.attack_memory),
+            memories=Memories(
+                of_inboxes("inbox_rule", self.memories.rule), of_inboxes("inbox_attack", self.memories.attack)
+            ),
         )
 
     @classmethod
@@ -171,7 +193,8 @@ def save(folder: Path, run_state: RunState, facts: CheckpointInfo, keep: int) ->
         home.mkdir(exist_ok=True)
 
     def metadata(checksum: str) -> dict[str, str]:
-        text = json.dumps({"format": FORMAT, "round": run_state.round, "sha256": checksum, **asdict(facts)})
+        devices = {"on_host": run_state.on_host} if run_state.on_host else {}
+        text = json.dumps({"format": FORMAT, "round": run_state.round, "sha256": checksum, **asdict(facts), **devices})
         return {"fedgen": text, "sha256": _sha256(text)}
 
     newest = home / f"round-{run_state.round:06d}.safetensors"
@@ -233,7 +256,8 @@ def _load(path: Path, mapped: bool) -> tuple[RunState, CheckpointInfo]:
         raise ValueError("its contents do not match its checksum")
     facts = CheckpointInfo(offsets=metadata["offsets"], identity=metadata["identity"], seconds=metadata["seconds"])
     upgraded = {checkpoint_group(key): tensor for key, tensor in tensors.items()}
-    return RunState.restore(metadata["round"], upgraded, path.parent, mapped), facts
+    run_state = RunState.restore(metadata["round"], upgraded, path.parent, mapped)
+    return replace(run_state, on_host=tuple(metadata.get("on_host", ()))), facts
 
 
 def _sha256(text: str) -> str:

@@ -28,12 +28,20 @@ def pickle_objects(experiments: Iterable[Experiment], known: Collection[str] = (
     return pickled
 
 
+def _on_own_gpu(tensor: Any) -> Any:
+    import torch
+
+    return tensor.detach().cuda().requires_grad_(tensor.requires_grad) if torch.cuda.is_available() else tensor
+
+
 def _dumps(value: object) -> bytes:
     import torch
     from ray.cloudpickle import CloudPickler  # only that sends lambdas, and classes of `__main__`, by value
 
     class Pickler(CloudPickler):
         def reducer_override(self, each: object) -> Any:
+            if type(each) is torch.Tensor and each.is_cuda:  # the receiver may number its GPUs differently
+                return _on_own_gpu, (each.detach().cpu().requires_grad_(each.requires_grad),)
             # torch would send the whole storage with every slice of it.
             if (
                 type(each) is torch.Tensor

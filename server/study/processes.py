@@ -140,6 +140,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
             own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
             changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
+            changes["training.device"] = job.experiment.training.device
             rounds = job.experiment.federation.rounds
             result = resume(
                 job.folder, rounds=rounds, overrides=changes, observers=[reporter], accept_code=job.accept_code

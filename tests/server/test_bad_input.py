@@ -260,7 +260,7 @@ def test_resuming_a_folder_without_a_run_is_refused(fedgen: Fedgen, tmp_path: Pa
 @pytest.mark.parametrize(
     ("words", "fragments"),
     [
-        (["--set", "training.batch_size=8"], ["no longer describe the experiment", "start a new run"]),
+        (["--set", "training.epochs=8"], ["no longer describe the experiment", "start a new run"]),
         (["--set", "experiment.seed=8"], ["no longer describe the experiment", "start a new run"]),
         (["--rounds", "1"], ["--rounds 1", "planned for 2 rounds"]),
         (["--set", "runtime.worker=3"], ["runtime.worker", "did you mean 'workers'"]),

@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 import fedgen
 from fedgen import Experiment, FedgenError, SettingError
 from fedgen.basics.state_tree import decode_tree, encode_tree
-from fedgen.methods import algorithm
+from fedgen.methods import server_step
 
 SIZES, LR = (9, 20, 6, 13), 0.1
 SEEN = []
@@ -161,7 +161,7 @@ def lists_replies(model, replies, context):
 
 
 def test_failed_and_rejected_clients_do_not_reply_and_no_module_is_built_unread(run_in, monkeypatch):
-    monkeypatch.setattr(algorithm, "frozen_module_at", None)
+    monkeypatch.setattr(server_step, "frozen_module_at", None)
     attack = {"clients": [0], "attack": {"name": "garbage", "kind": "nan"}}
     result = run_in(experiment({"fit": unreliable, "server": lists_replies, "block": 4}, byzantine=attack))
     assert SEEN == [[(2, 6, 2), (3, 13, 3)]] * 3

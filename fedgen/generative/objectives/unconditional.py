@@ -9,17 +9,18 @@ from torch import Tensor, nn
 from torch.nn.functional import softplus
 
 from fedgen.generative.base import Judged, Objective
+from fedgen.machine.device import unrounded
 from fedgen.registry import register
 
 
 def real_or_fake(real: Judged, fake: Judged) -> Tensor:
     """Return the discriminator's losses [b], softplus(-r(real)) + softplus(r(fake))."""
-    return softplus(-real.realness) + softplus(fake.realness)
+    return softplus(-unrounded(real.realness)) + softplus(unrounded(fake.realness))
 
 
 def taken_for_real(fake: Judged) -> Tensor:
     """Return the generator's non-saturating losses [b], softplus(-r(fake))."""
-    return softplus(-fake.realness)
+    return softplus(-unrounded(fake.realness))
 
 
 @register("objective", "unconditional")

@@ -161,7 +161,7 @@ def test_all_checkpoints_damaged_is_an_error(tmp_path: Path) -> None:
 def test_resume_refuses_another_experiment(tmp_path: Path) -> None:
     run(tiny(), tmp_path / "run")
     with pytest.raises(SettingError, match="no longer describe the experiment"):
-        resume(tmp_path / "run", overrides={"training.batch_size": 7})
+        resume(tmp_path / "run", overrides={"training.optimizer.lr": 0.7})
     with pytest.raises(SettingError, match="--rounds 3: this run is planned for 6 rounds"):
         resume(tmp_path / "run", rounds=3)
 
