@@ -41,9 +41,13 @@ class ClassLists:
         return cls(name, splits, tuple(dict.fromkeys(names for each in sets for names in _lists_in(each))))
 
     @property
+    def longest(self) -> Names:
+        return max(self.lists, key=len)
+
+    @property
     def agree(self) -> bool:
         """Whether every number stands for one class, apart from its spelling."""
-        longest = [*map(letters, max(self.lists, key=len))]
+        longest = [*map(letters, self.longest)]
         return all([*map(letters, names)] == longest[: len(names)] for names in self.lists)
 
     def check_agree(self, why: str) -> None:
@@ -52,13 +56,13 @@ class ClassLists:
             raise SettingError(f"{self._difference()}, and {why}; {REMEDY}")
 
     def _difference(self) -> str:
-        first = max(self.lists, key=len)
+        first = self.longest
         other = next(names for names in self.lists if names != first[: len(names)])
         return f"data.dataset {self.name!r} has data sets with different classes, {_list(first)} and {_list(other)}"
 
     def join(self, parts: Sequence[Array]) -> tuple[Names, list[Array], tuple[str, ...]]:
         """Return common class names, the targets of each pool of `Splits` as indices into them, and remarks."""
-        longest = max(self.lists, key=len)
+        longest = self.longest
         if all(names == longest[: len(names)] for names in self.lists):
             return longest, [*parts], ()
         if self.agree:

@@ -77,7 +77,7 @@ def source_of(maker: Any) -> Any:
     class Imported(Source):
         has_custom_samples = True
 
-        def __init__(self, **arguments: object) -> None:
+        def __init__(self, **arguments: Any) -> None:
             reading = arguments.pop("reading", READING) if ours else READING
             if reading not in range(1, READING + 1):
                 raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2, 3, 4 or 5")

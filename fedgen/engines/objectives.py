@@ -35,7 +35,7 @@ def weighted_entropy(weights: Array, smoothing: float, outputs: Array, targets: 
     exponentials = np.exp(shifted)
     sums = exponentials.sum(-1, keepdims=True)
     onehot = targets[..., None] == np.arange(outputs.shape[-1])
-    shares = weights * ((1 - smoothing) * onehot + smoothing / len(weights)).astype(outputs.dtype)
+    shares = weights * ((1 - smoothing) * onehot + smoothing / outputs.shape[-1]).astype(outputs.dtype)
     values = (shares * (np.log(sums) - shifted)).sum(-1)
     return values, exponentials / sums * shares.sum(-1, keepdims=True) - shares
 

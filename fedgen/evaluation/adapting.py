@@ -52,8 +52,8 @@ def _converted(measure: PerSample, form: OutputForm, always: bool) -> PerSample:
 
 def _without_unlabelled(measure: PerSample) -> PerSample:
     """Return a loss or metric of classes that leaves out the samples whose target is IGNORED."""
-    if isinstance(measure, Measure) and not is_mean(measure):
-        return _OfLabelled(measure)
+    if not is_mean(measure):
+        return _OfLabelled(cast(Measure, measure))
 
     def call(outputs: Tensor, y: Tensor) -> Tensor:
         return measure(outputs, y.clamp_min(0)) * (y != IGNORED)

@@ -302,8 +302,11 @@ def _loss(section: ModelSection, dataset: Dataset) -> Any:
     if loss is not cross_entropy or (chosen is None and not smoothing):
         return loss
     classes = dataset.targets.outputs
-    class_weights = balanced_weights(dataset.y, classes) if chosen == "balanced" else chosen or (1.0,) * classes
-    if len(class_weights) != classes:
+    is_own = ":" in section.name  # such a module may have outputs for classes that no sample has
+    if chosen is None:
+        return WeighedCrossEntropy((1.0,) * (1 if is_own else classes), smoothing)
+    class_weights = balanced_weights(dataset.y, classes) if chosen == "balanced" else chosen
+    if len(class_weights) < classes or (len(class_weights) > classes and not is_own):
         raise SettingError(
             f"model.class_weights: {len(class_weights)} numbers for {classes} classes; give one for each of "
             f"{', '.join(dataset.classes[:10])}{' ...' if classes > 10 else ''}, in this order"

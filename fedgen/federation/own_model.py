@@ -78,7 +78,9 @@ class OwnModel:
 
     def _outputs(self, x: Tensor) -> object:
         """Return the outputs for two copies of the first sample; None if the module fails in both of its modes."""
-        for training in (False, True) if self._module is not None else ():
+        if self._module is None:
+            return None
+        for training in (False, True):
             try:
                 with _trying():
                     return self._module.train(training)(x[[0, 0]])
@@ -94,6 +96,8 @@ class OwnModel:
 
     def _find_byte_form(self, x: Tensor) -> tuple[ByteForm, str]:
         scaled = "so they are divided by 255 and given to it as float32 images with channels first"
+        if self._experiment.training.fit is not None:
+            scaled += "; training.fit gets them so, and must not scale them again"
         if self._outputs(x) is None:
             return "pixels", f"{self._model} cannot take the uint8 samples of the data set, {scaled}"
         if not (setting := _needs_floats(self._experiment)):
@@ -101,7 +105,9 @@ class OwnModel:
         x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
         of_bytes, of_floats = self._outputs(x), self._outputs(x.float())
         if isinstance(of_bytes, Tensor) and isinstance(of_floats, Tensor) and torch.allclose(of_bytes, of_floats):
-            return "floats", f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
+            became = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
+            then = ", and are then standardised, so the module must not scale them again"
+            return "floats", became + (then if self._experiment.data.standardise is True else "")
         return "pixels", f"{setting} needs floats, which {self._model} treats differently from uint8 samples, {scaled}"
 
     @lazy_property
@@ -209,6 +215,7 @@ class OwnModel:
             if len(labels) <= max(2, width):
                 raise SettingError(f"{misfit}; number the labels from 0, or change the last layer")
         remark = f"{misfit}, so they are renumbered from 0: {_mapping(labels, width)}"
+        remark += "" if self._experiment.training.fit is None else "; training.fit gets the new numbers"
         return Numbering(labels, ignored, renumbers=True, remarks=(remark,))
 
 

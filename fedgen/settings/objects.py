@@ -17,7 +17,7 @@ DATA_KEYS = ("data.dataset", "data.dataset.name")
 SPLITS = ("train", "validation", "test")
 
 
-def by_name(value: object, held: list[Held], key: str = "") -> Any:
+def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     """Replace the objects in nested tables and lists, and add those that cannot be imported to `held`.
 
     `key` is the dotted key of `value`.
@@ -44,7 +44,7 @@ def by_name(value: object, held: list[Held], key: str = "") -> Any:
     return value
 
 
-def _expand_short_form(key: str, value: Any) -> object:
+def _expand_short_form(key: str, value: Any) -> Any:
     """Turn `model=net`, `data=samples` and a partial of an optimiser class into tables."""
     if key == "model" and callable(value):
         return {"name": value}

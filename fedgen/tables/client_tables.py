@@ -105,9 +105,9 @@ def _note_repeated_rows(table: Table, owner: str, ignore: Collection[str]) -> It
     first: dict[int, str] = {}
     shared: Counter[tuple[str, str]] = Counter()
     for client, own in rows.items():
-        for row, count in own.items():
-            if (other := first.setdefault(row, client)) != client:
-                shared[other, client] += min(count, rows[other][row])
+        for key, count in own.items():
+            if (other := first.setdefault(key, client)) != client:
+                shared[other, client] += min(count, rows[other][key])
     for (one, other), count in shared.most_common(1):
         by_chance = chance * rows[one].total() * rows[other].total()
         if count >= FEWEST_REPEATED and (count > 3 * by_chance or rows[one] == rows[other]):

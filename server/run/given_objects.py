@@ -16,6 +16,7 @@ from fedgen.settings.experiment import Experiment, parse_experiment
 from fedgen.settings.objects import check_unchanged
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
+READING = "data.dataset.reading"
 
 
 def use_objects(experiment: Experiment, resumed: Path | None = None) -> None:
@@ -45,6 +46,8 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     begun = _flat(parse_experiment(experiment_file.read_text(path), str(path))) if path.exists() else resolved
     now = _flat(given)
     changes = {key: now.get(key) for key in now | begun if now.get(key) not in (begun.get(key), resolved.get(key))}
+    if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
+        del changes[READING]
     for key, value in changes.items():
         if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
             continue

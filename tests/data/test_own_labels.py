@@ -370,3 +370,24 @@ def test_ggeur_takes_gaps_but_no_ignored_labels(tmp_path):
     assert fedgen.run(experiment(labelled(1, 3), linear(4), training=training), tmp_path / "gaps").state == "completed"
     with pytest.raises(SettingError, match=r"ggeur.*ignores"):
         fedgen.run(experiment(labelled(0, 1, -100), linear(2), training=training), tmp_path / "ignored")
+
+
+@pytest.mark.parametrize("weights", [None, [1.0] * 5])
+def test_the_built_in_loss_may_weigh_outputs_beyond_the_classes(weights, tmp_path):
+    y, net, model = labelled(1, 2), linear(5), {"label_smoothing": 0.1, "class_weights": weights}
+    result = fedgen.run(experiment(y, net, model=model), tmp_path)
+    assert_trained_as(result, fedavg(net, nn.CrossEntropyLoss(label_smoothing=0.1), y))
+
+
+def test_a_run_of_reading_4_resumes_as_it_began(tmp_path):
+    def of_reading(rounds, **reading):
+        splits = {"train": TensorDataset(BYTES, labelled(1, 2)), "val": TensorDataset(BYTES[:9], labelled(1, 2)[:9])}
+        data = {"dataset": {"name": splits, **reading}, "partition": "iid"}
+        return experiment(labelled(0), Scaling()).replace(data=data, federation={"rounds": rounds})
+
+    def sha256(folder, **keys):
+        return fedgen.run(of_reading(**keys), tmp_path / folder).sha256
+
+    sha256("begun", rounds=1, reading=4)
+    resumed = fedgen.resume(tmp_path / "begun", experiment=of_reading(rounds=2))
+    assert resumed.sha256 == sha256("whole", rounds=2, reading=4) != sha256("current", rounds=2)
