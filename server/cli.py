@@ -276,7 +276,7 @@ def _check(experiment: Experiment) -> int:
     from fedgen.federation import Federation
     from fedgen.federation.learning import is_pretrained
     from fedgen.federation.resolve import coordinates_on_host
-    from fedgen.machine.device import device_of
+    from fedgen.machine.device import device_of, has_gpu
     from fedgen.machine.process import process_kept
     from fedgen.server.experiment_file import dump
     from fedgen.server.run.loops import check_federation, deployment_of
@@ -287,7 +287,8 @@ def _check(experiment: Experiment) -> int:
     tries_engines = experiment.training.engine not in ("auto", "sequential") or experiment.privacy.per_sample
     with process_kept(), nullcontext() if tries_engines else planning():
         make: Callable[[Experiment], Federation] = Federation
-        if is_pretrained(experiment.model):  # whose plan is of use on a machine without a GPU, too
+        # The plan is of use on a machine without a GPU, too.
+        if is_pretrained(experiment.model) or (experiment.training.on_gpu and not has_gpu(experiment.training.device)):
             make = partial(Federation, on_host=True)
         deployment = deployment_of(experiment, begins=True)
         experiment, make = deployment.plan(experiment, make)

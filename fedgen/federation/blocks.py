@@ -32,15 +32,24 @@ class ClientCost:
     operations: float = 0.0
 
     @classmethod
-    def of(cls, experiment: Experiment, model: Model, engine: str, example_data: Dataset, samples: float) -> ClientCost:
-        """Estimate the cost for a client with the mean number of `samples`."""
+    def of(
+        cls,
+        experiment: Experiment,
+        model: Model,
+        engine: str,
+        example_data: Dataset,
+        samples: float,
+        counted: float | None = None,
+    ) -> ClientCost:
+        """Estimate the cost for a client with the mean number of `samples`. A trial may have `counted` operations."""
         row_bytes = 4 * model.layout.size
         if engine not in ALONE or experiment.training.block != "auto":
             return cls(row_bytes)
         training = experiment.training
         steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)
         batch = min(training.batch_size, samples)
-        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * operations(model, example_data.x, example_data.y)))
+        per_sample = operations(model, example_data.x, example_data.y) if counted is None else counted
+        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * per_sample))
 
 
 def block_size(experiment: Experiment, work: ClientCost) -> int:

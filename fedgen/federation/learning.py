@@ -36,12 +36,13 @@ from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
 from fedgen.federation.measures import KEYS, build_measure
-from fedgen.federation.model_checks import check_tokens
+from fedgen.federation.model_checks import check_tokens, first_samples
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
 from fedgen.federation.task_trial import as_task_model, probe_task, with_findings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.moving import criterion_on, made_anywhere
 from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import BatchScalar
 from fedgen.models.frozen import DiskCacheLocation, FrozenLayers
@@ -68,16 +69,23 @@ from fedgen.training.optimizers import Adjustment
 from fedgen.training.trainer import Trainer
 
 
-def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None = None) -> Model:
-    """Build the experiment's model and probe it on the host, unless another process supplies `probe`."""
+def build_model(
+    experiment: Experiment,
+    dataset: Dataset,
+    streams: Streams,
+    probe: ProbeResult | None = None,
+    device: torch.device = HOST,
+) -> Model:
+    """Build the experiment's model and its criteria on a device, and probe it there unless `probe` is supplied."""
     if experiment.training.compute_loss:
-        return _task_model(experiment, dataset, streams, probe)
+        return _task_model(experiment, dataset, streams, probe, device)
     section = experiment.model
-    model = _for_custom_code(experiment, unprobed_model(section, dataset, streams, probe))
+    model = _for_custom_code(experiment, unprobed_model(section, dataset, streams, probe, device))
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
         model = model.but(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
-    if probe is None:
+    if probe is None or probe.untried:
         _check_module(experiment, model)
+    if probe is None:
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
         if experiment.training.fit:  # it may mix inputs, differentiate them, or read frozen layers through hooks
@@ -97,14 +105,17 @@ def build_model(experiment: Experiment, dataset: Dataset, streams: Streams, prob
     return model.but(metrics={}) if model.alternates else model
 
 
-def _task_model(experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None) -> Model:
+def _task_model(
+    experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None, device: torch.device
+) -> Model:
     """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
     model = _for_custom_code(experiment, _without_measures(experiment.model, dataset, streams, probe))
-    model = as_task_model(experiment, dataset, model)
-    if probe is None:
+    model = as_task_model(experiment, dataset, model.but(device=device))
+    if probe is None or probe.untried:
         _check_module(experiment, model)
+    if probe is None:
         _check_float32(experiment.model, model.skeleton)
-        model = probe_task(model, experiment.model, dataset)
+        model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
     else:
         model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], experiment.model, probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
@@ -159,13 +170,20 @@ def is_pretrained(section: ModelSection) -> bool:
 
 
 def unprobed_model(
-    section: ModelSection, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
+    section: ModelSection,
+    example_data: Dataset,
+    streams: Streams,
+    probe: ProbeResult | None = None,
+    device: torch.device = HOST,
 ) -> Model:
     """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
-    loss = _loss(section, example_data)
+    loss = _loss(section, example_data, device)
     return _without_measures(section, example_data, streams, probe).but(
+        device=HOST if is_pretrained(section) else device,  # which is probed on the host, if need be without weights
         loss=loss,
-        metrics={name: _measure("metric", metric, example_data) for name, metric in section.named_metrics.items()},
+        metrics={
+            name: _measure("metric", metric, example_data, device) for name, metric in section.named_metrics.items()
+        },
         answers=_answers(section, example_data, loss),
     )
 
@@ -234,9 +252,9 @@ def _has_frozen_dropout(section: ModelSection) -> bool:
 def maker_of(section: ModelSection, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
     """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
     with own_generator():
-        network = registry.build("model", section.name, section.params, targets=dataset.targets)
+        network = made_anywhere(partial(registry.build, "model", section.name, section.params, targets=dataset.targets))
     if isinstance(network, nn.Module):
-        return lambda: registry.build("model", section.name, section.params)
+        return partial(made_anywhere, partial(registry.build, "model", section.name, section.params))
     if not isinstance(network, Network):
         raise SettingError(
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
@@ -256,7 +274,7 @@ def maker_of(section: ModelSection, dataset: Dataset, mapped: bool = False) -> C
     input_shape = dataset.input_shape
     outputs = dataset.targets.outputs
     make = network.map_weights if mapped and isinstance(network, SavedNetwork) else network.module
-    return lambda: make(input_shape, outputs)
+    return partial(made_anywhere, partial(make, input_shape, outputs))
 
 
 def _with_start_weights(
@@ -296,8 +314,8 @@ def _with_start_weights(
     return make_module
 
 
-def _loss(section: ModelSection, dataset: Dataset) -> Any:
-    loss = _measure("loss", section.loss, dataset)
+def _loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
+    loss = _measure("loss", section.loss, dataset, device)
     chosen, smoothing = section.class_weights, section.label_smoothing
     if loss is not cross_entropy or (chosen is None and not smoothing):
         return loss
@@ -314,14 +332,14 @@ def _loss(section: ModelSection, dataset: Dataset) -> Any:
     return WeighedCrossEntropy(tuple(map(float, class_weights)), smoothing)
 
 
-def _measure(kind: str, setting: str | Choice, dataset: Dataset) -> Any:
+def _measure(kind: str, setting: str | Choice, dataset: Dataset, device: torch.device) -> Any:
     part = build_measure(kind, setting, dataset.targets)
     check_target_types(KEYS[kind], kind, str(name_of(setting)), part, dataset.targets)
-    return part
+    return criterion_on(part, device)
 
 
 def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
-    """Return the engine, and why no faster one was chosen, from trials on the host (see `choose_engine`)."""
+    """Return the engine, and why no faster one was chosen, from trials on its device (see `choose_engine`)."""
     training = experiment.training
     if training.fit or training.compute_loss or has_own_data(experiment) or is_debugging():
         return "sequential", ""
@@ -340,11 +358,11 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     elif experiment.model.frozen_dtype != "float32":
         torch_for = f"model.frozen_dtype = {experiment.model.frozen_dtype!r}"
     if not registry.declared_class("method", training.method.name).gradients:
-        return without_gradients(training.engine, model, dataset.x[:TRIED], dataset.y[:TRIED], torch_for)
+        return without_gradients(training.engine, model, *first_samples(dataset, model), torch_for)
     # Longer batches than this are not tried, whether or not a module minds their length.
     samples = max(TRIED, min(training.batch_size + 1, 128))
     largest = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
-    x, y = dataset.x[:samples], dataset.y[:samples]
+    x, y = first_samples(dataset, model, samples)
     engine, reason = choose_engine(training.engine, model, x, y, torch_for, largest, training.batch_size, precision)
     return engine, "" if isinstance(model.skeleton, Pretrained) else reason  # the user cannot change that
 
@@ -361,7 +379,7 @@ def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
 def _per_sample(model: Model, dataset: Dataset, precision: str) -> str:
     """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
     with unfused_attention():
-        reason = vmap_fails(model, dataset.x[:TRIED], dataset.y[:TRIED], precision)
+        reason = vmap_fails(model, *first_samples(dataset, model), precision)
     if reason:
         raise SettingError(
             f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "

@@ -12,12 +12,18 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.own_code import format_exception
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS
+from fedgen.engines.choose import TRIED
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
 from fedgen.settings.sections import ModelSection
+
+
+def first_samples(dataset: Dataset, model: Model, count: int = TRIED) -> tuple[Tensor, Tensor]:
+    """Return x[count, ...] and y[count, ...] for a trial, on the model's device."""
+    return dataset.x[:count].to(model.device), dataset.y[:count].to(model.device)
 
 
 def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
@@ -76,10 +82,10 @@ def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> N
     """A module that computes its own losses must give one a sample in every turn."""
     if check_samples := getattr(model.module, "check_samples", None):
         check_samples(dataset.x)
-    x, y = dataset.x[:2], dataset.y[:2]
+    x, y = first_samples(dataset, model, 2)
     for objective in model.objectives:
         tensors = model.layout.view(model.row_of(model.module))
-        drawn = torch.zeros(len(x), objective.normals + objective.uniforms)
+        drawn = torch.zeros(len(x), objective.normals + objective.uniforms, device=x.device)
         with own_generator(), torch.no_grad():
             got = _shape_of(partial(objective.losses, partial(model.forward, tensors), x, y, drawn))
         if got != (len(x),):

@@ -57,7 +57,9 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
-    is_bounded = seems_bounded(outputs) if is_debugging() else _stays_in_unit_interval(model, dataset.x[:2])
+    is_bounded = (
+        seems_bounded(outputs) if is_debugging() else _stays_in_unit_interval(model, dataset.x[:2].to(model.device))
+    )
     return "probabilities" if is_bounded else "logits"
 
 
@@ -73,7 +75,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
                 values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
                 continue
-    found = torch.cat([torch.zeros(1), *values]).nan_to_num(0)
+    found = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
     return bool(found.min() >= 0 and 0 < found.max() <= 1 + 1e-6)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor, nn
@@ -12,14 +12,14 @@ from torch.autograd.graph import saved_tensors_hooks
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
-from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
-from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, outputs_of
+from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, first_samples, outputs_of
 from fedgen.federation.output_trial import find_form, with_deferred_form, with_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import own_generator
 from fedgen.machine.memory import free_heap
+from fedgen.machine.moving import cuda_as_host
 from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
@@ -40,7 +40,12 @@ TOKENS = 8
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The picklable results of probing a model and of `engine_of`, without weights or samples. See `Model`."""
+    """The picklable results of probing a model and of `engine_of`, without weights or samples. See `Model`.
+
+    Attributes:
+        operations: Those of a training pass over one sample, if the trial has counted them.
+        untried: What could not be tried for lack of a GPU, as a note.
+    """
 
     last_layer: frozenset[str]
     kept: tuple[str, ...]
@@ -55,6 +60,8 @@ class ProbeResult:
     task: TaskFindings = field(default_factory=TaskFindings)
     policy: StatePolicy | None = None
     reach: GradientReach = field(default_factory=GradientReach)
+    operations: float | None = None
+    untried: str = ""
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -92,6 +99,11 @@ class ProbeResult:
             engine_reason="",
         )
 
+    @classmethod
+    def without_trial(cls, note: str) -> ProbeResult:
+        """Return what is enough to build a federation that trains nothing."""
+        return replace(cls.of_pretrained("sequential"), settled=False, operations=0.0, untried=note)
+
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
         known = with_form(section, model, self.form, dataset).but(
@@ -108,8 +120,8 @@ class ProbeResult:
 
 
 def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bool) -> tuple[Model, FrozenLayers]:
-    """Probe the model on the host, and return it with its cacheable frozen layers (without dropout if `still`)."""
-    x, y = dataset.x[:TRIED], dataset.y[:TRIED]
+    """Probe the model on its device, and return it with its cacheable frozen layers (without dropout if `still`)."""
+    x, y = first_samples(dataset, model)
     if isinstance(model, SavedModel):
         logits = None if dataset.kind == "masks" else OutputForm(dataset.targets)
         model, frozen = _probe_pretrained(with_form(section, model, logits, dataset), section, x, y, still)
@@ -160,7 +172,8 @@ def _probe_pretrained(
         outputs = outputs_of(section, model, few_x)
         caches, paths = False, ()
     outputs = check_outputs(section, outputs, few_x)
-    check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
+    with cuda_as_host():  # a custom loss may have its weights on a GPU
+        check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
     normalises = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
     model = model.but(
         channels_last=takes_channels_last(model, x[:2], y[:2]),

@@ -23,8 +23,10 @@ from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.outputs import find_outputs
 from fedgen.federation.custom_training import function_of
 from fedgen.federation.measures import build_measure
+from fedgen.federation.model_checks import first_samples
 from fedgen.federation.padding import with_padding
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.moving import criterion_on
 from fedgen.models.custom_task import (
     PREDICTIONS,
     BatchScalar,
@@ -47,7 +49,9 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
     compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
     collate = function_of("data.collate", experiment.data.collate, "samples")
     assert compute_loss is not None
-    task = CustomTask(compute_loss, collate, dataset.samples, training.batch_size, training.batch_weight)
+    task = CustomTask(
+        criterion_on(compute_loss, model.device), collate, dataset.samples, training.batch_size, training.batch_weight
+    )
     return model.as_a(TaskModel, task=task)
 
 
@@ -62,12 +66,12 @@ class _ReadOnce:
         return [deepcopy(self.samples[number]) for number in numbers]
 
 
-def probe_task(model: Model, section: ModelSection, dataset: Dataset) -> Model:
+def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batch_size: int | None = None) -> Model:
     """Find the scalars that `compute_loss` returns and what training changes, from the first client's first batch."""
     assert isinstance(model, TaskModel)
-    size = model.task.batch_size
+    size = min(model.task.batch_size, micro_batch_size or model.task.batch_size)
     size = size if dataset.client is None else int((dataset.client[:size] == dataset.client[0]).cumprod(0).sum())
-    x, y, task = dataset.x[:size], dataset.y[:size], model.task
+    (x, y), task = first_samples(dataset, model, size), model.task
     if task.samples is not None:
         task = replace(task, samples=_ReadOnce(dict(zip(x.tolist(), task.samples.read(x.tolist(), 0), strict=True))))
     trained, evaluated = (_try_batch(model, task, x.clone(), y, training) for training in (True, False))

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy, deepcopy
+from functools import partial
 from itertools import chain
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map
 
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, gpus
+
+Made = TypeVar("Made")
 
 ATOMS = (str, bytes, int, float, type, ModuleType, type(None))
 
@@ -78,6 +81,15 @@ def _with_members(container: Any, items: Mapping[Any, object], attributes: Mappi
     return result
 
 
+def criterion_on(criterion: Any, device: torch.device) -> Any:
+    """Move a loss or metric that is a module, and the modules and tensors that are bound to a function as settings."""
+    if device == HOST and not torch.cuda.is_initialized():
+        return criterion
+    if type(criterion) is partial:
+        return partial(criterion_on(criterion.func, device), *criterion.args, **to_device(criterion.keywords, device))
+    return to_device(criterion, device)
+
+
 class _CudaAsHost(TorchFunctionMode):
     """Runs on the host every operation that names a CUDA device, or that gets a CUDA tensor."""
 
@@ -104,3 +116,16 @@ def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
     tensor([1.])
     """
     return _CudaAsHost() if is_needed else nullcontext()
+
+
+def made_anywhere(make: Callable[[], Made]) -> Made:
+    """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
+    before = torch.get_rng_state()
+    try:
+        return make()
+    except (RuntimeError, AssertionError) as error:  # a CPU build of torch raises the latter
+        if ("CUDA" not in str(error) and "NVIDIA" not in str(error)) or gpus():
+            raise
+    torch.set_rng_state(before)
+    with cuda_as_host():
+        return make()

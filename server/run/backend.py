@@ -5,15 +5,20 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
+from fedgen import registry
+from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.federation.gpu_trial import custom_model_keys
+from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import coordinates_on_host, on_device
-from fedgen.machine.device import chosen_gpu, gpus
+from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
-from fedgen.server.pools.pool import cores
+from fedgen.server.pools.pool import Interrupt, cores, results_of
 from fedgen.settings.experiment import Experiment
 
 
@@ -92,6 +97,8 @@ def coordinator_of(experiment: Experiment) -> Federation:
         from fedgen.server.pools.ray_cluster import cluster_gpus
 
         experiment = on_device(experiment, cluster_gpus(runtime.address))
+    if has_cluster and custom_model_keys(experiment) and not has_gpu(experiment.training.device):
+        return _tried_on_worker(experiment)
     undecided = may_use_ray and not coordinates_on_host(experiment) and on_device(experiment).training.on_gpu
     if not (undecided and (has_cluster or gpus() > 1 or runtime.workers != "auto")):
         return Federation(experiment)
@@ -99,6 +106,28 @@ def coordinator_of(experiment: Experiment) -> Federation:
     if backend_of(federation).name == "ray":
         return federation
     return Federation(experiment, federation.data, federation.client_split, probe=federation.probe, on_host=False)
+
+
+def _tried_on_worker(experiment: Experiment) -> Federation:
+    """Build the federation of a coordinator without a GPU, with the trials of custom code on a worker's."""
+    from fedgen.server.pools.ray_cluster import cluster_gpus
+    from fedgen.server.pools.ray_pool import RayPool
+
+    try:
+        has_gpus = cluster_gpus(experiment.runtime.address) > 0
+    except FedgenError:  # which the run reports when it needs the cluster
+        has_gpus = False
+    if not has_gpus:
+        return Federation(experiment, on_host=True)
+    alone = experiment.replace(runtime={"workers_per_gpu": 1})
+    untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
+    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders())) as pool:
+        (probe,) = results_of(pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU")
+    return Federation(experiment, untried.data, untried.client_split, probe=probe, on_host=True)
+
+
+def _probe_on_worker(untried: Federation, _: None, experiment: Experiment) -> ProbeResult:
+    return Federation(experiment, untried.data, untried.client_split, on_host=False).probe
 
 
 def blocks_a_round(federation: Federation) -> int:

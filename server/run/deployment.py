@@ -102,7 +102,8 @@ class Deployment:
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (problem.message for problem in problems_with_earlier_runs(federation))
-        return [*problems, *notes(federation, of_data), *idle_gpu_notes(federation.unresolved)]
+        about_gpus = filter(None, [federation.probe.untried, *idle_gpu_notes(federation.unresolved)])
+        return [*problems, *notes(federation, of_data), *about_gpus]
 
     def notes_after(self, federation: Federation, state: Tensors) -> Sequence[str]:
         return notes_after(federation, state)

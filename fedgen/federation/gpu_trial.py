@@ -1,0 +1,97 @@
+"""The trials of custom code in a GPU run. That code may name a GPU, so they run where it will train."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+import torch
+
+from fedgen import registry
+from fedgen.basics.custom import is_custom
+from fedgen.contracts.dataset import Dataset
+from fedgen.engines.choose import ALONE, operations
+from fedgen.errors import SettingError
+from fedgen.federation.client_optimizer import client_optimizer
+from fedgen.federation.custom_parts import custom_parts
+from fedgen.federation.learning import build_model, engine_of, is_pretrained
+from fedgen.federation.probing import ProbeResult
+from fedgen.machine.device import HOST, device_of, gpu_errors, has_gpu, release_gpu_memory
+from fedgen.machine.moving import cuda_as_host
+from fedgen.machine.process import Kernels
+from fedgen.settings.experiment import Experiment
+from fedgen.streams import Streams
+
+ABOUT_DEVICES = re.compile(r"cuda|gpu|cpu|device", re.IGNORECASE)
+
+
+def custom_model_keys(experiment: Experiment) -> list[str]:
+    """Return the settings of a GPU run whose custom code a trial passes samples through.
+
+    Built-in and pretrained models compute the same on every device, and are tried on the host.
+    """
+    section, training = experiment.model, experiment.training
+    if not training.on_gpu or is_pretrained(section):
+        return []
+    is_own = ":" in section.name or is_custom(registry.find("model", section.name))
+    keys = ["model.name"] * is_own + ["training.compute_loss"] * bool(training.compute_loss)
+    return keys + _custom_criteria(experiment)
+
+
+def _custom_criteria(experiment: Experiment) -> list[str]:
+    return [key for key in custom_parts(experiment) if key.startswith("model.")]
+
+
+def building_device(experiment: Experiment, on_host: bool) -> torch.device:
+    """Return the device on which the model is built: that of training if custom code may depend on it."""
+    is_needed = not on_host and (custom_model_keys(experiment) or _custom_criteria(experiment))
+    return device_of(experiment.training.device) if is_needed else HOST
+
+
+def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) -> ProbeResult | None:
+    """Try the custom code on this process's GPU, or as far as possible on the host. None if there is no such code."""
+    if not (keys := custom_model_keys(experiment)):
+        return None
+    if has_gpu(experiment.training.device):
+        with _comparable_kernels(), gpu_errors():
+            probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
+        release_gpu_memory()
+        return probe
+    untried = f"{' and '.join(keys)} could not be tried on a GPU, as this process has none"
+    try:
+        with cuda_as_host():
+            probe = _probe(experiment, dataset, streams, HOST)
+    except SettingError as error:
+        if error.__cause__ is None or not ABOUT_DEVICES.search(str(error.__cause__)):
+            raise
+        return ProbeResult.without_trial(f"{untried}, nor on the CPU: {error}")
+    return replace(probe, untried=f"{untried}; the trial on the CPU cannot show a tensor on the wrong device")
+
+
+def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: torch.device) -> ProbeResult:
+    model = build_model(experiment, dataset, streams, device=device)
+    if (
+        model.alternates
+        != registry.declared_class("method", experiment.training.effective_method.name).traits.alternating
+    ):
+        return ProbeResult.of(model, "sequential", "")  # the combination is refused next
+    engine, reason = engine_of(experiment, model, dataset)
+    client_optimizer(experiment, model, engine)
+    counted = operations(model, dataset.x, dataset.y) if engine in ALONE else None
+    return replace(ProbeResult.of(model, engine, reason), operations=counted)
+
+
+@contextmanager
+def _comparable_kernels() -> Iterator[None]:
+    """Compute in full float32, as trials compare results, and allow kernels on which a round would fall back."""
+    before = Kernels.present()
+    replace(Kernels.of("cuda", "float32"), warns=True).set()
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*deterministic")
+            yield
+    finally:
+        before.set()
