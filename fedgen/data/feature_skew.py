@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples, is_random
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.targets import ORDINARY, WITHOUT_MASKS, TargetKind
+from fedgen.contracts.targets import ORDINARY, WITHOUT_MASKS
 from fedgen.errors import SettingError
 from fedgen.registry import register
 from fedgen.streams import Streams
@@ -27,11 +27,10 @@ Amounts = NDArray[np.float64]
 class FeatureSkew(ABC):
     """Base class of the "feature_skew" components. `measure` labels the amounts in the report.
 
-    `target_types` lists the kinds of targets that stay right when the samples change, or is None if that is unknown.
+    The optional class attribute `target_types` lists the kinds of targets that stay right when the samples change.
     """
 
     measure: ClassVar[str] = ""
-    target_types: ClassVar[tuple[TargetKind, ...] | None] = None
 
     @abstractmethod
     def amounts(self, clients: int) -> Amounts:

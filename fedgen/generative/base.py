@@ -8,8 +8,6 @@ from typing import ClassVar, NamedTuple, Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
-from fedgen.contracts.targets import TargetKind
-
 Shape = tuple[int, ...]
 
 
@@ -69,10 +67,8 @@ class Objective(ABC):
 class Augmentation(ABC):
     """A transform of samples that is differentiable in x and draws no random numbers itself.
 
-    `target_types` lists the kinds of targets that stay right under `data.augment`, or is None if that is unknown.
+    The optional class attribute `target_types` lists the kinds of targets that stay right under `data.augment`.
     """
-
-    target_types: ClassVar[tuple[TargetKind, ...] | None] = None
 
     @abstractmethod
     def width(self, shape: Shape) -> int:

@@ -10,6 +10,7 @@ from fedgen.errors import FedgenError
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
+from fedgen.server.run.raw_check import MISMATCH
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import describe_limited_attackers, describe_rejections
@@ -62,13 +63,18 @@ def finish(
 def _score(scorer: Scorer, result: Result, journal: Journal, observers: Observers) -> Result:
     """Score the saved model. An obstacle becomes a note, as it must not fail a run that has ended."""
     try:
-        return with_saved_metrics(result, scorer.federation, scorer)
+        result, mismatch = with_saved_metrics(result, scorer.federation, scorer)
     except FedgenError as error:
         reason = f"the saved model was not scored: {error}"
         journal.event("note", reason=reason)
         journal.flush()
         observers.note(reason)
         return result
+    if not mismatch:
+        return result
+    journal.event(MISMATCH, reason=mismatch)
+    journal.flush()
+    return replace(result, state="degraded", message="; ".join(filter(None, [mismatch, result.message])))
 
 
 def _close_logs(

@@ -45,7 +45,6 @@ DEGRADING = {
     "collapsed": ("generator", "collapsed"),
     "not_learned": ("generator", "learned no label"),
     "hardly_learned": ("model", "learned next to nothing"),
-    "model_mismatch": ("saved model", "differs from the one that was scored"),
     "checkpoint_fell_back": ("checkpoint", "damaged"),
 }
 """Events that degrade a run which reached its last round, in words; `failed` is the failure of a client."""
@@ -92,7 +91,7 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             spent = str(event["reason"])
         if kind == "resumed":  # the notes on the end of the run, from before more rounds were run
             spent = ""
-            for outdated in ("collapsed", "not_learned", "hardly_learned", "model_mismatch"):
+            for outdated in ("collapsed", "not_learned", "hardly_learned"):
                 reasons.pop(outdated, None)
         # A run-level failure (without a round) that was later resumed does not degrade the run.
         if kind in DEGRADING and (kind != "failed" or "round" in event):

@@ -23,6 +23,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.measure import BLOCK, finish_metric
 from fedgen.federation import Federation
 from fedgen.federation.learning import is_pretrained, module_with
+from fedgen.federation.own_model import has_own_model
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.samples import Evaluation, with_domain_means
 from fedgen.machine.device import on_host
@@ -32,6 +33,7 @@ from fedgen.server.pools.limits import free_bytes
 from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
+from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
 from fedgen.server.run.trained_model import saved_model
 from fedgen.server.store.file_names import EVENTS, MODEL
 from fedgen.server.store.journal import read_lines
@@ -40,6 +42,9 @@ from fedgen.tracking.record import Metrics, parse_metrics
 from fedgen.tracking.result import Result
 
 Answer = TypeVar("Answer")
+
+Scores = tuple[Metrics, RawCheck | None]
+"""The metrics of a saved model and, for the user's own module, its check on raw samples."""
 
 INITIAL_METRICS = "initial_metrics"
 """The event with the metrics of the initial weights."""
@@ -84,16 +89,20 @@ def read_initial_metrics(folder: Path) -> Metrics | None:
     return parse_metrics(next(events, {}).get("metrics"))
 
 
-def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -> Result:
-    """Add the metrics of the saved models to a result, and a remark if they differ from its headline."""
-    saved = score_saved_model(result.folder, federation, scorer)
+def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -> tuple[Result, str]:
+    """Add the metrics of the saved models to a result, and a remark if they differ from its headline.
+
+    Also return the `mismatch` of the user's module, if there is one.
+    """
+    saved, check = score_saved_model(result.folder, federation, scorer)
     best = result.best
     if best is not None and differing(saved, result.metrics):  # else the logs describe the best model too
         is_last = best.round == result.records[-1].round
-        of_best = saved if is_last else score_saved_model(result.folder, federation, scorer, best=True)
+        of_best = saved if is_last else score_saved_model(result.folder, federation, scorer, best=True)[0]
         best = replace(best, saved_metrics=of_best)
     message = "; ".join(filter(None, [result.message, _describe_difference(federation, saved, result.metrics)]))
-    return replace(result, saved_metrics=saved, best=best, message=message)
+    result = replace(result, saved_metrics=saved, best=best, message=message)
+    return result, "" if check is None else mismatch(federation, result, check)
 
 
 @dataclass(frozen=True)
@@ -116,7 +125,7 @@ class Scorer:
             raise FedgenError(format_exception(error)) from error
 
 
-def score_saved_model(folder: Path, federation: Federation, scorer: Scorer, best: bool = False) -> Metrics:
+def score_saved_model(folder: Path, federation: Federation, scorer: Scorer, best: bool = False) -> Scores:
     """Load the final or the best model as `predict` does, and evaluate it. Raises FedgenError with the obstacle."""
     size = (folder / MODEL).stat().st_size
     if federation.only_workers_have_gpus and size > SHIPPED_BYTES_MOST:
@@ -125,12 +134,13 @@ def score_saved_model(folder: Path, federation: Federation, scorer: Scorer, best
     return scorer(_score_weights, saved_model(folder, federation.experiment, best))
 
 
-def _score_weights(federation: Federation, interrupt: Interrupt | None, saved: tuple[Preparation, Tensors]) -> Metrics:
+def _score_weights(federation: Federation, interrupt: Interrupt | None, saved: tuple[Preparation, Tensors]) -> Scores:
     preparation, tensors = saved
     _check_resources(federation)
     module = module_with(federation.experiment, preparation.example_data, tensors, MODEL).to(federation.learner.device)
     measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
-    return _reduce(federation, lambda _, evaluation: measure(evaluation))
+    metrics = _reduce(federation, lambda _, evaluation: measure(evaluation))
+    return metrics, check_raw_samples(federation, module, preparation) if has_own_model(federation.experiment) else None
 
 
 def _check_resources(federation: Federation) -> None:

@@ -16,7 +16,7 @@ from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.models.module_copy import snapshot
 from fedgen.server.run.recorded import Recorded
-from fedgen.server.run.trained_model import TrainedModel, trained_model
+from fedgen.server.run.trained_model import trained_model
 from fedgen.server.store import file_names
 
 Inputs = tuple[tuple[Any, ...], dict[str, Any]]
@@ -44,15 +44,15 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
     if like is not None:
         return _loaded_into(snapshot(like), folder, client, best)
     trained = trained_model(folder, client, best, predicts=False)
-    standardising(trained)
+    standardising(trained.module, trained.preparation)
     return trained.module
 
 
-def standardising(trained: TrainedModel) -> AbstractContextManager[object]:
+def standardising(module: nn.Module, preparation: Preparation) -> AbstractContextManager[object]:
     """Make the module take raw inputs. Leaving the returned context undoes that."""
-    if trained.preparation.scaling is None and not trained.preparation.unit_norm:
+    if preparation.scaling is None and not preparation.unit_norm:
         return nullcontext()
-    return trained.module.register_forward_pre_hook(Standardise(trained.preparation), prepend=True, with_kwargs=True)
+    return module.register_forward_pre_hook(Standardise(preparation), prepend=True, with_kwargs=True)
 
 
 def _loaded_into(module: nn.Module, folder: Path, client: str | int | None, best: bool) -> nn.Module:
