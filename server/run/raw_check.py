@@ -42,7 +42,8 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     test = federation.evaluations[0]
     x, y = (part[raw.numbers.to(device)] for part in (test.x, test.y))
     prepared = preparation.normalise(x)
-    is_repeatable = _is_repeatable(federation, module, prepared, y)
+    is_read_alike = torch.equal(x, test.x[raw.numbers.to(device)])  # which a generator without a seed prevents
+    is_repeatable = is_read_alike and _is_repeatable(federation, module, prepared, y)
     problem = _compare_targets(dataset, raw, on_host(y))
     if not problem and is_repeatable and federation.experiment.training.compute_loss is None:
         problem = _compare_outputs(TrainedModel(module, preparation, Path()), _raw_inputs(dataset, raw, x), prepared)
