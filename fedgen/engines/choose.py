@@ -125,7 +125,7 @@ def _lockstep_obstacle(model: Model) -> str:
         )
     if name := hooked_parameter(model.skeleton):
         return f"its parameter {name!r} has a hook on its gradient"
-    return f"training changes its buffer {model.kept[0]!r}, which stays with each client" if model.kept else ""
+    return f"training changes {model.kept[0]!r}, which stays with each client" if model.kept else ""
 
 
 def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:

@@ -19,15 +19,19 @@ from fedgen.errors import SettingError
 from fedgen.machine.device import beside
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.attributes import first_changed_attribute, memory_of
-from fedgen.models.changing import unsaved_buffers, untrained_of
+from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers, untrained_of
 from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
 from fedgen.models.tensor_kinds import measured_by, trained_of
+from fedgen.parameters import Tensors
 from fedgen.rows import SLICE, columns_of
 
 PASSES = 3
 """The number of training passes that are watched for changing state."""
+
+COUNTED_PASSES = 100
+"""The number of further passes for a module that counts them, as it may change a tensor only now and then."""
 
 
 def measure_model(model: Model, x: Tensor, y: Tensor) -> Model:
@@ -76,6 +80,9 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     if not is_checked:
         kept = [name for name in constants if not _same(module.get_buffer(name), before[name])]
         return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
+    if _may_change_later(module, before, memory, frozen):
+        with suppress(Exception):  # training reports a module that fails
+            _losses(model, module, x[:2], y[:2], COUNTED_PASSES)
     for name in sorted(before.keys() - unsaved_buffers(module)):
         if (buffer := module.get_buffer(name)).numel() != before[name].numel():
             raise SettingError(
@@ -90,18 +97,29 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     return [*frozen.changed(), *changed], next(iter(resized), first_changed_attribute(memory, memory_of(module)))
 
 
-def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-    """Return the losses [PASSES, s] of training passes from the model's seed.
+def _may_change_later(module: nn.Module, before: Tensors, memory: dict[str, object], frozen: FrozenChecksums) -> bool:
+    """Return whether a counter has changed since the module had these buffers and attributes, but not every tensor."""
+    changed = {name for name, value in before.items() if not _same(module.get_buffer(name), value)}
+    counters = [name for name in changed if before[name].numel() == 1 and not name.endswith(BATCH_COUNTER)]
+    counters += [name for name, mark in memory_of(module).items() if mark != memory.get(name) and str(mark).isdigit()]
+    if not counters:
+        return False
+    others = {*changed, *frozen.changed(), *measured_by(module), *unsaved_buffers(module)}
+    return any(tensor.is_floating_point() for name, tensor in untrained_of(module).items() if name not in others)
+
+
+def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor, passes: int = PASSES) -> Tensor:
+    """Return the losses [passes, s] of training passes from the model's seed.
 
     With `is_checked`, the weights move between the passes as if they were trained, for tensors that follow them.
     """
     losses = []
     with own_generator():
         seed_generator(model.seed)
-        for _ in range(PASSES):
+        for _ in range(passes):
             losses.append(_training_losses(model, module, x, y))
             for weight in trained_of(module).values() if model.policy.is_checked else ():
-                weight.add_(1e-3)
+                weight.mul_(1 + 0.15 / passes).add_(0.003 / passes)
     return torch.stack(losses)
 
 

@@ -25,4 +25,4 @@ class FedBn(LocalPart):
     display_name = "FedBN"
 
     def own_names(self) -> Collection[str]:
-        return norms_of(self.learner.model.skeleton) & self.layout.shapes.keys()
+        return norms_of(self.learner.model.skeleton) & self.learner.model.parameters.shapes.keys()

@@ -46,7 +46,7 @@ class FedRep(LocalPart):
         )
 
     def own_names(self) -> Collection[str]:
-        return self.learner.model.last_layer & self.layout.shapes.keys()
+        return self.learner.model.last_layer & self.learner.model.parameters.shapes.keys()
 
     def trained(self, block: Block) -> Trained:
         trainer = self.learner.trainer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
@@ -20,8 +21,11 @@ BATCH_COUNTER = "num_batches_tracked"
 LARGEST = 1e6
 """The size beyond which an initial value is a placeholder, such as the infinite minimum of a quantisation observer."""
 
-PLACEHOLDER = 2.0**-100
-"""Stands for such a value in a row. An update is a difference, which an infinite or huge value would spoil."""
+PLACEHOLDER = -1.7320508e-4
+"""Stands for such a value in a row, as an update is a difference, which an infinite or huge value would spoil.
+
+It is small enough to cost no precision, and large enough for the fixed-point numbers of secure aggregation.
+"""
 
 
 @dataclass(frozen=True)
@@ -64,17 +68,26 @@ class StatePolicy:
     def with_found(self, module: nn.Module, changing: Collection[str]) -> StatePolicy:
         """Aggregate those of the `changing` tensors that are saved with the module and can be averaged.
 
-        An integer or a flag is aggregated only beside a floating-point tensor of its layer, which it describes, as a
-        zero point does its scale.
+        Integers and flags are aggregated beside a floating-point tensor of their layer, which they describe, as a zero
+        point does its scale. They change rarely, so a small one need not be among the `changing`.
         """
         if self.why_local or not self.is_checked:
             return self
         local = {*unsaved_buffers(module), *spectral_vectors(module), *self.local_names(module)}
-        tensors, saved = untrained_of(module), [name for name in changing if name not in local]
-        layers = {name.rpartition(".")[0] for name in saved if tensors[name].is_floating_point()}
+        saved = {name: tensor for name, tensor in untrained_of(module).items() if name not in local}
         named = self.aggregated_names(module)
-        found = [name for name in saved if name.rpartition(".")[0] in layers and name not in named]
-        return replace(self, aggregated=(*self.aggregated, *(name for name in found if not tensors[name].is_complex())))
+        floats = [name for name in saved if (name in changing or name in named) and saved[name].is_floating_point()]
+        sizes = Counter[str]()
+        for name in floats:
+            sizes[name.rpartition(".")[0]] += saved[name].numel()
+
+        def belongs(name: str, tensor: Tensor) -> bool:
+            size = sizes[name.rpartition(".")[0]]
+            is_integer = not (tensor.is_floating_point() or tensor.is_complex())
+            return is_integer and size > 0 and (name in changing or tensor.numel() <= size)
+
+        found = [name for name in saved if name not in named and (name in floats or belongs(name, saved[name]))]
+        return replace(self, aggregated=(*self.aggregated, *found))
 
 
 def _matching(names: Collection[str], patterns: Collection[str]) -> list[str]:
@@ -120,5 +133,5 @@ class RowForm:
         tensor = (values if self._initial.is_floating_point() else values.round()).to(self._initial.dtype, copy=True)
         if self._is_placeholder is None:
             return tensor
-        is_initial = ((values - PLACEHOLDER).abs() < PLACEHOLDER / 2) & self._is_placeholder.to(values.device)
+        is_initial = ((values / PLACEHOLDER - 1).abs() < 1e-5) & self._is_placeholder.to(values.device)
         return torch.where(is_initial, self._initial.to(values.device), tensor)

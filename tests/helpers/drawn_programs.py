@@ -157,7 +157,7 @@ class Tracking(nn.Module):
     def __init__(self, how):
         super().__init__()
         self.how, self.calls = how, 0
-        self.register_buffer("offset", torch.rand(0 if how == "resized" else WIDTH), persistent=how != "unsaved")
+        self.register_buffer("offset", torch.rand(1 if how == "resized" else WIDTH), persistent=how != "unsaved")
 
     def forward(self, x):
         mean = x.detach().mean(0)

@@ -70,6 +70,20 @@ class Observer(nn.Module):
         return self.linear(x + self.zero_point / 10)
 
 
+class Periodic(nn.Linear):
+    """Updates its centre in every tenth step."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+        self.register_buffer("centre", torch.zeros(4))
+        self.register_buffer("steps", torch.tensor(0))
+
+    def forward(self, x):
+        if self.training and self.steps.add_(1) % 10 == 0:
+            self.centre.copy_(x.mean(0))
+        return super().forward(x - self.centre)
+
+
 MODULES = {
     **{
         how: lambda how=how: Centred(how)
@@ -117,6 +131,30 @@ def test_the_run_equals_fedavg_of_the_state_dict(name, path, run_in):
     expected = plain_fedavg(net, CLIENTS)
     assert_same_state(result.model(), expected)
     assert result.metrics["loss"] == pytest.approx(cross_entropy_of(expected, TEST).item(), rel=1e-4)
+
+
+def test_a_module_that_counts_its_steps_gets_a_longer_trial(run_in):
+    net = Periodic()
+    result = run_in(experiment_of(net, CLIENTS, TEST, training={"epochs": 6}))
+    assert_same_state(result.model(), plain_fedavg(net, CLIENTS, epochs=6))
+    assert result.model().centre.all()
+
+
+def test_secure_aggregation_tells_zero_from_an_infinite_initial_value(run_in):
+    trained = run_in(experiment_of(make("observer"), CLIENTS, TEST, privacy={"sums": "secure"})).model()
+    assert (trained.lowest[0].item(), trained.unseen.item()) == pytest.approx((0, -torch.inf), abs=1e-5)
+
+
+def test_an_integer_that_the_trial_leaves_unchanged_goes_with_its_layer():
+    net = make("in place")
+    net.register_buffer("zero_point", torch.tensor(0))
+    net.register_buffer("mask", torch.ones(5, 5, dtype=torch.bool))
+    assert Federation(experiment_of(net, CLIENTS, TEST)).learner.model.layout.statistics == {"centre", "zero_point"}
+
+
+def test_fedrep_refuses_a_teacher_as_its_head(run_in):
+    with pytest.raises(fedgen.SettingError, match="last layer"):
+        run_in(experiment_of(make("teacher"), CLIENTS, TEST, training={"method": "fedrep"}))
 
 
 def test_debug_mode_aggregates_them_without_a_trial(tmp_path):
