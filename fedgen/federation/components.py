@@ -35,6 +35,7 @@ from fedgen.federation.blocks import ClientCost
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
 from fedgen.federation.function_setup import function_setup
+from fedgen.federation.gpu_trial import building_device, probe_for_gpu
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
@@ -116,7 +117,8 @@ class Components:
         self.streams = Streams(experiment.experiment.seed)
         # 1. The model, and how it is trained.
         self.declared = registry.declared_class("method", experiment.training.effective_method.name)
-        model = build_model(experiment, example_data, self.streams, probe)
+        probe = probe or probe_for_gpu(experiment, example_data, self.streams)
+        model = build_model(experiment, example_data, self.streams, probe, building_device(experiment, on_host))
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
             model = model.but(metrics={})
         self.alternates = model.alternates
@@ -130,7 +132,7 @@ class Components:
         self.learner = watch_learner(learner) if self.custom else learner
         self.experiment = resolve_auto(
             with_aggregated(with_output_kind(experiment, model.form), model),
-            ClientCost.of(experiment, model, self.engine, example_data, samples),
+            ClientCost.of(experiment, model, self.engine, example_data, samples, self.probe.operations),
             self.engine,
             self.declared.traits.gradients,
             samples=samples,
