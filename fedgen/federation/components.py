@@ -42,6 +42,7 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_aggregated, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
+from fedgen.machine.device import HOST
 from fedgen.machine.seeding import seed_hooks, seeded
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
@@ -189,6 +190,8 @@ class Components:
         self.selection: Selection = registry.build("selection", selection.name, selection.params, **supplied)
         if self.custom:  # a built-in method calls custom optimisers, losses and the like
             seed_hooks("method", self.method, self.run_info)
+        if self.learner.device != HOST and has_custom_hook(self.method, "initial_state"):
+            vars(self.method)["initial_state"] = partial(_state_on, self.learner.device, self.method.initial_state)
 
     def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators for custom code that runs outside the hooks."""
@@ -390,3 +393,9 @@ def _wrapped(part: Any, kind: str, wrappers: tuple[Choice, ...], supplied: Mappi
     for wrapper in wrappers:
         part = registry.build(kind, wrapper.name, wrapper.params, **supplied, inner=part)
     return part
+
+
+def _state_on(device: torch.device, initial_state: Callable[[int], Tensors], replica: int) -> Tensors:
+    """Put the floating-point tensors of a custom method's first state on the device, as Ray's workers do."""
+    state = initial_state(replica)
+    return {name: value.to(device) if value.is_floating_point() else value for name, value in state.items()}

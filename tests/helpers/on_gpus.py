@@ -6,8 +6,11 @@ import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from multiprocessing import get_context
+from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from ray import cloudpickle
@@ -16,6 +19,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 import fedgen
+from fedgen import registry
+from fedgen.data.dataset import Source
 
 needs_two_gpus = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
 needs_emulator = pytest.mark.skipif("EMULATED_GPUS" not in os.environ, reason="needs the emulator of CUDA")
@@ -54,6 +59,29 @@ def custom(device="cuda", **tables):
         "tracking": {"report": False},
     }
     return fedgen.Experiment(**{name: base.get(name, {}) | tables.get(name, {}) for name in base | tables})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Few(Source):
+    """A few hundred samples of a data set."""
+
+    dataset: dict[str, object]
+    folder: str = ""
+
+    def load(self, folder):
+        parameters = dict(self.dataset)
+        whole = registry.build("dataset", parameters.pop("name"), parameters).load(Path(self.folder or folder))
+        train, test = (np.random.default_rng(0).permutation(len(y)) for y in (whole.y, whole.test_y))
+        train, test = train[:600], test[:200]
+        return replace(whole, x=whole.x[train], y=whole.y[train], test_x=whole.test_x[test], test_y=whole.test_y[test])
+
+
+class GpuLog(fedgen.Observer):
+    """Appends the GPU of each round to the file that the variable GPU_LOG names."""
+
+    def round(self, record):
+        with open(os.environ["GPU_LOG"], "a") as file:
+            print(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid, file=file)
 
 
 def completed(result):
