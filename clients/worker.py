@@ -97,6 +97,8 @@ class Worker:
                 self.federation.learner.model.load()
             vars(self.federation)["synthetic"] = setup.synthetic  # this machine may lack the generator
             self.federation.learner.trainer.stack.most = setup.stack.most
+            if not setup.stack.has_graphs:
+                self.federation.learner.trainer.release_graphs()
             return Greeting(os.getpid(), introduction=introduction(self.federation))
         except Exception as error:
             return Greeting(os.getpid(), failure=_why(error), crowded=isinstance(error, OutOfMemory))

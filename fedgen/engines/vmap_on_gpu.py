@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.overrides import TorchFunctionMode
 
+from fedgen.machine import device as machine
 from fedgen.machine.device import HOST
 from fedgen.machine.gpu_notes import add_gpu_note
 
@@ -30,8 +31,6 @@ LARGEST = 2**27
 
 MOST_BYTES = 3 * LARGEST // 2
 """The size of all recordings: that of the largest step, and of the first step of a block, whose weights are shared."""
-
-MOST_RECORDINGS = 8
 
 
 @dataclass(frozen=True)
@@ -85,17 +84,18 @@ class Recordings:
         returned = compute(*inputs, out=out)
         recordings = self.known.values()
         # Each recording has memory of its own.
-        if (
-            step in self.seen
-            and step not in self.known
-            and len(recordings) < MOST_RECORDINGS
-            and size <= self._free_bytes
-        ):
+        if step in self.seen and step not in self.known and len(recordings) < 8 and size <= self._free_bytes:
             self._free_bytes -= size
             memory = next((earlier.captured.memory for earlier in recordings if earlier), None)
             self.known[step] = _record_step(compute, inputs, out, returned, memory)
         self.seen.add(step)
         return returned
+
+
+def recorded_bytes(row_bytes: int, clients: int, shapes: int) -> int:
+    """Estimate the recordings of steps of `clients` at once: a block's first step, and `shapes` kinds of later ones."""
+    sizes = [(1 + clients) * row_bytes, *[2 * clients * row_bytes] * shapes]
+    return min(MOST_BYTES, sum(size for size in sizes if size <= LARGEST)) if machine.GPU.type in DEVICES else 0
 
 
 def _record_step(

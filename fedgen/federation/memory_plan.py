@@ -27,6 +27,7 @@ from fedgen.models.in_parts import part_size
 from fedgen.models.model import Model
 from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import stored_dtype
+from fedgen.privacy.dp_sgd import unfused_attention
 
 TRIED = 8
 """The number of samples from which the activations of an evaluation are extrapolated."""
@@ -134,10 +135,12 @@ def _try_passes(federation: Federation) -> PassMemory | None:
         evaluated = min(evaluated, part_size(sample[0], on_gpu))
 
     def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
-        in_lockstep = trains and training.engine == "vmap"  # whose backward pass keeps its graph
-        convolving = AsProducts() if in_lockstep and on_gpu else nullcontext()
+        is_private = federation.learner.trainer.noisy is not None
+        in_lockstep = trains and (training.engine == "vmap" or is_private)  # whose backward pass keeps its graph
+        convolving = AsProducts() if in_lockstep and on_gpu and not is_private else nullcontext()
+        attending = unfused_attention() if in_lockstep else nullcontext()
         weights = [*module.parameters(), *module.buffers()]
-        with _Allocations(weights) as allocations, torch.set_grad_enabled(trains), convolving:
+        with _Allocations(weights) as allocations, torch.set_grad_enabled(trains), convolving, attending:
             loss = model.batch_loss(module, *(_repeat_sample(part, samples) for part in sample))
             trained = [weight for weight in weights if trains and weight.requires_grad]
             gradients = (

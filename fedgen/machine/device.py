@@ -7,6 +7,7 @@ host, as is everything that is saved, hashed, sent to another process or given t
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -16,6 +17,7 @@ from functools import cache
 import torch
 from torch import Tensor, cuda
 
+from fedgen.basics.amounts import human_bytes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.parameters import Array
 
@@ -202,11 +204,14 @@ LACKING = ("CUDA error: out of memory", "_ALLOC_FAILED")
 
 
 class OutOfMemory(FedgenError):
-    """A GPU has too little memory for `clients` that train at once, or for other work of a run (0)."""
+    """A GPU has too little memory for `clients` that train at once, or for other work of a run (0).
 
-    def __init__(self, clients: int = 0) -> None:
-        super().__init__(clients)
-        self.clients = clients
+    `needed_bytes` is what torch held and asked for when it failed, or 0 if that is unknown.
+    """
+
+    def __init__(self, clients: int = 0, needed_bytes: int = 0) -> None:
+        super().__init__(clients, needed_bytes)
+        self.clients, self.needed_bytes = clients, needed_bytes
 
     @property
     def shortage(self) -> str:
@@ -215,6 +220,22 @@ class OutOfMemory(FedgenError):
 
     def __str__(self) -> str:
         return f"{self.shortage}; lower training.batch_size, choose a smaller model, or set training.device = 'cpu'"
+
+
+class ModelTooLarge(OutOfMemory):
+    """A GPU has no room for a module whose weights take `needed_bytes`."""
+
+    @property
+    def shortage(self) -> str:
+        return f"the GPU has too little memory for the model's weights ({human_bytes(self.needed_bytes)})"
+
+    def __str__(self) -> str:
+        return f"{self.shortage}; end other work on the GPU, choose a smaller model, or set training.device = 'cpu'"
+
+
+def _needed_bytes(error: torch.OutOfMemoryError) -> int:
+    asked = re.search(r"Tried to allocate ([\d.]+) ([KMG])iB", str(error))
+    return cuda.memory_reserved() + int(float(asked[1]) * 1024 ** " KMG".index(asked[2])) if asked else 0
 
 
 class GpuLost(FedgenError):
@@ -244,7 +265,7 @@ def gpu_errors(clients: int = 0) -> Iterator[None]:
     try:
         yield
     except torch.OutOfMemoryError as error:
-        raise OutOfMemory(clients) from error
+        raise OutOfMemory(clients, _needed_bytes(error)) from error
     except RuntimeError as error:
         if any(words in str(error) for words in LACKING):
             raise OutOfMemory(clients) from error
@@ -257,14 +278,18 @@ def gpu_errors(clients: int = 0) -> Iterator[None]:
 
 @dataclass
 class Stack:
-    """The limit on the clients that an engine trains at once, shared within a process."""
+    """The limit on the clients that an engine trains at once, and whether it may keep CUDA graphs."""
 
     most: int = sys.maxsize
+    has_graphs: bool = True
 
     def halve(self, error: OutOfMemory) -> str:
-        """Halve the limit after running out of memory, and return a note. Re-raise the error for a single client."""
+        """Give up the graphs and halve the limit, and return a note. Re-raise the error if neither is possible."""
+        had_graphs, self.has_graphs = self.has_graphs, False
         if error.clients < 2:
-            raise error
+            if not had_graphs:
+                raise error
+            return f"{error.shortage}; the work is repeated without CUDA graphs"
         self.most = min(self.most, error.clients // 2)
         return (
             f"the GPU has too little memory to train {error.clients} clients at once; from now on {self.most} train at "

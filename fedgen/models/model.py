@@ -17,7 +17,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.outputs import OutputForm
 from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, ModelTooLarge
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
 from fedgen.models.features import trace_last_layer
@@ -257,7 +257,11 @@ class Model:
             if self.frozen_dtype != torch.float32:
                 place(module, HOST, self.frozen_dtype, {})
             if self.device != HOST or torch.cuda.is_initialized():  # the user's function may have moved it
-                module.to(self.device)
+                try:
+                    module.to(self.device)
+                except torch.OutOfMemoryError as error:
+                    size = sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))
+                    raise ModelTooLarge(needed_bytes=size) from error
         return module
 
     def _prepare_module(self, module: nn.Module) -> nn.Module:

@@ -7,6 +7,7 @@ from fedgen.federation import Federation
 from fedgen.federation.causality import check_causal
 from fedgen.federation.pretrained import check_has_no_adapter
 from fedgen.federation.standardising import check_normalised_once
+from fedgen.machine.device import gpu_errors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.best_round import stopping_of
 from fedgen.server.run.deployment import Builder, Deployment
@@ -26,6 +27,7 @@ def loop_of(experiment: Experiment) -> Loop:
     return deployment_of(experiment).loop(experiment)
 
 
+@gpu_errors()
 def check_federation(experiment: Experiment, begins: bool = False, make: Builder = Federation) -> Federation:
     """Build the federation of an experiment with `make`, and raise SettingError if it cannot run.
 

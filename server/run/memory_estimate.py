@@ -1,7 +1,8 @@
 """Estimates the memory in which the busiest worker computes a round: that of its GPU, or else of its host.
 
 A round has phases, whose tensors are freed before the next one. The estimate is the phase that needs most, plus what
-stays. The factors count the copies that the code makes; tests compare them with the peak of the mock GPU.
+stays. The factors count the copies that the code makes; tests compare them with the peaks of the mock GPU and of
+torch's CUDA allocator.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from math import ceil, log2
+from math import ceil, log, log2, sqrt
 
 import numpy as np
 import torch
@@ -22,12 +23,15 @@ from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
 from fedgen.engines.choose import ALONE
+from fedgen.engines.vmap_on_gpu import recorded_bytes
 from fedgen.federation import Federation
 from fedgen.federation.memory_plan import PassMemory, optimizer_rows
+from fedgen.machine.exact_noise import GPU_TRIES
 from fedgen.models import functional
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
-from fedgen.rows import columns_of
+from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
+from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
 from fedgen.server.rounds.measures import PEERS
 from fedgen.server.rounds.tables import homes
@@ -36,6 +40,9 @@ from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 PERTURBED_BYTES = 1 << 24
 """The weights that SPSA perturbs at a time if Triton is missing."""
 
+BYTES_PER_TRY = 150
+"""What a GPU holds for each number of discrete noise that it draws."""
+
 
 class Use(Enum):
     """What memory is used for."""
@@ -43,7 +50,10 @@ class Use(Enum):
     DATA = "data set"
     WEIGHTS = "model and server"
     ACTIVATIONS = "activations"
+    GRAPHS = "CUDA graphs"
     BLOCK = "a block of clients"
+    SAMPLE_GRADIENTS = "per-sample gradients"
+    NOISE = "noise"
     SUMS = "partial sums"
     UPDATES = "updates"
     GATHERED = "updates for a function"
@@ -124,7 +134,18 @@ class WorkerMemory:
         has_working_row = self._trains_alone and not has_one_module
         weights = (1 + has_working_row) * self._model + (self.passes.frozen_bytes if self.passes else 0)
         is_uploaded = self._on_gpu and not reads_on_demand(federation.data.x)
-        return _parts(data=is_uploaded * federation.data.dataset_bytes, weights=weights)
+        return _parts(data=is_uploaded * federation.data.dataset_bytes, weights=weights, graphs=self._graphs())
+
+    def _graphs(self) -> int:
+        """Clients with different numbers of samples leave a block one by one, which gives its steps further shapes."""
+        federation, training = self.federation, self.federation.experiment.training
+        is_vectorised = training.engine == "vmap" and federation.declared.traits.gradients and not self._trains_alone
+        if not (self._on_gpu and is_vectorised) or federation.learner.trainer.noisy:
+            return 0
+        steps = (
+            {training.steps} if training.steps else {ceil(n / training.batch_size) for n in federation.counts.tolist()}
+        )
+        return recorded_bytes(self._model, self._block, (max(steps) > 1) + (len(steps) > 1))
 
     def _replica_phases(self) -> list[Parts]:
         """SPSA perturbs the module's own weights. Without Triton, that takes about nine copies of a chunk."""
@@ -144,7 +165,8 @@ class WorkerMemory:
         trained, aggregating, aggregated = self._summed() if self._is_summed else self._transposed()
         if not self.workers:  # ranks move it to the host block by block
             trained += _parts(client_state=(self._cohort - self._block) * self._kept)
-            aggregated += _parts(client_state=self._cohort * self._kept)
+            kept = _parts(client_state=self._cohort * self._kept)
+            aggregating, aggregated = [phase + kept for phase in aggregating], aggregated + kept
         updated = aggregated + _parts(weights=server + self._row)
         phases = [trained + phase for phase in self._block_phases()] + aggregating + [updated + self._evaluation(1)]
         return [_parts(weights=server) + phase for phase in phases]
@@ -162,10 +184,15 @@ class WorkerMemory:
         return earlier, [adding, exchange], Counter()
 
     def _transposed(self) -> tuple[Parts, list[Parts], Parts]:
-        """Like `_summed`, for a rule or an attack that reads the updates. It converts each slice to float64."""
+        """Like `_summed`, for a rule or an attack that reads the updates.
+
+        A slice is joined, and then converted to float64, or sorted with int64 indices. An attack makes another copy.
+        """
+        rule = self.federation.rule
+        copies = 3 if rule.linear else 3 + (rule.gram_weights() is None) + self.federation.attack.omniscient
         cohort, own = self._cohort, self._own_clients * self._row
         held = _parts(updates=cohort * self._stripe)
-        phases = [held + _parts(slice=3 * cohort * self._slice)]
+        phases = [held + _parts(slice=copies * cohort * self._slice)]
         if self.workers:
             phases.append(held + _parts(transit=2 * own))
         if gathered := self._gathered_rows():
@@ -210,8 +237,29 @@ class WorkerMemory:
         sending = _parts(block=block * (model + 4 * self._kept + (self._row > model) * self._row))
         total = self._is_summed * self._sum
         rows = block * (self._row + 2 * self._kept) + (self._row > model) * self._row
-        admission = _parts(block=rows, slice=4 * block * self._slice, sums=total)
-        return [training, sending, admission]
+        wide = min(block * self._slice, max(4 * GPU_WIDE, self._slice)) if self._on_gpu else block * self._slice
+        admission = _parts(block=rows, slice=4 * wide, sums=total)
+        noisy = self.federation.learner.trainer.noisy
+        return [*(self._private_phases(noisy) if isinstance(noisy, PrivateSteps) else [training]), sending, admission]
+
+    def _private_phases(self, noisy: PrivateSteps) -> list[Parts]:
+        """DP-SGD computes the gradients of single samples, adds them in float64, and draws noise for their sums."""
+        federation, block, model = self.federation, self._block, self._model
+        experiment, size = federation.experiment, federation.learner.model.parameters.size
+        largest = int(federation.counts.max())
+        batches = self._cohort * federation.learner.trainer.noisy_steps * max(1, experiment.federation.rounds)
+        widest = noisy.rate * largest + sqrt(2 * log(batches) * noisy.rate * (1 - noisy.rate) * largest)  # about
+        clients, width = computed_at_once(block, min(largest, ceil(widest)), size)
+        batch = min(experiment.training.micro_batch_size or experiment.training.batch_size, largest)
+        activations = self.passes.step_bytes * clients * width / batch if self.passes else 0
+        gradients = 4 * clients * width * size
+        held = _parts(block=block * (model * (3 + 2 * optimizer_rows(federation)) + 2 * self._kept))
+        tries = min(block * size, GPU_TRIES) if self._on_gpu and not noisy.repeatable else 0
+        return [
+            held + _parts(sample_gradients=gradients, activations=activations),
+            held + _parts(sample_gradients=(3 if self._on_gpu else 2) * gradients),
+            held + _parts(noise=max(8 * block * size + BYTES_PER_TRY * tries, 3 * 8 * block * size)),
+        ]
 
     def _evaluation(self, models: int) -> Parts:
         """Plain dense networks are evaluated several at a time."""

@@ -24,7 +24,10 @@ from fedgen.server.words import format_count
 SMALLER_MODEL = "choose a smaller model in a new run"
 
 SMALL_SHARE = 0.1
-"""The advice omits uses that take less than this share of the peak."""
+"""The advice omits uses that take less than this share of the peak, or of what the GPU was asked for."""
+
+WORKSPACE_BYTES = 70_000_000
+"""The workspaces that torch allocates for cuBLAS in the forward and in the backward pass, whatever the model."""
 
 
 def worker_memory(federation: Federation, loop: Loop, workers: int, passes: PassMemory | None = None) -> WorkerMemory:
@@ -53,6 +56,7 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
     if on_gpu:
         whose = f"the busiest of {format_count(workers, 'worker')}" if on_ray else "the run"
         lines += _table(f"Memory plan for the GPU of {whose} ({remark})", _by_name(memory.device()), "peak")
+        lines.append(f"  plus up to {human_bytes(WORKSPACE_BYTES)} for the workspaces of cuBLAS")
     if on_ray:
         fullest = max(nodes, key=lambda node: node.workers)
         needs = needs_from(memory, nodes)
@@ -107,9 +111,12 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
     advice = []
     if experiment.training.batch_size > 1 and (place == "GPU" or not experiment.training.on_gpu):
         advice.append(f"{_lower('training.batch_size', federation)} for fewer activations")
+    needed_bytes = max(parts.total(), error.needed_bytes if isinstance(error, OutOfMemory) else 0)
+    if experiment.training.fit is not None and needed_bytes > 2 * parts.total():
+        advice.append("look at what training.fit keeps on the GPU")
     uses_by_remedy = defaultdict(list)
     for use, size in parts.most_common():
-        if size >= SMALL_SHARE * parts.total() and (remedies := _remedies(use, federation, workers, place)):
+        if size >= SMALL_SHARE * needed_bytes and (remedies := _remedies(use, federation, workers, place)):
             uses_by_remedy[" or ".join(remedies)].append(f"{use.value} ({human_bytes(size)})")
     advice += [f"for {' and '.join(uses)}, {remedy}" for remedy, uses in uses_by_remedy.items()]
     shortage = error.shortage if isinstance(error, OutOfMemory) else message
@@ -135,6 +142,7 @@ def _remedies(use: Use, federation: Federation, workers: int, place: str) -> lis
     return {
         Use.WEIGHTS: [SMALLER_MODEL, *off_gpu],
         Use.BLOCK: ["lower training.block"] if int(experiment.training.block) > 1 else [],
+        Use.NOISE: ["lower training.block"] if int(experiment.training.block) > 1 else [],
         Use.SUMS: [*more_workers, fewer, *off_gpu],
         Use.UPDATES: [*more_workers, fewer, *off_gpu],
         Use.GATHERED: [fewer, *off_gpu],

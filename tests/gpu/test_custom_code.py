@@ -241,6 +241,7 @@ def test_a_module_on_the_gpu_gets_a_note_in_a_run_on_the_cpu(tiny, run_in):
     assert sum("training.device" in note for note in notes(result)) == 1
 
 
+@needs_emulator
 def test_bfloat16_leaves_the_loss_in_float32_on_both_devices(run_in):
     cpu, gpu = (run_in(custom(device, training={"precision": "bf16"}), device) for device in ("cpu", "cuda"))
     assert gpu.metrics["train_loss"] == pytest.approx(cpu.metrics["train_loss"], abs=2e-4)

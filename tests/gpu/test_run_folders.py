@@ -17,8 +17,8 @@ def without_gpu():
 @pytest.mark.all_cases
 @pytest.mark.parametrize("rule", [{"rule": "auto"}, {"rule": "median", "wrappers": ["history"]}], ids=str)
 def test_a_rule_with_a_memory_on_the_host_resumes(rule, tiny, run_in):
-    tables = {"training": {"device": "cuda"}, "aggregation": {**rule, "f": 1}}
-    whole, part = (run_in(tiny(**tables, federation={"rounds": n, "cohort": 8}), str(n)) for n in (3, 2))
+    tables = {"data": {"clients": 8}, "training": {"device": "cuda"}, "aggregation": {**rule, "f": 1}}
+    whole, part = (run_in(tiny(**tables, federation={"rounds": n, "cohort": 1.0}), str(n)) for n in (3, 2))
     assert fedgen.resume(part.folder, rounds=3).sha256 == whole.sha256
 
 
