@@ -244,7 +244,8 @@ def showing_user_frames() -> Iterator[None]:
 
 def is_function(value: object) -> bool:
     """Return whether a value is a function of Python, also under `functools.cache` or `lru_cache`."""
-    return isinstance(getattr(value, "__wrapped__", None) if hasattr(value, "cache_info") else value, FunctionType)
+    is_cached = hasattr(type(value), "cache_info")
+    return isinstance(getattr(value, "__wrapped__", None) if is_cached else value, FunctionType)
 
 
 def is_importable(part: Any) -> bool:

@@ -14,6 +14,7 @@ from fedgen import registry
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import ByteForm
 from fedgen.contracts.targets import IGNORED, Targets
+from fedgen.data.images import pixels
 from fedgen.data.receiver import Numbering
 from fedgen.data.targets import MOST_TOKENS, VOID, describe_outputs
 from fedgen.errors import SettingError
@@ -76,7 +77,7 @@ class OwnModel:
             return None
         return module.cpu() if isinstance(module, nn.Module) and not isinstance(module, AlternatingModel) else None
 
-    def _outputs(self, x: Tensor) -> object:
+    def _outputs(self, x: Tensor) -> Any:
         """Return the outputs for two copies of the first sample; None if the module fails in both of its modes."""
         if self._module is None:
             return None
@@ -91,24 +92,33 @@ class OwnModel:
     def byte_form(self, x: Tensor) -> ByteForm:
         if self._byte_form is None:
             self._byte_form, why = self._find_byte_form(x)
-            self.remarks = (why,) if why and self._module is not None else ()
+            self.remarks = (why,) if why else ()
         return self._byte_form
 
     def _find_byte_form(self, x: Tensor) -> tuple[ByteForm, str]:
         scaled = "so they are divided by 255 and given to it as float32 images with channels first"
         if self._experiment.training.fit is not None:
             scaled += "; training.fit gets them so, and must not scale them again"
-        if self._outputs(x) is None:
+        if self._module is None:
+            return "pixels", ""
+        if self._outputs(x) is None and self._takes_pixels(x):
             return "pixels", f"{self._model} cannot take the uint8 samples of the data set, {scaled}"
         if not (setting := _needs_floats(self._experiment)):
             return "bytes", ""
         x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
         of_bytes, of_floats = self._outputs(x), self._outputs(x.float())
-        if isinstance(of_bytes, Tensor) and isinstance(of_floats, Tensor) and torch.allclose(of_bytes, of_floats):
+        are_tensors = isinstance(of_bytes, Tensor) and isinstance(of_floats, Tensor)
+        if of_bytes is None or (are_tensors and torch.allclose(of_bytes, of_floats)):
             became = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
             then = ", and are then standardised, so the module must not scale them again"
             return "floats", became + (then if self._experiment.data.standardise is True else "")
         return "pixels", f"{setting} needs floats, which {self._model} treats differently from uint8 samples, {scaled}"
+
+    def _takes_pixels(self, x: Tensor) -> bool:
+        try:
+            return self._outputs(pixels(x.numpy(), "")) is not None
+        except SettingError:  # they are no images
+            return False
 
     @lazy_property
     def _loss(self) -> Any:
@@ -141,8 +151,9 @@ class OwnModel:
         outputs = self._outputs(x)
         if self._module is None:
             return None
-        if not isinstance(outputs, Tensor) or not outputs.dim():  # the trial of the model reports that
-            return Numbering(labels, renumbers=True)
+        if not isinstance(outputs, Tensor) or not outputs.dim():  # it may need a GPU; assume that the labels fit
+            largest = max((label for label in labels if label != ignored and label < MOST_TOKENS), default=0)
+            outputs = torch.zeros(2, 1 if self._takes_values or labels == (-1, 1) else max(2, 1 + largest))
         width = outputs[0].numel()
         if not self._takes_indices and not self._is_taken(outputs, labels):
             return self._renumbered(labels, ignored, width)

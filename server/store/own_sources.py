@@ -23,6 +23,7 @@ from fedgen.data.index_lists import KEY
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
 from fedgen.server.store.file_names import CARD, MAIN, RESULT
+from fedgen.server.store.pickled_objects import dumps
 from fedgen.settings.experiment import Experiment
 
 SOURCE = "__fedgen_source__"
@@ -48,13 +49,11 @@ def by_value(names: Collection[str]) -> bytes:
     """{name: value} of `__main__`, with their source, pickled for `install_main`; empty without names."""
     if not names:
         return b""
-    from ray import cloudpickle  # only that sends classes of `__main__` by value
-
     main = vars(sys.modules["__main__"])
     values = {name: main[name] for name in names}
     source = main_code(names)
     try:
-        return bytes(cloudpickle.dumps({**values, SOURCE: source}))  # type: ignore[no-untyped-call]
+        return dumps({**values, SOURCE: source})
     except Exception as error:
         paths = " or ".join(repr(f"__main__:{name}") for name in sorted(names))
         raise SettingError(

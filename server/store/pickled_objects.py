@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import io
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from typing import Any
 
 from fedgen.basics import objects
-from fedgen.basics.own_code import format_exception
+from fedgen.basics.own_code import format_exception, is_function, is_importable
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 
@@ -18,7 +19,7 @@ def pickle_objects(experiments: Iterable[Experiment], known: Collection[str] = (
     pickled = {}
     for held in filter(None, (objects.lookup(reference) for reference in keys if reference not in known)):
         try:
-            pickled[held.reference] = _dumps((held.value, held.modules))
+            pickled[held.reference] = dumps((held.value, held.modules))
         except Exception as error:
             raise SettingError(
                 f"{keys[held.reference]} {held.reference!r} cannot be sent to other processes "
@@ -34,12 +35,20 @@ def _on_own_gpu(tensor: Any) -> Any:
     return tensor.detach().cuda().requires_grad_(tensor.requires_grad) if torch.cuda.is_available() else tensor
 
 
-def _dumps(value: object) -> bytes:
+def _cached(function: Any, options: dict[str, Any]) -> Any:
+    return lru_cache(**options)(function)
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value, with the code that another process cannot import."""
     import torch
     from ray.cloudpickle import CloudPickler  # only that sends lambdas, and classes of `__main__`, by value
 
     class Pickler(CloudPickler):
-        def reducer_override(self, each: object) -> Any:
+        def reducer_override(self, each: Any) -> Any:
+            is_cached = is_function(each) and hasattr(each, "cache_parameters")  # which would be sent by its name
+            if is_cached and (each.__module__ == "__main__" or not is_importable(each)):
+                return _cached, (each.__wrapped__, each.cache_parameters())
             if type(each) is torch.Tensor and each.is_cuda:  # the receiver may number its GPUs differently
                 return _on_own_gpu, (each.detach().cpu().requires_grad_(each.requires_grad),)
             # torch would send the whole storage with every slice of it.

@@ -391,3 +391,12 @@ def test_a_run_of_reading_4_resumes_as_it_began(tmp_path):
     sha256("begun", rounds=1, reading=4)
     resumed = fedgen.resume(tmp_path / "begun", experiment=of_reading(rounds=2))
     assert resumed.sha256 == sha256("whole", rounds=2, reading=4) != sha256("current", rounds=2)
+
+
+def test_a_module_that_fails_on_the_host_gets_its_data_unchanged():
+    class NeedsGpu(Scaling):
+        def forward(self, x):
+            raise RuntimeError("expected all tensors to be on the same device")
+
+    dataset = load_dataset(experiment(labelled(1, 3), NeedsGpu(), BYTES)).dataset
+    assert (dataset.x.dtype, dataset.y.unique().tolist()) == (torch.uint8, [1, 3])

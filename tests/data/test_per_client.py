@@ -1,5 +1,6 @@
 """Data that come divided: splits by their keys, and one data set, table or image folder for each client."""
 
+import pickle
 from functools import cache
 
 import numpy as np
@@ -13,6 +14,7 @@ from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.federation.samples import load_dataset
+from fedgen.server.store.pickled_objects import dumps
 
 GIVEN = {}
 
@@ -286,3 +288,13 @@ def test_a_data_function_may_be_cached():
         assert of_clients(federation_of(None, function)) == {"0": [1], "1": [2], "2": [3]}
     names = [Experiment(data=cache(lambda mark=mark: part(mark))).data.dataset.name for mark in (1, 1, 2)]
     assert names[0] == names[1] != names[2]
+
+
+def test_a_cached_function_is_sent_to_workers_with_its_code():
+    @cache
+    def sized(size):
+        return sized(size - 1) + 1 if size else 0
+
+    received = pickle.loads(dumps(sized))
+    assert received(3) == 3
+    assert received.cache_info().maxsize is None
