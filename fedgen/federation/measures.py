@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from inspect import isclass
-from typing import Any
+from typing import Any, cast
 
 from fedgen import registry
 from fedgen.basics.own_code import format_exception
@@ -21,14 +21,15 @@ KEYS = {"loss": "model.loss", "metric": "model.metrics"}
 def find_measure(kind: str, setting: str | Choice) -> Any:
     """Return a loss or metric like `registry.find`, but a function with its settings bound. Raises SettingError."""
     chosen = Choice.model_validate(setting)
-    member = registry.find(kind, chosen.name)
+    member: Any = registry.find(kind, chosen.name)
     if not chosen.params:
         return member
     if isclass(member):
+        parameters = registry.parameters(cast(Any, member))
         try:
-            registry.parameters(member).model_validate(chosen.params)
+            parameters.model_validate(chosen.params)
         except ValueError as error:
-            known = ", ".join(registry.parameters(member).model_fields) or "none"
+            known = ", ".join(parameters.model_fields) or "none"
             raise SettingError(f"{KEYS[kind]} {chosen.name!r} cannot take {chosen.params}; it has {known}") from error
         return member
     if isinstance(member, TorchLoss):
