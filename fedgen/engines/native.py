@@ -21,7 +21,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import Wanted, load, places_of
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
-from fedgen.training.trainer import SummedUpdates, Task, Trained, join_results
+from fedgen.training.trainer import SummedUpdates, Task, Trained, train_in_parts
 
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 
@@ -44,11 +44,7 @@ class Native:
         if task.optimizer_steps[0].objective.term:
             return Stacked().train(task)
         count = _at_once(task)
-        return (
-            _train_rows(task)
-            if count >= len(task.start)
-            else join_results([_train_rows(part) for part in task.parts(count)])
-        )
+        return _train_rows(task) if count >= len(task.start) else train_in_parts(_train_rows, task, count)
 
     def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
         if _at_once(task) < len(task.start):

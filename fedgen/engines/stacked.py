@@ -17,7 +17,7 @@ from fedgen.models.objectives import AlternatingModel, LossTerm, TrainingObjecti
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.training.layers import LAYERS, Arrays, Draws, Dropout, Layer
-from fedgen.training.trainer import Task, Trained, join_results
+from fedgen.training.trainer import Task, Trained, train_in_parts
 
 TOGETHER = 2_000_000
 """The total parameter count of the GAN clients that train together."""
@@ -45,7 +45,7 @@ class Stacked:
     def _in_turns(self, task: Task) -> Trained:
         """Train a GAN in groups of clients whose rows, gradients and moments fit the cache."""
         count = max(1, TOGETHER // task.model.layout.size)
-        return join_results([_train_together(part) for part in task.parts(count)])
+        return train_in_parts(_train_together, task, count)
 
 
 @lru_cache(maxsize=8)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from traceback import clear_frames
 from typing import Protocol, cast, runtime_checkable
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.custom import is_custom
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.leaves import with_leaves
 from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, OutOfMemory, Stack, computing_in, gpu_errors
@@ -177,16 +179,22 @@ class Trained:
     extras: dict[int, bytes] = field(default_factory=dict)
 
 
-def join_results(parts: Sequence[Trained]) -> Trained:
-    return Trained(
-        rows=torch.cat([part.rows for part in parts]),
-        losses=torch.cat([part.losses for part in parts]),
-        optimizer_state={
-            name: torch.cat([part.optimizer_state[name] for part in parts]) for name in parts[0].optimizer_state
-        },
-        steps=torch.cat([part.steps for part in parts]),
-        buffers={name: torch.cat([part.buffers[name] for part in parts]) for name in parts[0].buffers},
-    )
+def train_in_parts(train: Callable[[Task], Trained], task: Task, count: int) -> Trained:
+    """Train `count` clients at a time. Each result is copied to its place at once, so that no two are held."""
+    whole: Trained | None = None
+    for number, part in enumerate(task.parts(count)):
+        trained = train(part)
+        if whole is None:
+            whole = with_leaves(trained, Tensor, lambda tensor: tensor.new_empty(len(task.start), *tensor.shape[1:]))
+        place = slice(number * count, (number + 1) * count)
+        whole.rows[place], whole.losses[place], whole.steps[place] = trained.rows, trained.losses, trained.steps
+        for name, state in whole.optimizer_state.items():
+            state[place] = trained.optimizer_state[name]
+        for name, buffer in whole.buffers.items():
+            buffer[place] = trained.buffers[name]
+        del trained
+    assert whole is not None
+    return whole
 
 
 @dataclass(frozen=True)
@@ -290,6 +298,10 @@ class Trainer:
         """Use less GPU memory from now on, and return a note. Re-raise the error if nothing is left to give up."""
         note = self.stack.halve(error)
         self.release_graphs()
+        cause: BaseException | None = error
+        while cause is not None:  # its frames hold the tensors of the failed attempt, in a reference cycle
+            clear_frames(cause.__traceback__)
+            cause = cause.__cause__ or cause.__context__
         return note
 
     def optimizer_of(self, round: int) -> Optimizer:
@@ -414,7 +426,7 @@ class Trainer:
         with computing_in(self.precision, self.model.device), gpu_errors(min(clients, most)):
             if clients <= most:
                 return self.engine.train(task)
-            return join_results([self.engine.train(part) for part in task.parts(most)])
+            return train_in_parts(self.engine.train, task, most)
 
     def _stored_state(self, block: Block, fresh: Tensors) -> Tensors:
         """Return the optimiser's state from earlier rounds if the clients have one, on the devices of the fresh one."""
