@@ -21,6 +21,7 @@ from fedgen.data.targets import name_indices
 from fedgen.data.user_generators import RandomStates
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import count_sample, say
+from fedgen.machine.moving import to_host
 
 IDENTIFYING = 8
 """The number of samples, evenly spaced, that identify the data together with the lengths of the data sets."""
@@ -155,7 +156,7 @@ def _labels(samples: CustomSamples, count: int, label: Callable[[Any], object]) 
         say(f"reading the labels of {samples.name}: {first:,} of {count:,} samples")
         for sample in samples.read(range(first, min(first + 32, count)), seed=first):
             try:
-                values.append(np.array(np.asarray(label(sample)).item()))
+                values.append(np.array(np.asarray(to_host(label(sample))).item()))
             except Exception as error:
                 raise SettingError(
                     f"data.label must return one number or string for each sample; for sample {len(values)} it failed "

@@ -12,6 +12,7 @@ from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
 from fedgen.contracts.outputs import OWN_LOSS
 from fedgen.errors import SettingError
+from fedgen.machine.moving import to_host
 
 TARGETS = ("label", "labels", "target", "targets", "y")
 """Columns of records that may hold the target."""
@@ -21,7 +22,8 @@ IDENTIFIERS = ("id", "idx", "index", "image_id", "name", "path", "file", "filena
 
 
 def split_record(name: str, record: object) -> tuple[Any, Array, object]:
-    """Split a record into (x, y, client)."""
+    """Split a record into (x, y, client), on the host."""
+    record = to_host(record)
     if isinstance(record, Mapping):
         target = next((key for key in TARGETS if key in record), None)
         unused = _identifiers(record)

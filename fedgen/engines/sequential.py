@@ -190,7 +190,7 @@ def _train_one(
             columns = optimizer_step.objective.columns
             if len(trained_names) > 1:
                 workspace.train_only(trained_names[place])
-            drawn = draws.take(optimizer_step.objective, [len(y)], len(y))[0].to(x.device)
+            drawn = draws.take(optimizer_step.objective, [len(y)], len(y))[0].to(y.device)
             losses[place] += _backward(task, workspace, optimizer_step.objective, x, y, drawn)
             if task.plain(optimizer_step):
                 workspace.descend(optimizer_step.optimizer.lr, trained_names[place])

@@ -436,4 +436,7 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         raise SettingError(f"{where} does not fit the model {experiment.model.name!r} ({why})") from error
     if further:
         raise SettingError(f"{where} has {further[0]!r}, which the model {experiment.model.name!r} does not have")
+    for part in module.modules():
+        if isinstance(part, nn.DataParallel):
+            part.device_ids = []  # it then works on any device
     return module.eval()

@@ -242,11 +242,15 @@ class GpuLost(FedgenError):
     """The GPU has failed permanently for this process; another process may still use it."""
 
 
+IN_LOADER = "in DataLoader worker process"
+"""Marks an error that torch repeats from another process."""
+
+
 def has_lost_gpu(error: BaseException | None) -> bool:
     """Return whether an error, or one that has caused it, is a permanent failure of this process's GPU."""
     while error is not None:
         if isinstance(error, GpuLost | torch.AcceleratorError):
-            return not any(words in str(error) for words in LACKING)
+            return not any(words in str(error) for words in (*LACKING, IN_LOADER))
         error = error.__cause__
     return False
 
@@ -271,7 +275,7 @@ def gpu_errors(clients: int = 0) -> Iterator[None]:
             raise OutOfMemory(clients) from error
         if NO_DETERMINISTIC_KERNEL in str(error):
             raise Nondeterministic(str(error).partition(", but you set")[0]) from error
-        if isinstance(error, torch.AcceleratorError):
+        if isinstance(error, torch.AcceleratorError) and IN_LOADER not in str(error):
             raise GpuLost(f"the GPU failed in this process: {str(error).partition(chr(10))[0]}") from error
         raise
 

@@ -50,6 +50,11 @@ def to_device(value: Any, device: torch.device, depth: int = DEPTH) -> Any:
     return _with_members(value, items, attributes) if items or attributes else value
 
 
+def to_host(value: Any) -> Any:
+    """Apply `to_device` for the host, which costs nothing in a process that has used no GPU."""
+    return to_device(value, HOST) if torch.cuda.is_initialized() else value
+
+
 def _items_of(value: object) -> Mapping[Any, object]:
     if isinstance(value, Mapping):
         return value
@@ -96,7 +101,7 @@ class _CudaAsHost(TorchFunctionMode):
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.cuda:
             return args[0].cpu()
-        if getattr(func, "__name__", "") not in ("__get__", "__set__"):  # attributes, such as `data`, are left alone
+        if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):  # which compute nothing
             args, kwargs = tree_map(_without_cuda, (args, kwargs))
         return func(*args, **(kwargs or {}))
 

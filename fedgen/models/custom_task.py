@@ -22,7 +22,7 @@ from fedgen.errors import FedgenError
 from fedgen.evaluation.measure import Measure
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators
-from fedgen.machine.moving import to_device
+from fedgen.machine.moving import to_device, to_host
 from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model
 from fedgen.models.objectives import Call, TrainingObjective
@@ -43,14 +43,14 @@ class CustomTask:
     batch_weight: str | None = None
 
     def batch(self, x: Tensor, y: Tensor) -> Any:
-        """Read and collate a batch, and move it to the device of x. Its random numbers follow from torch's."""
+        """Read and collate a batch, and move it to the device of y. Its random numbers follow from torch's."""
         if self.samples is None:
             x, y = x.clone(), y.clone()  # which the user's code may change in place
         if self.samples is None and self.collate is None:
             return [x, y]
         samples = [*zip(x, y, strict=True)] if self.samples is None else self.samples.read(x.tolist(), _draw_seed())
         batch = (self.collate or default_collate)(samples)
-        return to_device(batch, x.device) if x.device != HOST or torch.cuda.is_initialized() else batch
+        return to_host(batch) if y.device == HOST else to_device(batch, y.device)
 
     def __call__(self, module: Call, x: Tensor, y: Tensor) -> Mapping[str, Any]:
         """Return the result of `compute_loss` for a batch, as a mapping with a scalar tensor under "loss"."""
@@ -174,7 +174,7 @@ class TaskModel(Model):
         return self.task.batch(x, y)
 
     def sample_of(self, x: Tensor, y: Tensor) -> Any:
-        return (x, y) if self.task.samples is None else self.task.samples.read([int(x)], _draw_seed())[0]
+        return (x, y) if self.task.samples is None else to_host(self.task.samples.read([int(x)], _draw_seed())[0])
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         self.task(module, x, x if y is None else y)
@@ -196,6 +196,7 @@ class TaskModel(Model):
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
         seed_generator(self.seed)
         size = self.task.batch_size
+        x = x if self.task.samples is None else x.cpu()  # their numbers, at once
         batches = [self._of_batch(module, *batch) for batch in zip(x.split(size), y.split(size), strict=True)]
         return {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
 

@@ -70,10 +70,19 @@ def keep_weights_in_place(module: nn.Module) -> None:
     """
     for part in module.modules():
         if isinstance(part, nn.DataParallel):
-            part.device_ids = []
+            part.__class__ = _OnOneDevice  # type: ignore[assignment]
         if isinstance(part, nn.RNNBase):
             part.flatten_parameters = _stay  # type: ignore[method-assign]
             warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")
+
+
+class _OnOneDevice(nn.Module):
+    """Takes the place of `DataParallel`, with the same names of parameters."""
+
+    module: nn.Module
+
+    def forward(self, *inputs: object, **named: object) -> object:
+        return self.module(*inputs, **named)
 
 
 def _stay() -> None:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples, is_random, read_ahead, reads_on_demand
+from fedgen.basics.used_settings import mark_used
 from fedgen.contracts import Block, Samples
 from fedgen.machine.device import HOST
 from fedgen.machine.moving import to_device
@@ -24,7 +25,10 @@ class ClientDataset(torch.utils.data.Dataset[Any]):
     """
 
     def __init__(self, block: Block, augmenter: Augmenter | None, model: Model) -> None:
-        self._samples, self._places = _on_host(block.samples, block.samples.index[0, : int(block.counts[0])])
+        places = block.samples.index[0, : int(block.counts[0])]
+        if block.samples.change is not None:  # a worker of a `DataLoader` cannot report that it has read them
+            mark_used("byzantine.attack")
+        self._samples, self._places = _on_host(block.samples, places)
         self._augmenter = augmenter and replace(augmenter, scaling=to_device(augmenter.scaling, HOST))
         self._model = model
 

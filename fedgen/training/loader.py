@@ -57,7 +57,9 @@ def client_batches(samples: Samples, batches: Batches, client: int) -> Iterator[
     of_steps = iter(draws)
     for group, of_group in zip(groups, places.split([*map(sum, groups)]), strict=True):
         # Unlike views, these have version counters of their own: a module may change its input in place.
-        inputs, targets = (whole.unsafe_split_with_sizes(group) for whole in samples.take(of_group))
+        all_x, all_y = samples.take(of_group)
+        all_x = all_x.cpu() if samples.are_numbers else all_x  # the host reads these samples, and would wait each step
+        inputs, targets = all_x.unsafe_split_with_sizes(group), all_y.unsafe_split_with_sizes(group)
         for x, y, own in zip(inputs, targets, of_steps, strict=False):
             yield x if own is None else own.augmented(x), y
 

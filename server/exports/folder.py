@@ -26,6 +26,7 @@ from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.machine.moving import cuda_as_host
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.pretrained import text_generator
 from fedgen.models.task_modules import LanguageModel, Pretrained
@@ -41,6 +42,7 @@ from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.result import Result
 from fedgen.server.run.scoring import differing
 from fedgen.server.run.trained_model import TrainedModel, trained_model
+from fedgen.server.run.without_gpu import gpu_of_custom_model
 from fedgen.server.store.file_names import (
     CARD,
     CLIENTS,
@@ -83,6 +85,11 @@ NOTICE_OF_OWN = (
 def export_model(run: Path, folder: Path, best: bool = False, client: str | int | None = None) -> Path:
     """Write a run's weights, preprocessing, card and a Python file that uses them. Return the folder."""
     check_new_folder(folder)
+    with cuda_as_host(bool(gpu_of_custom_model(run))):
+        return _export_model(run, folder, best, client)
+
+
+def _export_model(run: Path, folder: Path, best: bool, client: str | int | None) -> Path:
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
     if isinstance(trained.preparation.intake, Prompts) and isinstance(trained.module, LanguageModel):

@@ -13,6 +13,7 @@ from fedgen.machine.process import process_kept
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.journal import read_rounds
 from fedgen.server.store.model_file import write_model
@@ -31,6 +32,7 @@ class Replayed:
 
 
 @process_kept()
+@also_without_gpu
 def replay(
     folder: str | Path, *, step: int | None = None, out: str | Path | None = None, from_checkpoint: bool = False
 ) -> Replayed:

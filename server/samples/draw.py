@@ -23,6 +23,7 @@ from fedgen.files.table_file import check_library
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Labels
 from fedgen.server.drawing.canvas import mosaic, png
+from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported, load_generator
 from fedgen.server.samples.trained import UNLABELLED, Samples, TrainedGenerator, generators_of_run
 from fedgen.tracking.result import Result
@@ -157,6 +158,7 @@ def label_rows(samples: Samples, generator: TrainedGenerator) -> list[Pixels]:
     return rows
 
 
+@also_without_gpu
 def sample(
     run: str | Path | Result,
     n: int,
@@ -198,6 +200,7 @@ def open_generator(run: str | Path | Result, own_code: bool, best: bool = False)
     return load_generator(folder, own_code)
 
 
+@also_without_gpu
 def sample_into(
     run: str,
     target: Path,

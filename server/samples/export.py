@@ -21,6 +21,7 @@ from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
+from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples import alone, networks
 from fedgen.server.samples.exported import (
     DISCRIMINATOR,
@@ -152,6 +153,7 @@ NOTICE_OF_NOISE = (
 )
 
 
+@also_without_gpu
 def export(
     run: str | Path, out: str | Path, best: bool = False, client: str | int | None = None, adapter: bool = False
 ) -> Path:

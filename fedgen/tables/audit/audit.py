@@ -18,6 +18,7 @@ from fedgen.machine.process import one_thread
 from fedgen.parameters import Array
 from fedgen.server.run.loops import loop_of
 from fedgen.server.run.trained_model import trains_generator
+from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported
 from fedgen.server.samples.trained import RunGenerators, Samples, TrainedGenerator, generators_of_run, newest_state
 from fedgen.server.store.checkpoint import RunState
@@ -38,6 +39,7 @@ from fedgen.tables.synthetic.fit import FitSettings
 from fedgen.tables.synthetic.row_sampler import RowGenerator
 
 
+@also_without_gpu
 def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None = None) -> Audit:
     """Attack a run's model or generator, measure its noise, and write audit.html and audit.json.
 
