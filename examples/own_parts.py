@@ -26,7 +26,7 @@ class Careful(LocalSgd):
 
 def middle(updates, f):
     """Return the coordinate-wise median of updates[n, d]."""
-    return updates.median(0).values
+    return updates.sort(0).values[(len(updates) - 1) // 2]  # torch.median has no deterministic GPU kernel
 
 
 class Backwards(BaseAttack):

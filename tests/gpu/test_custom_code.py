@@ -12,6 +12,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
+from fedgen.machine.generator import drawing_on_host
+from fedgen.server.gpu_doctor import distance
 
 CASES = {}
 """Name -> function that returns the tables of an experiment, as a script would write them for a device."""
@@ -245,3 +247,19 @@ def test_a_module_on_the_gpu_gets_a_note_in_a_run_on_the_cpu(tiny, run_in):
 def test_bfloat16_leaves_the_loss_in_float32_on_both_devices(run_in):
     cpu, gpu = (run_in(custom(device, training={"precision": "bf16"}), device) for device in ("cpu", "cuda"))
     assert gpu.metrics["train_loss"] == pytest.approx(cpu.metrics["train_loss"], abs=2e-4)
+
+
+@pytest.mark.usefixtures("brief_features")
+def test_private_fedsyn_agrees_with_the_cpu_at_one_block_size(tiny, run_in):
+    """The repeatable random numbers of DP-SGD depend on the blocks, and "auto" chooses larger ones for a GPU."""
+    method = {"name": "fedsyn", "judged": 50, "classifiers": ["knn"]}
+    tables = {
+        "model": {"name": "gan", "latent": 8},
+        "privacy": {"epsilon": 8.0, "unit": "sample", "noise": "repeatable"},
+    }
+    with drawing_on_host():
+        cpu, gpu = (
+            run_in(tiny(**tables, training={"device": device, "method": method, "block": 2}), device)
+            for device in ("cpu", "cuda")
+        )
+    assert distance(gpu, cpu) < 1e-4

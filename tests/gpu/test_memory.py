@@ -98,7 +98,7 @@ def memory_notes(result):
     ("tables", "megabytes"),
     [
         ({"data": {"clients": 12}, "training": {"optimizer": "adam", "batch_size": 8}}, 256),
-        ({"data": {"clients": 12}, "federation": {"rounds": 1}}, 170),
+        ({"data": {"clients": 12}, "federation": {"rounds": 1}}, 150),
         (private({"name": "mlp", "hidden": [512, 512]}, 32), 400),
     ],
     ids=["adam", "mean", "dp_sgd"],
