@@ -81,3 +81,21 @@ def test_the_default_runtime_keeps_all_clients_of_a_cnn_on_the_cpu(data_dir, tmp
     """Its workers start during a round, after the coordinator has trained. Lost clients would give exit code 3."""
     (tmp_path / "cnn.toml").write_text(CNN)
     assert "completed" in python(tmp_path, "-m", "fedgen.server", "run", "cnn.toml")
+
+
+QUICK_START = """
+    from unittest.mock import patch
+
+    with patch("subprocess.Popen", side_effect=AssertionError("a new Python was started")):
+        from fedgen.server.run import recorded
+
+        recorded.checkout = lambda root: None  # which would start git
+        run("first", workers=2)
+        run("second", workers=2)
+        sweep("cpu")
+"""
+
+
+def test_workers_on_the_cpu_are_forks_also_after_backward_passes(tmp_path):
+    (tmp_path / "script.py").write_text(SCRIPT.rstrip(" ") + QUICK_START)
+    python(tmp_path, "script.py")

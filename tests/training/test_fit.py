@@ -172,3 +172,14 @@ def test_batches_are_drawn_once_per_pass_and_block(tiny, run_in, monkeypatch):
     monkeypatch.setattr("fedgen.training.trainer.draw_batches", draw)
     run_in(tiny(training={"fit": plain, "block": 2}))
     assert draw.call_count == 2 * 2
+
+
+def slicing_fit(model, loader, context):
+    dataset = loader.dataset
+    for index, numbers in [(slice(2, 9, 3), [2, 5, 8]), (torch.tensor([4, 1]), [4, 1]), ([-1], [len(dataset) - 1])]:
+        torch.testing.assert_close(dataset[index], [dataset[number] for number in numbers])
+    torch.testing.assert_close(dataset[torch.tensor(3)], dataset[3])
+
+
+def test_a_slice_or_several_indices_give_a_list_of_samples(tiny, run_in):
+    assert run_in(tiny(training={"fit": slicing_fit})).state == "completed"

@@ -1,6 +1,7 @@
 """Optimisers of torch as client optimisers, against plain torch."""
 
 import copy
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -125,3 +126,18 @@ def test_a_training_loop_may_use_a_closure(tmp_path):
         context.optimizer(model).step(closure)
 
     assert run(experiment(optim.LBFGS, rounds=1, fit=fit), tmp_path).metrics["accuracy"] > 0.7
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize("engine", ["sequential", "vmap"])
+def test_a_client_has_one_optimizer_for_all_its_steps(engine, tmp_path):
+    class Recording(optim.Adam):
+        def step(self):
+            torch.stepped.append(self)  # the fingerprint would notice a changing variable of the closure
+            super().step()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch, "stepped", [], raising=False)
+        run(experiment(Recording, clients=3, rounds=1, epochs=5, engine=engine), tmp_path / "run")
+        _, *of_clients = Counter(torch.stepped).values()  # the first one is tried before the run
+    assert of_clients == [5, 5, 5]
