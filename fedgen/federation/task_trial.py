@@ -33,7 +33,6 @@ from fedgen.models.custom_task import (
     CustomTask,
     TaskFindings,
     TaskModel,
-    WeightedScalar,
     predictions_of,
     scalar_names,
 )
@@ -97,7 +96,7 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     task = model.task
 
     def scalar(name: str, lower_is_better: bool | None) -> PerSample:
-        return BatchScalar(lower_is_better) if task.batch_weight in (None, name) else WeightedScalar(lower_is_better)
+        return BatchScalar(lower_is_better) if task.batch_weight in (None, name) else _WeightedScalar(lower_is_better)
 
     scalars = {name: scalar(name, _direction(task, name)) for name in findings.evaluated}
     computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
@@ -145,6 +144,20 @@ def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
         metric = without_padding(adapted(metric, form, always=True), findings.padding)
     weigh = declared_traits(metric).weigh
     return metric if weigh is None else _WeightedMean(metric, weigh)
+
+
+class _WeightedScalar(Measure):
+    """A loss or metric of a whole batch, given as [value, weight], whose mean weights the batches accordingly."""
+
+    def __init__(self, lower_is_better: bool | None) -> None:
+        vars(self).update(lower_is_better=lower_is_better)
+
+    def __call__(self, pair: Tensor, y: Tensor) -> Tensor:
+        value, weight = pair
+        return (torch.stack([value.where(weight != 0, 0) * weight, weight]) / len(y)).expand(len(y), 2)
+
+    def finish(self, values: Tensor) -> Tensor:
+        return values[:, 0].sum() / values[:, 1].sum()
 
 
 class _WeightedMean(Measure):

@@ -19,7 +19,6 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
 from fedgen.errors import FedgenError
-from fedgen.evaluation.measure import Measure
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators
 from fedgen.machine.moving import to_device, to_host
@@ -106,20 +105,6 @@ class BatchScalar:
 
     def __call__(self, value: Tensor, y: Tensor) -> Tensor:
         return value.expand(len(y))
-
-
-class WeightedScalar(Measure):
-    """A loss or metric of a whole batch, given as [value, weight], whose mean weights the batches accordingly."""
-
-    def __init__(self, lower_is_better: bool | None) -> None:
-        vars(self).update(lower_is_better=lower_is_better)
-
-    def __call__(self, pair: Tensor, y: Tensor) -> Tensor:
-        value, weight = pair
-        return (torch.stack([value.where(weight != 0, 0) * weight, weight]) / len(y)).expand(len(y), 2)
-
-    def finish(self, values: Tensor) -> Tensor:
-        return values[:, 0].sum() / values[:, 1].sum()
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Protocol, Self
 
@@ -13,6 +14,7 @@ from fedgen.basics.idle import NoEffect
 from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.settings.idle import without
+from fedgen.training.torch_optimizers import TorchOptimizer
 
 Rate = Annotated[float, Field(gt=0, description="learning rate")]
 Decay = Annotated[float, Field(ge=0, description="L2 penalty, added to the gradient")]
@@ -222,6 +224,16 @@ class _Standstill(torch.optim.Optimizer):
                 self.state[parameter][SLOPE] = parameter.grad.clone()
 
 
+def step_without(
+    optimizer: Optimizer, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str]
+) -> None:
+    """Take a step. An optimiser of torch skips the parameters `unused`, whose gradient the others take as zero."""
+    if isinstance(optimizer, TorchOptimizer | MaskedOptimizer):
+        optimizer.step(rows, gradients, state, unused)
+    else:
+        optimizer.step(rows, gradients, state)
+
+
 @dataclass(frozen=True, kw_only=True)
 class MaskedOptimizer:
     """An optimiser that leaves `columns`[k] unchanged, in spite of momentum and weight decay."""
@@ -239,9 +251,9 @@ class MaskedOptimizer:
     def state(self, rows: Tensor) -> Tensors:
         return self.inner.state(rows)
 
-    def step(self, rows: Tensor, gradients: Tensor, state: Tensors) -> None:
+    def step(self, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str] = ()) -> None:
         before = rows[:, self.columns]
-        self.inner.step(rows, gradients, state)
+        step_without(self.inner, rows, gradients, state, unused)
         rows[:, self.columns] = before
 
     def reference(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:

@@ -26,9 +26,8 @@ from fedgen.training.augment import Augmenter
 from fedgen.training.batches import Batches, all_at_once, draw_batches
 from fedgen.training.kept_buffers import as_client_state, from_client_state
 from fedgen.training.loader import clients_at_once
-from fedgen.training.optimizers import SLOPE, Adjustment, Optimizer, Sgd, Standstill, fuse_optimizer
+from fedgen.training.optimizers import SLOPE, Adjustment, Optimizer, Sgd, Standstill, fuse_optimizer, step_without
 from fedgen.training.schedules import Constant, Schedule
-from fedgen.training.torch_optimizers import TorchOptimizer
 
 OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the names under which an optimiser's state is stored in the client state."""
@@ -58,18 +57,13 @@ class OptimizerStep:
         return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 
     def apply(self, rows: Tensor, gradients: Tensor, state: Tensors, unused: Collection[str] = ()) -> None:
-        """Step rows[k, p] and state {name: [k, ...]} in place. A custom optimiser gets one client at a time.
-
-        An optimiser of torch skips the parameters `unused`, whose gradient the others take as zero.
-        """
-        if isinstance(self.optimizer, TorchOptimizer):
-            self.optimizer.step(rows, gradients, state, unused)
-        elif not is_custom(self.optimizer):
-            self.optimizer.step(rows, gradients, state)
-        else:
-            for client in range(len(rows)):
-                own = slice(client, client + 1)
-                self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
+        """Step rows[k, p] and state {name: [k, ...]} in place. A custom optimiser gets one client at a time."""
+        if not is_custom(self.optimizer):
+            step_without(self.optimizer, rows, gradients, state, unused)
+            return
+        for client in range(len(rows)):
+            own = slice(client, client + 1)
+            self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
 
 
 def optimizer_steps_of(

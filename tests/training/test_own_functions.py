@@ -120,6 +120,12 @@ def test_dp_sgd_skips_it_too(run_in):
     assert_same_state(run_in(experiment_of(net, CLIENTS, TEST, **tables)).model().heads[1], net.heads[1])
 
 
+def test_fedrep_skips_it_too(run_in):
+    net = nn.Sequential(nn.Linear(4, 4), Heads(routes=False))
+    result = run_in(experiment_of(net, CLIENTS, TEST, training={"optimizer": decaying, "method": "fedrep"}))
+    assert_same_state(result.model()[1].heads[1], net[1].heads[1])
+
+
 def test_a_kept_optimiser_starts_each_parameter_at_its_first_gradient(run_in):
     net, (x, y) = Heads(routes=True), samples(sizes=(7,))[0][0]
     clients = [(x[:1].expand(7, -1), y[:1].expand(7))]  # the batches of 4 and 3 do not depend on the shuffling
