@@ -31,7 +31,7 @@ from fedgen.federation import Federation
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 
-PARTITIONS = [name for name in registry.members("partition") if name not in ("domains", "few", "file", "natural")]
+PARTITIONS = sorted(registry.members("partition").keys() - {"domains", "few", "file", "indices", "natural"})
 """Of any labels; the others divide by something else, or leave samples unused."""
 
 
