@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedgen.basics.debugging import is_debugging
-from fedgen.federation.components import Components
+from fedgen.federation import Federation
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.functional import spectral_vectors
@@ -15,11 +15,12 @@ NAMED = 3
 """The number of tensors that a note names."""
 
 
-def module_notes(federation: Components) -> list[str]:
-    checks = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
+def module_notes(federation: Federation) -> list[str]:
+    of_trials = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
+    checks = [*of_trials, _lightning_note, _groups_note, _loop_targets_note]
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
-    return [*filter(None, (check(federation) for check in (*checks, _lightning_note, _groups_note))), *of_task]
+    return [*filter(None, (check(federation) for check in checks)), *of_task]
 
 
 def attribute_note(name: str) -> str:
@@ -33,7 +34,7 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(map(repr, names[:NAMED])) + (f" and {len(names) - NAMED} others" if names[NAMED:] else "")
 
 
-def _aggregated_note(federation: Components) -> str:
+def _aggregated_note(federation: Federation) -> str:
     names = [*federation.learner.model.changed]
     if not names:
         return ""
@@ -43,7 +44,7 @@ def _aggregated_note(federation: Components) -> str:
     )
 
 
-def _kept_note(federation: Components) -> str:
+def _kept_note(federation: Federation) -> str:
     model = federation.learner.model
     if not model.policy.is_checked:
         return ""
@@ -65,12 +66,12 @@ def _kept_note(federation: Components) -> str:
     )
 
 
-def _attribute_note(federation: Components) -> str:
+def _attribute_note(federation: Federation) -> str:
     model = federation.learner.model
     return attribute_note(model.remembers) if model.remembers and model.policy.is_checked else ""
 
 
-def _outside_note(federation: Components) -> str:
+def _outside_note(federation: Federation) -> str:
     names = federation.learner.model.reach.outside
     if not names:
         return ""
@@ -81,7 +82,7 @@ def _outside_note(federation: Components) -> str:
     )
 
 
-def _decay_note(federation: Components) -> str:
+def _decay_note(federation: Federation) -> str:
     """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
     experiment, names = federation.experiment, federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
@@ -95,7 +96,7 @@ def _decay_note(federation: Components) -> str:
     )
 
 
-def _groups_note(federation: Components) -> str:
+def _groups_note(federation: Federation) -> str:
     optimizer = federation.learner.trainer.optimizer
     if not isinstance(optimizer, TorchOptimizer):
         return ""
@@ -110,7 +111,21 @@ def _groups_note(federation: Components) -> str:
     )
 
 
-def _lightning_note(federation: Components) -> str:
+def _loop_targets_note(federation: Federation) -> str:
+    dataset, training = federation.dataset, federation.experiment.training
+    if not training.fit or training.compute_loss or dataset.given_y is None or dataset.raw_test is None:
+        return ""
+    _, y = federation.learner.model.batch_of(dataset.y[:1], dataset.y[:1])
+    given, got = (f"{str(each.dtype).removeprefix('torch.')}{[*each.shape[1:]]}" for each in (dataset.given_y, y))
+    if given == got:
+        return ""
+    return (
+        f"training.fit gets each target as {got}, the form of {dataset.kind}, and the data set has {given}; to get "
+        "them unchanged, set training.compute_loss too"
+    )
+
+
+def _lightning_note(federation: Federation) -> str:
     """Name the methods of a LightningModule that fedgen's own loop does not call."""
     experiment, module = federation.experiment, federation.learner.model.skeleton
     if experiment.training.fit or federation.declared.traits.own_data:

@@ -97,8 +97,11 @@ def with_form(section: ModelSection, model: Model, form: OutputForm | None, data
     # A built-in loss that stands in for one of torch gets the raw values, as that would.
     loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss_name else form)
     metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
-    if given is not None and (labels := dataset.given_labels) is not None:
-        # A loop gets class indices as [b], even if the data set has them as [b, 1].
+    labels = dataset.given_labels
+    if given is not None and form is not None and form.binary and dataset.raw_test is not None:
+        model = model.but(given_targets=partial(as_given, given, labels=labels))
+    elif given is not None and labels is not None:
+        # With one output per class, a loop gets class indices as [b], even if the data set has them as [b, 1].
         like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else given
         model = model.but(given_targets=partial(as_given, like, labels=labels))
     return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)

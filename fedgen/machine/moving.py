@@ -91,7 +91,9 @@ def criterion_on(criterion: Any, device: torch.device) -> Any:
     if device == HOST and not torch.cuda.is_initialized():
         return criterion
     if type(criterion) is partial:
-        return partial(criterion_on(criterion.func, device), *criterion.args, **to_device(criterion.keywords, device))
+        moved = partial(criterion_on(criterion.func, device), *criterion.args, **to_device(criterion.keywords, device))
+        vars(moved).update(vars(criterion))  # such as lower_is_better
+        return moved
     return to_device(criterion, device)
 
 

@@ -3,13 +3,13 @@
 import copy
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import Dataset, Subset, TensorDataset
 
 WIDTH, TOKENS, VOCABULARY = 6, 5, 9
 
@@ -32,7 +32,7 @@ def scaled_error(outputs, y, scale=1.0):
 
 
 def destructive(outputs, y):
-    return outputs.zero_().flatten(1).sum(1) + y.zero_().reshape(len(y), -1).sum(1)
+    return outputs.zero_().reshape(len(y), -1).sum(1) + y.zero_().reshape(len(y), -1).sum(1)
 
 
 def accuracy(outputs, y, shift=0, ignored=None):
@@ -50,7 +50,10 @@ def absolute_error(outputs, y):
 
 @dataclass(frozen=True)
 class Task:
-    """Targets, the setting `model.loss`, and the loss and metrics of a batch in plain torch."""
+    """Targets, the setting `model.loss`, and the loss and metrics of a batch in plain torch.
+
+    `finish` is the module's last operation. fedgen `converts` labels from 1, and only the test set has `only_tested`.
+    """
 
     labels: tuple
     outputs: int
@@ -59,6 +62,9 @@ class Task:
     metrics: dict = field(default_factory=dict)
     shape: tuple = ()
     converts: bool = False
+    dtype: torch.dtype | None = None
+    finish: Callable = lambda outputs: outputs
+    only_tested: tuple = ()
 
 
 def of_classes(labels, outputs, **options):
@@ -84,6 +90,19 @@ def of_tokens(padding):
     return Task((padding, 1, 2, 3), 4, loss, of_batch, metrics, (TOKENS,))
 
 
+def of_masks(marker):
+    loss = nn.CrossEntropyLoss(ignore_index=marker)
+    return Task((0, 1, 2, marker), 3, loss, loss, shape=(4, 4), finish=lambda outputs: outputs.view(-1, 3, 4, 4))
+
+
+def of_any_integers(outputs, y):
+    return per_sample(outputs, y.long())
+
+
+def of_column(loss, labels):
+    return Task(labels, 1, loss, lambda outputs, y: loss(outputs, y.float()), shape=(1,))
+
+
 TASKS = {
     "default loss": Task((0, 1, 2), 3, "cross_entropy", functional.cross_entropy, {"accuracy": accuracy}),
     "gaps": Task((0, 2, 5), 7, "cross_entropy", functional.cross_entropy, {"accuracy": accuracy}),
@@ -96,6 +115,20 @@ TASKS = {
         {"accuracy": partial(accuracy, shift=1)},
         converts=True,
     ),
+    "a class only in the test set": replace(of_classes((0, 2, 3), 5), only_tested=(1, 4)),
+    "log-probabilities": Task(
+        (1, 2, 4), 5, nn.NLLLoss(), nn.NLLLoss(), {"accuracy": accuracy}, finish=lambda each: each.log_softmax(1)
+    ),
+    "probabilities": Task((0.0, 1.0), 1, nn.BCELoss(), nn.BCELoss(), finish=lambda each: each[:, 0].sigmoid()),
+    **{
+        f"labels of {dtype}": replace(of_function((1, 2, 4), 5, of_any_integers, accuracy=accuracy), dtype=dtype)
+        for dtype in (torch.uint8, torch.int32)
+    },
+    "booleans": of_one_output((False, True), nn.BCEWithLogitsLoss(), accuracy=sign_accuracy),
+    "a column of counts": of_column(nn.MSELoss(), (2, 3, 6)),
+    "a column of labels": of_column(nn.BCEWithLogitsLoss(), (0, 1)),
+    "rows of counts": Task((0, 2, 5), 3, nn.L1Loss(), lambda outputs, y: (outputs - y).abs().mean(), shape=(3,)),
+    **{f"masks with {marker}": of_masks(marker) for marker in (255, -1)},
     "smoothed": of_classes((0, 1, 3), 4, label_smoothing=0.1),
     "weighted": of_classes((0, 2, 3), 4, weight=torch.tensor([1.0, 5.0, 2.0, 0.5])),
     "summed": of_classes((0, 1, 2), 3, reduction="sum"),
@@ -198,7 +231,8 @@ class Net(nn.Module):
     def __init__(self, program):
         super().__init__()
         task, self.weights = TASKS[program.task], program.weights
-        self.shape = (*task.shape, task.outputs) if task.shape == (TOKENS,) else (task.outputs,)
+        self.shape = (*task.shape, task.outputs) if task.shape in ((TOKENS,), (4, 4)) else (task.outputs,)
+        self.finish = task.finish
         self.encoder = Encoder(program.inputs, "input" in program.in_place).requires_grad_(self.weights != "frozen")
         self.first = nn.Linear(WIDTH, WIDTH)
         self.second = self.first if self.weights == "shared layer" else nn.Linear(WIDTH, WIDTH)
@@ -211,7 +245,8 @@ class Net(nn.Module):
     def forward(self, x):
         features = self.state(self.activation(self.first(self.encoder(x))))
         is_skipped = self.weights == "unused" or (self.weights == "routed" and self.training and len(x) % 2)
-        return self.head(features if is_skipped else self.second(features).tanh()).view(len(x), *self.shape)
+        outputs = self.head(features if is_skipped else self.second(features).tanh())
+        return self.finish(outputs.view(len(x), *self.shape))
 
 
 def two_groups(parameters):
@@ -238,6 +273,20 @@ OPTIMIZERS = {
 
 def pairs(batch):
     return [*zip(*batch, strict=True)]
+
+
+class OfArrays(Dataset):
+    """Returns NumPy arrays and the numbers of Python, as many data sets do."""
+
+    def __init__(self, batch):
+        self.x, self.y = (each.numpy() for each in batch)
+
+    def __len__(self):
+        return len(self.y)
+
+    def __getitem__(self, index):
+        is_plain = self.y.ndim == 1 and self.y.dtype.kind == "i"
+        return self.x[index], self.y[index].item() if is_plain else self.y[index]
 
 
 def pooled(clients):
@@ -269,6 +318,7 @@ SPLITS = {
     "train and val": lambda clients, test: {
         "dataset": {"train": [TensorDataset(*each) for each in clients], "val": TensorDataset(*test)}
     },
+    "arrays": lambda clients, test: {"train": [*map(OfArrays, clients)], "test": OfArrays(test)},
     "subsets": of_subsets,
     "index lists": with_partition(list),
     "indices by client": with_partition(lambda indices: dict(enumerate(indices))),
@@ -312,8 +362,9 @@ class Program:
             has_schedule=draw.random() < 0.3,
         )
 
-    def batch(self, count):
+    def batch(self, count, is_test=False):
         """Draw samples in which every label occurs."""
         task = TASKS[self.task]
-        places = torch.randperm(count * torch.Size(task.shape).numel()) % len(task.labels)
-        return INPUTS[self.inputs](count), torch.tensor(task.labels)[places].view(count, *task.shape)
+        labels = torch.tensor(task.labels + task.only_tested * is_test, dtype=task.dtype)
+        places = torch.randperm(count * torch.Size(task.shape).numel()) % len(labels)
+        return INPUTS[self.inputs](count), labels[places].view(count, *task.shape)

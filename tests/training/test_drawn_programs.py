@@ -36,7 +36,7 @@ def experiment_of(program, net, clients, test):
         for _ in range(context.epochs):
             for x, y in loader:
                 optimizer.zero_grad()
-                task.loss(model(x), y + task.converts).backward()
+                task.loss(model(x), y + 1 if task.converts else y).backward()
                 optimizer.step()
 
     metrics = [*[destructive] * ("metric" in program.in_place), *reported(program)]
@@ -65,7 +65,7 @@ def test_a_drawn_program_equals_plain_fedavg(seed, tmp_path):
     print(program)
     torch.manual_seed(seed)
     task, net = TASKS[program.task], Net(program)
-    *clients, test = map(program.batch, (*program.sizes, 12))
+    clients, test = [*map(program.batch, program.sizes)], program.batch(12, is_test=True)
     given = [[each.clone() for each in batch] for batch in (*clients, test)]
     try:
         result = fedgen.run(experiment_of(program, net, given[:-1], given[-1]), tmp_path / "run")

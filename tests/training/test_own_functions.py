@@ -90,6 +90,19 @@ def test_a_training_step_that_is_not_called_gets_a_note():
     assert "training_step" not in notes_before(Lightning(4, 3), training=training)
 
 
+@pytest.mark.parametrize(("outputs", "expected"), [(1, (torch.float32, (1,))), (2, (torch.int64, ()))])
+def test_a_loop_gets_a_column_of_labels_as_it_is_or_with_a_note(outputs, expected, run_in):
+    seen = set()
+
+    def fit(model, loader, context):
+        seen.update((y.dtype, y.shape[1:]) for _, y in loader)
+
+    *clients, test = [(x, (y[:, None] > 0).float()) for x, y in (*CLIENTS, TEST)]
+    result = run_in(experiment_of(nn.Linear(4, outputs), clients, test, training={"fit": fit}))
+    assert seen == {expected}
+    assert ("gets each target as int64[]" in notes_of(result)) == (outputs == 2)
+
+
 class Heads(nn.Module):
     """Uses its second head for batches of odd size if it `routes`, and otherwise never."""
 
