@@ -20,8 +20,10 @@ from fedgen.engines.sequential import Sequential
 from fedgen.engines.vmap_on_gpu import AsProducts
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
+from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import evaluating, own_generator, own_global_generators
+from fedgen.machine.moving import cuda_as_host
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.in_parts import part_size
 from fedgen.models.model import Model
@@ -149,7 +151,12 @@ def _try_passes(federation: Federation) -> PassMemory | None:
         return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)
 
     try:
-        with own_global_generators(), model.trial_module() as module, computing_in(training.precision, HOST):
+        with (
+            own_global_generators(),
+            model.trial_module() as module,
+            computing_in(training.precision, HOST),
+            cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),
+        ):
             step_bytes = peak_of(module, batch, has_gradients)
             evaluation_bytes = peak_of(module.eval(), TRIED, trains=False) * evaluated // TRIED
     except Exception:  # the model has no single loss, as with a GAN or a custom training loop

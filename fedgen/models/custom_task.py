@@ -65,6 +65,10 @@ class CustomTask:
         return {**named, "loss": loss.reshape(())}
 
 
+def _read_sample(store: SampleStore | None, x: Tensor, y: Tensor) -> Any:
+    return (x, y) if store is None else to_host(store.read([int(x)], _draw_seed())[0])
+
+
 def _draw_seed() -> int:
     return int(torch.randint(2**47, ()))
 
@@ -158,8 +162,9 @@ class TaskModel(Model):
     def batch_of(self, x: Tensor, y: Tensor) -> Any:
         return self.task.batch(x, y)
 
-    def sample_of(self, x: Tensor, y: Tensor) -> Any:
-        return (x, y) if self.task.samples is None else to_host(self.task.samples.read([int(x)], _draw_seed())[0])
+    @property
+    def sample_maker(self) -> Callable[[Tensor, Tensor], Any]:
+        return partial(_read_sample, self.task.samples)
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         self.task(module, x, x if y is None else y)

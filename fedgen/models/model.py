@@ -435,9 +435,10 @@ class Model:
         """Return a batch of the data set as `training.fit` gets it."""
         return x, y if self.given_targets is None else self.given_targets(y)
 
-    def sample_of(self, x: Tensor, y: Tensor) -> Any:
-        """Return one sample of the data set as `training.fit` gets it."""
-        return x, y if self.given_targets is None else self.given_targets(y[None])[0]
+    @property
+    def sample_maker(self) -> Callable[[Tensor, Tensor], Any]:
+        """(x, y) -> one sample as `training.fit` gets it. It holds no module, as a `DataLoader` may pickle it."""
+        return partial(_pair, self.given_targets)
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         """Pass a batch through a module, for hooks that watch it."""
@@ -504,6 +505,10 @@ def _make_with_buffers(make: Callable[[], nn.Module], buffers: Tensors) -> nn.Mo
     for name, value in buffers.items():
         module.get_buffer(name).copy_(value)
     return module
+
+
+def _pair(given_targets: Callable[[Tensor], Tensor] | None, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    return x, y if given_targets is None else given_targets(y[None])[0]
 
 
 def _of_samples(call: Call, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -30,7 +30,7 @@ class ClientDataset(torch.utils.data.Dataset[Any]):
             mark_used("byzantine.attack")
         self._samples, self._places = _on_host(block.samples, places)
         self._augmenter = augmenter and replace(augmenter, scaling=to_device(augmenter.scaling, HOST))
-        self._model = model
+        self._sample_of = model.sample_maker
 
     def __len__(self) -> int:
         return len(self._places)
@@ -50,7 +50,7 @@ class ClientDataset(torch.utils.data.Dataset[Any]):
         x, y = self._samples.take(places, read)
         if self._augmenter is not None and self._augmenter.parts:
             x = self._augmenter.draws(torch.rand(1, self._augmenter.width).numpy(), HOST).augmented(x)
-        return self._model.sample_of(x[0], y[0])
+        return self._sample_of(x[0], y[0])
 
 
 def _on_host(samples: Samples, places: Tensor) -> tuple[Samples, Tensor]:

@@ -30,6 +30,7 @@ from fedgen.server.compare.stress_criteria import (
 )
 from fedgen.server.compare.stress_paper import success_metric, write_for_paper
 from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
+from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.rejections import LIMITED
 from fedgen.server.screen.study_view import StudyView
@@ -137,6 +138,7 @@ def run_stress(
     view: StudyView | None,
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
+    keep_fork_server()  # before the model is tried
     held: list[Held] = []
     rules, attacks, overrides = by_name((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
