@@ -149,6 +149,11 @@ class Dataset:
                     f"{list(test.shape[1:])} of {test.dtype}"
                 )
 
+    @property
+    def has_test_of_clients(self) -> bool:
+        """Whether the test samples belong to clients: as their own test sets, or held out from their data."""
+        return self.test_client is not None or (self.client is not None and self.places is not None)
+
     def _refuse(self, why: str) -> NoReturn:
         raise SettingError(f"data.dataset {self.name!r}: {why}")
 

@@ -113,14 +113,28 @@ def _of_samples(setup: f.ExperimentSetup) -> Iterator[str]:
     source, dataset, held = setup["data.dataset"], setup.built("dataset"), setup.built("run_info").class_counts
     if source.name != "sites" and setup.built("fits_custom_encoder"):
         yield "data.dataset.encoder: it is given the training samples; write it as a torch.nn.Module"
-    reads_classes = registry.registered_as("dataset", source.name) in c.READS_CLASSES
+    is_imported = dataset.given_y is not None
+    reads_classes = is_imported or registry.registered_as("dataset", source.name) in c.READS_CLASSES
     if reads_classes and dataset.kind == "classes" and held is not None:
-        rare = {*((held > 0).sum(0) == 1).nonzero().flatten().tolist()} - {*dataset.test_y.tolist()}
+        rare = _classes_of_one_client(dataset, held)
+        if dataset.raw_test is not None and dataset.classes == tuple(map(str, range(len(dataset.classes)))):
+            occurring = held.sum(0).nonzero().flatten().tolist()
+            rare &= {occurring[0], occurring[-1]}  # the user's module gets its labels, of which only the range shows
         if rare:
             yield (
                 f"data.dataset: the model would reveal the class {dataset.classes[min(rare)]!r}, which only the "
-                "training samples of one client have; add it to the test set, or remove these samples"
+                "samples of one client have; add it to a test set that belongs to no client, or remove these samples"
             )
+
+
+def _classes_of_one_client(dataset: Any, class_counts: Any) -> set[int]:
+    """Return the classes that no public test sample has, and only one client, given the counts [N, classes]."""
+    holds = class_counts > 0
+    public = set[int]() if dataset.has_test_of_clients else {*dataset.test_y.tolist()}
+    if dataset.test_client is not None and len(holds) == len(dataset.clients):
+        scored = dataset.test_y >= 0
+        holds[dataset.test_client[scored], dataset.test_y[scored]] = True
+    return {*(holds.sum(0) == 1).nonzero().flatten().tolist()} - public
 
 
 def refused_gaps(experiment: Any, built: object) -> list[str]:

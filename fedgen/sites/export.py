@@ -26,9 +26,10 @@ from fedgen.server.exports.folder import (
     training_of,
     write_model,
 )
+from fedgen.server.exports.private_card import public_metrics
 from fedgen.server.run.recorded import own_models_have_noise
 from fedgen.server.run.trained_model import TrainedModel, with_settings
-from fedgen.server.store.guarantee import COMMON, publishable_metrics, spent_in, total_epsilon
+from fedgen.server.store.guarantee import COMMON, spent_in, total_epsilon
 from fedgen.server.store.guarantee import OWN as OWN_MODELS
 from fedgen.sites.client.joined import START
 from fedgen.sites.client.offer import RunManifest, parse_offer
@@ -87,7 +88,7 @@ def export_own_model(site: Site, folder: Path) -> Path:
         "privacy": privacy or "none",
         "data": {**(_learned_from(manifest) if common else {"dataset": site.file.name}), "sha256": None},
         **({"by_server": {"privacy": common.facts.get("privacy") or "none"}} if common else {}),
-        "metrics": publishable_metrics(metrics, privacy),
+        "metrics": public_metrics(metrics, ("test",)) if privacy else metrics,
         "training": training,
     }
     return write_model(folder, trained, (files, described), origin, manifest.offer.columns)

@@ -34,11 +34,12 @@ from fedgen.server.exports.alone import Model
 from fedgen.server.exports.example import example_of
 from fedgen.server.exports.excerpt import excerpt
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
+from fedgen.server.exports.private_card import public_metrics, public_origin
 from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.prompted import PromptedExport
 from fedgen.server.exports.readme import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
-from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.recorded import TEST_OF_CLIENTS, Recorded
 from fedgen.server.run.result import Result
 from fedgen.server.run.scoring import differing
 from fedgen.server.run.trained_model import TrainedModel, trained_model
@@ -60,7 +61,7 @@ from fedgen.server.store.file_names import (
     README,
     WEIGHTS,
 )
-from fedgen.server.store.guarantee import model_guarantee, publishable_metrics
+from fedgen.server.store.guarantee import model_guarantee
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
@@ -123,8 +124,12 @@ def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json
         "privacy": privacy or "none",
         **_origin(run, result, best),
         **({"classes": [*result.classes]} if result.classes else {}),
-        "metrics": publishable_metrics(metrics, privacy, of_client=client is not None),
+        "metrics": metrics,
     }
+    if privacy:
+        splits = Recorded.read(run).public_splits()
+        origin |= public_origin(origin, splits)
+        origin["metrics"] = {} if where else public_metrics(metrics, splits)
     return {**origin, "measured_on": where or measured_on(origin)} if origin["metrics"] else origin
 
 
@@ -290,6 +295,7 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     recorded = Recorded.read(run)
     experiment = recorded.experiment({})
     data = {**recorded.environment["data"], "sha256": recorded.publishable_sha256(experiment, bool(result.privacy))}
+    data = {key: value for key, value in data.items() if key not in ("remarks_sha256", TEST_OF_CLIENTS)}
     rounds = result.best.round + 1 if best and result.best else result.rounds
     training = training_of(experiment, rounds, result.auto_rule, state=result.state, sha256=result.sha256)
     return {"data": data, "training": training}

@@ -50,6 +50,9 @@ from fedgen.settings.old_keys import new_path
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
 
+TEST_OF_CLIENTS = "test_of_clients"
+"""In environment.json: whether the clients have given the test samples, or these were held out from theirs."""
+
 ADJUSTMENTS = "adjustments"
 """In environment.json: for each resume that changed settings, its round, their values and the identity before it."""
 
@@ -95,6 +98,14 @@ class Recorded:
         """Return the hash of the data, unless it would confirm a guess of them, or covers only the server's samples."""
         sha256: Json = None if private or experiment.cross_silo else self.environment["data"]["sha256"]
         return sha256
+
+    def public_splits(self) -> tuple[str, ...]:
+        """Return the held-out sets whose samples belong to no client. Simulations take validation samples from them."""
+        data, experiment = self.environment["data"], self.experiment({})
+        if experiment.cross_silo:
+            return "test", "validation"
+        were_given = file_names.CLIENT_TESTS in data and not experiment.data.client_test  # all that earlier runs show
+        return () if data.get(TEST_OF_CLIENTS, were_given) else ("test",)
 
     def experiment(self, changes: Mapping[str, object]) -> Experiment:
         """Load resolved.toml with some keys changed. Raises SettingError for a different or shorter experiment."""
@@ -325,6 +336,7 @@ def describe(
             "training": len(federation.training),
             "validation": len(federation.validation),
             "test": len(dataset.test_y),
+            **({TEST_OF_CLIENTS: True} if dataset.has_test_of_clients else {}),
             **({file_names.CLIENT_TESTS: held_out} if (held_out := sum(map(len, federation.client_tests))) else {}),
         },
         "lower_is_better": directions(federation),

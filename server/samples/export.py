@@ -17,6 +17,7 @@ from fedgen.files.atomic import write_files, write_json
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
+from fedgen.server.exports.private_card import public_origin
 from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.verify import compare, verifying
 from fedgen.server.run.result import Result
@@ -241,12 +242,12 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
     trained = source.trained
     privacy = model_guarantee(StoredRun(source.recorded.folder).privacy)
     table = None if trained.schema is None else trained.schema.record() | ({"rows_left_out": 0} if privacy else {})
-    return {
+    card: dict[str, Json] = {
         **described,
         "fedgen": __version__,
         "privacy": privacy or "none",
         "notice": _notice(source, bool(privacy)),
-        **({} if source.membership is None else {"membership": source.membership.to_json()}),
+        **({} if privacy or source.membership is None else {"membership": source.membership.to_json()}),
         "classes": list(trained.classes),
         "table": table,
         "label_law": valid_distribution(trained.label_distribution).tolist(),
@@ -262,6 +263,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         ),
         "files": digests_of(files),
     }
+    return card | public_origin(card) if privacy else card
 
 
 def _notice(source: RunGenerators, noisy: bool) -> str:

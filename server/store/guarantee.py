@@ -9,7 +9,6 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.json_types import Json, Table
-from fedgen.evaluation.metric_names import MetricName
 
 if TYPE_CHECKING:
     from fedgen.privacy.ledger import PrivacyCost
@@ -48,17 +47,6 @@ def withhold(record: Record, reasons: Sequence[str]) -> Table:
     nothing: Table = {"epsilon": dict.fromkeys(record["epsilon"])}
     search = {SEARCH: record[SEARCH] | nothing} if record.get(SEARCH) else {}
     return {**record, **nothing, **search, "covers": [], WITHHELD: [*reasons]}
-
-
-def publishable_metrics(metrics: Record, guarantee: Record, of_client: bool = False) -> Table:
-    """Drop the metrics that a guarantee does not cover: of training, and of clients under a client-level epsilon."""
-    of_clients = bool(guarantee and guarantee["epsilon"].get("participant"))
-
-    def leaks(name: str) -> bool:
-        at_client = of_client or name.startswith("own_") or MetricName.of(name).statistic.startswith("client")
-        return MetricName.of(name).split == "train" or (of_clients and at_client)
-
-    return {name: value for name, value in metrics.items() if not (guarantee and leaks(name))}
 
 
 def search_among(record: Record, others: Sequence[Record]) -> Table:

@@ -23,7 +23,7 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import clip_rows
 from fedgen.server.report.page import write_report
 from fedgen.server.run.loops import check_federation
-from fedgen.server.store.guarantee import publishable_metrics, total_epsilon
+from fedgen.server.store.guarantee import total_epsilon
 from fedgen.settings import classification
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -189,8 +189,7 @@ def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
     run = run_in(tiny(data={"client_test": 0.2}, privacy=LOCAL))
     card = json.loads((fedgen.export(run.folder, tmp_path / "model") / "card.json").read_text())
     assert card["privacy"]["epsilon"]["participant"]
-    assert {*card["metrics"]} == {"accuracy", "loss", "validation_accuracy", "validation_loss"}
-    assert publishable_metrics(run.metrics, {}) == run.metrics
+    assert {*card["metrics"]} == {"accuracy", "loss"}
 
 
 @pytest.mark.extra_cases
