@@ -17,19 +17,22 @@ from fedgen.data.targets import ImportedTargets, imported_targets
 
 def own_targets(name: str, y: Sequence[Array], x: Tensor, receiver: Receiver) -> ImportedTargets | None:
     """Read the targets of each split, given the training samples x; None if `imported_targets` reads them as well."""
-    if y[0].dtype.kind not in "iu" or y[0].ndim > 2 or any(part.dtype.kind not in "iu" for part in y):
+    if any(part.dtype.kind not in "iu" for part in y):
         return None
     parts = [torch.from_numpy(part.astype(np.int64)) for part in y]
-    labels = tuple(torch.cat([part.flatten() for part in parts]).unique().tolist())
-    if y[0].ndim == 2 and (y[0].shape[1] > 1 or x.dtype == torch.int64 or {*labels} <= {0, 1}):
-        return _with_ignored_tokens(name, y, x, [label for label in labels if label < 0])
+    labels = tuple(torch.cat([part.unique() for part in parts]).unique().tolist())
+    given_y = parts[0][:0].clone()
+    numbers = ImportedTargets("numbers", (), parts, given_y, given_labels=GivenLabels())
+    if y[0].ndim > 1 and (y[0].shape[1:] != (1,) or x.dtype == torch.int64 or {*labels} <= {0, 1}):
+        if receiver.takes_numbers(labels):
+            return numbers
+        return _with_ignored_tokens(name, y, x, [label for label in labels if label < 0]) if y[0].ndim == 2 else None
     numbering = receiver.numbering(x[:1].float() if x.is_floating_point() else x[:1], labels)
     if numbering is None:
         return None
-    given_y, ignored = parts[0][:0].clone(), numbering.ignore_index
     if not numbering.labels:
-        return ImportedTargets("numbers", (), parts, given_y, given_labels=GivenLabels())
-    values, indices = torch.tensor(numbering.labels), []
+        return numbers
+    values, ignored, indices = torch.tensor(numbering.labels), numbering.ignore_index, []
     for part in map(torch.flatten, parts):
         index = torch.searchsorted(values, part)
         indices.append(index if ignored is None else index.masked_fill(part == ignored, IGNORED))

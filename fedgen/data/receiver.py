@@ -37,3 +37,6 @@ class Receiver(Protocol):
 
     def numbering(self, x: Tensor, labels: tuple[int, ...]) -> Numbering | None:
         """Interpret the sorted labels that occur, given samples x[b, ...]; None if fedgen sizes the outputs."""
+
+    def takes_numbers(self, values: tuple[int, ...]) -> bool:
+        """Return whether targets of several integers each, among which these sorted values occur, are a regression."""

@@ -57,7 +57,7 @@ def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
     if targets.given is None or targets.kind not in ("classes", "numbers") or ":" in name:
         return False
     kinds = target_types("partition", name, registry.find("partition", name))
-    return "classes" in kinds and (targets.kind == "classes" or "numbers" not in kinds)
+    return "classes" in kinds and (targets.kind == "classes" or ("numbers" not in kinds and targets.outputs == 1))
 
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:

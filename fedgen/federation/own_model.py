@@ -175,6 +175,12 @@ class OwnModel:
         mapping = f"your code gets the labels unchanged; in built-in metrics and predictions, {_mapping(scored, width)}"
         return Numbering(scored, ignored, remarks=(*remarks, mapping) if len(scored) <= max(2, width) else remarks)
 
+    def takes_numbers(self, values: tuple[int, ...]) -> bool:
+        if self._takes_indices or not all("numbers" in kinds for kinds in supported_kinds(self._experiment)):
+            return False
+        are_no_classes = values == (-1, 1) or sum(value < 0 for value in values) > 1
+        return are_no_classes or (self._takes_values and not {*values} <= {0, 1})
+
     def _losses(self, outputs: Tensor, labels: tuple[int, ...]) -> Tensor:
         """Return the loss of the first outputs with each of the labels."""
         targets = Targets("classes", len(labels), tuple(map(str, labels)))

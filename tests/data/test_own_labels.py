@@ -136,6 +136,8 @@ def test_the_loss_gets_labels_that_are_no_outputs(labels, outputs, loss, plain, 
         (labelled(0, 1, 2)[:, None], "mean_squared_error", ["absolute_error"]),
         (torch.arange(90) - 40, nn.MSELoss(), ["r_squared"]),
         (torch.arange(180).view(90, 2) - 1, "mean_squared_error", ["r_squared"]),
+        (labelled(-1, 1)[:, None].repeat(1, 2), nn.MSELoss(), []),
+        (torch.arange(270).view(90, 3) % 7, nn.MSELoss(), []),
     ],
 )
 def test_a_regression_on_integers_learns_their_values(y, loss, metrics, tmp_path):
@@ -400,3 +402,9 @@ def test_a_module_that_fails_on_the_host_gets_its_data_unchanged():
 
     dataset = load_dataset(experiment(labelled(1, 3), NeedsGpu(), BYTES)).dataset
     assert (dataset.x.dtype, dataset.y.unique().tolist()) == (torch.uint8, [1, 3])
+
+
+def test_a_partition_of_classes_refuses_several_numbers():
+    model, data = {"loss": nn.MSELoss(), "metrics": []}, {"partition": "dirichlet", "clients": 2}
+    with pytest.raises(SettingError, match=r"dirichlet.*numbers"):
+        Federation(experiment(torch.arange(180).view(90, 2), linear(2), model=model, data=data))
