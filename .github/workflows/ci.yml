@@ -17,7 +17,7 @@ concurrency:
   cancel-in-progress: true
 
 env:
-  # PyTorch's CPU builds: the CUDA builds on PyPI would fill a runner's disk.
+  # PyTorch's CPU builds: the CUDA builds on PyPI are large, and only the job gpu needs them.
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
   UV_TORCH_BACKEND: cpu
 
@@ -53,6 +53,24 @@ jobs:
       - run: .venv/bin/mypy --platform darwin
       - run: make run
       - run: .venv/bin/pytest -m '' tests/machine/test_without_linux.py tests/project/test_wheel.py
+
+  # The CUDA build of torch on emulated GPUs.
+  gpu:
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ github.event_name == 'schedule' && 120 || 30 }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet # makes room for 5.6 GB
+      - run: make extras
+      - run: make gputest "ONLY=$ONLY"
+        env:
+          ONLY: ${{ github.event_name != 'schedule' && 'not slow and not extra' || '' }}
+          PIP_EXTRA_INDEX_URL: ""
 
   extra:
     runs-on: ubuntu-24.04
