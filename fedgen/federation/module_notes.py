@@ -9,6 +9,7 @@ from fedgen.federation import Federation
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.functional import spectral_vectors
+from fedgen.settings.sections import ModelSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
 NAMED = 3
@@ -17,7 +18,7 @@ NAMED = 3
 
 def module_notes(federation: Federation) -> list[str]:
     of_trials = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
-    checks = [*of_trials, _lightning_note, _groups_note, _loop_targets_note]
+    checks = [*of_trials, _lightning_note, _groups_note, _loop_targets_note, _metrics_note]
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
     return [*filter(None, (check(federation) for check in checks)), *of_task]
@@ -123,6 +124,16 @@ def _loop_targets_note(federation: Federation) -> str:
         f"training.fit gets each target as {got}, the form of {dataset.kind}, and the data set has {given}; to get "
         "them unchanged, set training.compute_loss too"
     )
+
+
+def _metrics_note(federation: Federation) -> str:
+    """Name the requested metrics of a run that trains no predictor, such as a GAN."""
+    section, model = federation.experiment.model, federation.learner.model
+    names = [name for name in section.named_metrics if name not in model.metrics]
+    if not names or section.metrics == ModelSection.model_fields["metrics"].default:
+        return ""
+    method = federation.experiment.training.method.name
+    return f"model.metrics {_listed(names)} cannot be computed, as training.method {method!r} trains no predictor"
 
 
 def _lightning_note(federation: Federation) -> str:

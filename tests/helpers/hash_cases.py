@@ -330,6 +330,9 @@ USER_CODE = {
     ),
     "own task": case(TASK, data={"client_test": 0.2}, in_ci="processes collective"),
     "own task in gossip": case(TASK, federation={"mode": "gossip"}),
+    "own changing state": case(
+        rule("median"), model={"name": "random_user_code:NoisyTeacher", "local_tensors": ["drift"]}, in_ci="processes"
+    ),
     "Flower client": case(APP, in_ci="processes"),
     "Flower client in gossip": case(APP, RING, in_ci="processes"),
 }

@@ -72,3 +72,19 @@ def noisy_server(model, replies, context, moves: bool = True):
         if moves:
             next(model.parameters()).lerp_(next(replies[0].model.parameters()), float(torch.rand(())))
     return shift
+
+
+class NoisyTeacher(torch.nn.Linear):
+    """Has a frozen moving average of its weights, and a buffer of random numbers."""
+
+    def __init__(self):
+        super().__init__(64, 10)
+        self.average = torch.nn.Parameter(self.weight.detach().clone(), requires_grad=False)
+        self.register_buffer("drift", torch.zeros(64))
+
+    def forward(self, x):
+        x = x.flatten(1)
+        if self.training:
+            self.average.data.lerp_(self.weight.data, 0.5)
+            self.drift += torch.randn_like(self.drift) / 100
+        return super().forward(x + self.drift) + x @ self.average.T

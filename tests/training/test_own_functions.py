@@ -323,6 +323,11 @@ def test_a_requested_accuracy_that_cannot_be_computed_gets_a_note():
     assert "accuracy" not in notes_before(linear(), training=training)
 
 
+def test_a_requested_metric_of_a_gan_gets_a_note(tiny):
+    gan = {"name": "gan", "networks": "mlp", "metrics": ["auc"]}
+    assert "'auc' cannot be computed" in " ".join(notes(Federation(tiny(model=gan, training={"method": "fedsyn"}))))
+
+
 @pytest.mark.ray
 @pytest.mark.extra
 def test_local_ray_workers_have_the_scripts_import_path(tmp_path, monkeypatch, run_in):
