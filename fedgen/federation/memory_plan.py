@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from math import prod
 from typing import Any
 
 import torch
@@ -30,6 +31,7 @@ from fedgen.models.model import Model
 from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import stored_dtype
 from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.training.torch_optimizers import TorchOptimizer
 
 TRIED = 8
 """The number of samples from which the activations of an evaluation are extrapolated."""
@@ -117,8 +119,11 @@ def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory |
 
 def optimizer_rows(federation: Federation) -> int:
     """Return the size of the optimiser's state, in models."""
+    optimizer = federation.learner.trainer.optimizer
+    if isinstance(optimizer, TorchOptimizer):  # whose state has the shapes of the parameters, not that of a probe
+        return round(sum(prod(slot.shape) for slot in optimizer.slots if slot.shape) / max(1, optimizer.layout.size))
     probe = torch.zeros(1, 2)
-    return sum(value.shape == probe.shape for value in federation.learner.trainer.optimizer.state(probe).values())
+    return sum(value.shape == probe.shape for value in optimizer.state(probe).values())
 
 
 def _frozen_bytes(model: Model) -> int:

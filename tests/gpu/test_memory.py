@@ -42,6 +42,7 @@ PLANNED = {
     "default": {"model": {"name": "mlp"}},
     "mean": {},
     "adam": {"training": {"optimizer": "adam"}},
+    "torch_adam": {"training": {"optimizer": "torch.optim:AdamW"}},
     "krum": {"aggregation": {"rule": "krum", "f": 4}},
     "median": {"aggregation": {"rule": "median", "f": 4}},
     "mean_under_attack": {"byzantine": ALIE},

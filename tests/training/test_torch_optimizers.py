@@ -11,6 +11,8 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, resume, run
+from fedgen.federation import Federation
+from fedgen.federation.memory_plan import optimizer_rows
 
 with torch.random.fork_rng():
     torch.manual_seed(0)
@@ -141,3 +143,12 @@ def test_a_client_has_one_optimizer_for_all_its_steps(engine, tmp_path):
         run(experiment(Recording, clients=3, rounds=1, epochs=5, engine=engine), tmp_path / "run")
         _, *of_clients = Counter(torch.stepped).values()  # the first one is tried before the run
     assert of_clients == [5, 5, 5]
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize(
+    ("optimizer", "copies"),
+    [(optim.SGD, 0), (optim.RMSprop, 1), (optim.AdamW, 2), ({"name": optim.Adam, "amsgrad": True}, 3)],
+)
+def test_the_memory_plan_counts_the_state(optimizer, copies):
+    assert optimizer_rows(Federation(experiment(optimizer))) == copies
