@@ -220,7 +220,7 @@ def predictions_of(result: Mapping[str, Any], samples: int, form: OutputForm | N
             "the outputs of training.compute_loss were taken for probabilities, as those of the first batch were from "
             '0 to 1, but now they are not; set model.output_kind = "logits"'
         )
-    return outputs, targets
+    return outputs, targets.to(outputs.device)
 
 
 class _Applied(nn.Module):

@@ -194,6 +194,15 @@ def test_fit_may_use_the_gpu_in_a_run_on_the_cpu(run_in):
     assert gpu.metrics["loss"] == pytest.approx(cpu.metrics["loss"], abs=1e-4)
 
 
+def test_outputs_and_targets_may_be_on_different_devices(run_in):
+    def compute_loss(model, batch):
+        outputs = model(batch[0])
+        return {"loss": cross_entropy(outputs, batch[1]), "outputs": outputs, "targets": batch[1].cpu()}
+
+    cpu, gpu = (run_in(custom(device, training={"compute_loss": compute_loss}), device) for device in ("cpu", "cuda"))
+    assert gpu.metrics["accuracy"] == pytest.approx(cpu.metrics["accuracy"])
+
+
 def test_an_error_about_two_devices_names_the_fix(run_in):
     def fit(model, loader, context):
         model(torch.zeros(1, 8))
