@@ -12,6 +12,7 @@ import torch
 
 from fedgen import registry
 from fedgen.basics.custom import is_custom
+from fedgen.basics.own_code import DEVICE_ADVICE
 from fedgen.contracts.dataset import Dataset
 from fedgen.engines.choose import ALONE, operations
 from fedgen.errors import SettingError
@@ -65,7 +66,7 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
         with cuda_as_host():
             probe = _probe(experiment, dataset, streams, HOST)
     except SettingError as error:
-        if error.__cause__ is None or not ABOUT_DEVICES.search(str(error.__cause__)):
+        if DEVICE_ADVICE not in str(error) and not ABOUT_DEVICES.search(str(error.__cause__ or "")):
             raise
         return ProbeResult.without_trial(f"{untried}, nor on the CPU: {error}")
     return replace(probe, untried=f"{untried}; the trial on the CPU cannot show a tensor on the wrong device")
