@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 
-from fedgen.basics.json_types import Json
+from fedgen.basics.json_types import Json, Table
 from fedgen.files.keys import get
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.features import HOST_ENGINES
@@ -48,7 +49,12 @@ def with_fitting_engine(experiment: Experiment, changes: Mapping[str, object]) -
 def adjusted_settings(before: Experiment, after: Experiment) -> dict[str, tuple[Json, Json]]:
     """Return {key: (old value, new value)} of the `ADJUSTABLE` settings that differ."""
     old, new = before.model_dump(mode="json"), after.model_dump(mode="json")
-    return {key: (get(old, key), get(new, key)) for key in ADJUSTABLE if get(old, key) != get(new, key)}
+    return {key: (get(old, key), get(new, key)) for key in ADJUSTABLE if differs(old, new, key)}
+
+
+def differs(old: Table, new: Table, key: str) -> bool:
+    """Return whether a setting has changed. A count differs from an equal share: a cohort of 1 is not that of 1.0."""
+    return json.dumps(get(old, key), sort_keys=True) != json.dumps(get(new, key), sort_keys=True)
 
 
 def with_settings_of(experiment: Experiment, resolved: Experiment) -> Experiment:

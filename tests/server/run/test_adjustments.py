@@ -97,9 +97,23 @@ class OnGpu(torch.nn.Linear):
         return super().forward(x.flatten(1).cuda())
 
 
+class Synchronising(OnGpu):
+    def forward(self, x):
+        torch.cuda.synchronize()
+        return super().forward(x)
+
+
+@pytest.mark.all_cases
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
-def test_a_check_without_a_gpu_says_what_it_could_not_try(tmp_path, capsys):
+@pytest.mark.parametrize("name", ["OnGpu", "Synchronising"])
+def test_a_check_without_a_gpu_says_what_it_could_not_try(name, tmp_path, capsys):
     file = tmp_path / "experiment.toml"
-    file.write_text(f'model.name = "{__name__}:OnGpu"\ntraining.device = "cuda"\nruntime.backend = "ray"\n')
+    file.write_text(f'model.name = "{__name__}:{name}"\ntraining.device = "cuda"\nruntime.backend = "ray"\n')
     assert main(["run", str(file), "--check"]) == 0
     assert "model.name could not be tried on a GPU" in capsys.readouterr().err
+
+
+def test_a_cohort_of_one_client_differs_from_that_of_all(tiny, run_in):
+    folder = run_in(tiny(federation={"cohort": 1.0})).folder
+    resume(folder, rounds=3, overrides={"federation.cohort": 1})
+    assert any("federation.cohort = 1 (before: 1.0)" in note for note in notes(folder))
