@@ -38,6 +38,7 @@ needs_data = pytest.mark.data(*ARCHIVES, *WHOLE, "adult", "banking77", "gsm8k", 
 def in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(HELPERS)
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # starting its thread can deadlock with a garbage collection
 
 
 @pytest.fixture
@@ -73,7 +74,8 @@ def few_of(dataset, data_dir):
     if table["name"] in copies:
         return {"name": "images", "path": copies[table["name"]]}
     if table["name"] == "encoded":
-        return table | {"dataset": few_of(table["dataset"], data_dir)}
+        small_images = {"parameters": {"size": 56}} if "dinov2" in table["encoder"] else {}
+        return table | small_images | {"dataset": few_of(table["dataset"], data_dir)}
     if table["name"] in ("subset:Subset", "fedsyn_mnist:FewOfMnist", "mnist", "banking77"):
         inner = table.get("dataset", "mnist") if ":" in table["name"] else table
         inner = {"name": inner} if isinstance(inner, str) else inner
