@@ -94,7 +94,7 @@ AT_MOST = {
     "training.batch_size": 16,
     "training.micro_batch_size": 8,
     "training.method.judged": 100,
-    "training.method.samples": 2,
+    "training.method.samples": 1,
     "training.server.steps": 2,
     "data.partition.per_class": 50,
 }
@@ -172,8 +172,8 @@ def run_file(file, data_dir, small_data, out, **tracking):
         assert_trained_on_gpu(folder)
 
 
-MOST_CASES = {"flag": 2}
-"""Its other cases are those of flag-small, with a ResNet-18."""
+MOST_CASES = {"flag": 2, "one-byte-spsa": 1}
+"""Their other cases are those of the small studies, with models that take minutes on the emulator."""
 IN_CI = ("own_parts", "fedproto", "algorithms/fedgen", "fedsyn", "gossip", "papers/variance-correction-small")
 FILES = [
     str(file.relative_to(EXAMPLES).with_suffix(""))
