@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from fedgen.errors import FedgenError
 from fedgen.server.gpu_doctor import ANSWER_S, EVERYONE, ROUNDS, experiment_of
@@ -35,7 +36,7 @@ def _sweep(folder: Path) -> None:
 
 
 def _resume(folder: Path) -> None:
-    tables = {"data": {"clients": 8}, "federation": EVERYONE, "aggregation": {"rule": "auto", "f": 1}}
+    tables: dict[str, Any] = {"data": {"clients": 8}, "federation": EVERYONE, "aggregation": {"rule": "auto", "f": 1}}
     experiment = experiment_of(tables, "cuda")
     part = run(experiment.replace(federation={"rounds": ROUNDS - 1}), folder / "part")
     _require_hash(resume(part.folder, rounds=ROUNDS), run(experiment, folder / "whole"))

@@ -147,8 +147,9 @@ WRONG_DEVICE = (
 """Parts of torch's errors about tensors on two devices, or on a GPU that this process lacks."""
 
 DEVICE_ADVICE = (
-    "fedgen puts the model and the batches on training.device: put other tensors on context.device, or on x.device of "
-    "an input, as a variable of your script may name another device where the code runs"
+    'fedgen puts the model and the batches on training.device, which is the CPU unless you set it to "cuda": put other '
+    "tensors on context.device, or on x.device of an input, as a variable of your script may name another device where "
+    "the code runs"
 )
 
 

@@ -91,7 +91,9 @@ def device_name(setting: str) -> str:
 
 def has_gpu(name: str) -> bool:
     """Return whether a device name means a GPU that this process has."""
-    return name.startswith("cuda") and cuda.is_available() and (chosen_gpu(name) or 0) < gpus()
+    if not name.startswith("cuda") or not cuda.is_available():
+        return False
+    return (chosen := chosen_gpu(name)) is None or chosen < gpus()
 
 
 def device_of(name: str) -> torch.device:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map
 
+from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, gpus
 
 Made = TypeVar("Made")
@@ -103,6 +104,12 @@ class _CudaAsHost(TorchFunctionMode):
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.cuda:
             return args[0].cpu()
+        if func is Tensor.type and len(args) > 1 and getattr(args[1], "is_cuda", False):  # as torch.cuda.FloatTensor
+            return args[0].to(HOST, args[1].dtype)
+        if func is Tensor.to and len(args) > 1 and type(args[1]) is int:  # the number of a GPU
+            args = args[0], HOST, *args[2:]
+        if kwargs and type(kwargs.get("device")) is int:
+            kwargs = kwargs | {"device": HOST}
         if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):  # which compute nothing
             args, kwargs = tree_map(_without_cuda, (args, kwargs))
         return func(*args, **(kwargs or {}))
@@ -130,7 +137,7 @@ def made_anywhere(make: Callable[[], Made]) -> Made:
     before = torch.get_rng_state()
     try:
         return make()
-    except (RuntimeError, AssertionError) as error:  # a CPU build of torch raises the latter
+    except (RuntimeError, AssertionError, SettingError) as error:  # of a CUDA build, a CPU build, and the registry
         if ("CUDA" not in str(error) and "NVIDIA" not in str(error)) or gpus():
             raise
     torch.set_rng_state(before)

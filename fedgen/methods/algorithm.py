@@ -14,7 +14,7 @@ from fedgen.basics.used_settings import OVERWRITTEN_AGGREGATE, mark_used
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.errors import FedgenError
 from fedgen.methods.personal import KeptRows
-from fedgen.methods.server_step import START, STATE, UPDATES, ServerFunction, ServerStep
+from fedgen.methods.server_step import START, STATE, UPDATES, ServerFunction, ServerResult, ServerStep
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.parameters import Tensors, canonical
 from fedgen.training.fit import RECEIVED
@@ -71,6 +71,7 @@ class WithServerFunction(WithPersonalModels):
 
         step = replace(self.step, round=round, clients=tuple(inbox.clients.tolist()), extras=dict(inbox.extras))
         tensors = {"model": after["model"], START: state["model"], STATE: state[STATE]}
+        result: ServerResult | None
         if inbox.on_gpu is None:
             result = run_once(partial(step.take, self._function, self.learner, tensors), collect_updates)
         else:  # the updates travel to the worker only once the function has asked for them
@@ -78,6 +79,7 @@ class WithServerFunction(WithPersonalModels):
             if result is None:
                 vars(self)["_reads_updates"] = True
                 result = inbox.on_gpu(step, tensors | {UPDATES: collect_updates()})
+        assert result is not None
         if result.has_overwritten_all:
             mark_used(OVERWRITTEN_AGGREGATE)
         inbox.metrics.update(result.metrics)
@@ -85,4 +87,5 @@ class WithServerFunction(WithPersonalModels):
 
     @lazy_property
     def _function(self) -> ServerFunction:
-        return self.step.load()
+        function: ServerFunction = self.step.load()
+        return function

@@ -65,6 +65,7 @@ def test_a_module_that_names_a_gpu_gets_the_same_weights_without_one():
     assert torch.equal(made_anywhere(lambda: nn.Linear(3, 2).cuda()).weight.cpu(), expected)
     with cuda_as_host():
         assert torch.ones(1).to(torch.device("cuda", 1), non_blocking=True).item() == 1
+        assert torch.ones(1, device=0).to(0).type(torch.cuda.DoubleTensor).dtype == torch.float64
 
 
 def test_stored_tensors_come_back_on_their_devices():
