@@ -5,6 +5,7 @@ The tasks are pure: result = f(federation, state, part). Any worker can compute 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -138,21 +139,32 @@ def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTa
 
 @dataclass(frozen=True)
 class Measuring:
-    """The state at the start of `round`: the server's {name: [...]}, or all gossip peers' {name: [N, ...]}."""
+    """The state at the start of `round`: the server's {name: [...]}, or all gossip peers' {name: [N, ...]}.
+
+    With `validates`, clients are also scored on their validation samples.
+    """
 
     round: int
     state: Tensors
+    validates: bool = False
 
 
 def measure_clients(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensors:
-    """Return {metric: float64[n]} for clients that hold out samples."""
+    """Return {metric: float64[n]} for clients that hold out samples, with NaN where one has none of that split."""
     x, y, counts = federation.held_out_by(block_clients.clients)
     if block_clients.state is not None:
         measuring = replace(measuring, state=measuring.state | block_clients.state)
-    if has_own_models(federation) or HAS_PERSONAL in block_clients.client_state:
-        per_sample = _one_by_one(federation, measuring, block_clients, x.split(counts), y.split(counts))
-    else:
-        per_sample = _of_consecutive_clients(federation, measuring.state, x, y, counts)
+    if not (measuring.validates or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):
+        return _by_clients(federation, _of_consecutive_clients(federation, measuring.state, x, y, counts), y, counts)
+    states = _own_states(federation, measuring, block_clients)
+    metrics = _one_by_one(federation, states, zip(x.split(counts), y.split(counts), strict=True))
+    if measuring.validates:
+        validation = _one_by_one(federation, states, map(federation.validation_of, block_clients.clients.tolist()))
+        metrics |= {str(MetricName(name, "validation")): value for name, value in validation.items()}
+    return metrics
+
+
+def _by_clients(federation: Federation, per_sample: Tensors, y: Tensor, counts: list[int]) -> Tensors:
     measures = federation.learner.model.measures
     return {name: _by_client(measures.get(name), on_host(value), y, counts) for name, value in per_sample.items()}
 
@@ -182,7 +194,8 @@ def training_losses(federation: Federation, state: Tensors, item: tuple[int, Ten
 
 def needs_state(federation: Federation) -> bool:
     """Whether client state is needed: for models of their own, or what training keeps."""
-    return federation.method.personal or federation.experiment.federation.finetune_steps > 0
+    adapts = federation.experiment.federation.finetune_steps > 0 or federation.personalise is not None
+    return federation.method.personal or adapts
 
 
 def has_own_models(federation: Federation) -> bool:
@@ -190,21 +203,31 @@ def has_own_models(federation: Federation) -> bool:
     return federation.experiment.federation.mode == "gossip" or needs_state(federation)
 
 
-def _one_by_one(
-    federation: Federation,
-    measuring: Measuring,
-    block_clients: BlockClients,
-    x: tuple[Tensor, ...],
-    y: tuple[Tensor, ...],
-) -> Tensors:
-    """Return {metric: float64[s, ...]} for the samples x[n][s, ...], y[n][s], each client with its own model."""
-    models = _models(federation, measuring, block_clients)
+def _own_states(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> list[Tensors]:
+    """Return the state with which each client is evaluated."""
     gossip = federation.experiment.federation.mode == "gossip"
-    metrics = []
-    for place, model, own_x, own_y in zip(_places(block_clients).tolist(), models, x, y, strict=True):
-        state = state_of(federation, measuring.state, place) if gossip else measuring.state
-        metrics.append(values_of(federation.method, {**state, "model": model}, own_x, own_y))
-    return {name: torch.cat([per_sample[name] for per_sample in metrics]) for name in metrics[0]}
+    return [
+        {**(state_of(federation, measuring.state, place) if gossip else measuring.state), "model": model}
+        for place, model in zip(
+            _places(block_clients).tolist(), _models(federation, measuring, block_clients), strict=True
+        )
+    ]
+
+
+def _one_by_one(federation: Federation, states: list[Tensors], samples: Iterable[tuple[Tensor, Tensor]]) -> Tensors:
+    """Return {metric: float64[n]} of each client's state on its samples (x, y), or NaN if it has none."""
+    parts, targets, places = [], [], []
+    for place, (state, (x, y)) in enumerate(zip(states, samples, strict=True)):
+        if len(y):
+            parts.append(values_of(federation.method, state, x, y))
+            targets.append(y)
+            places.append(place)
+    if not parts:
+        return {}
+    per_sample = {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+    metrics = _by_clients(federation, per_sample, torch.cat(targets), [*map(len, targets)])
+    blank = torch.full((len(states),), torch.nan, dtype=torch.float64)
+    return {name: blank.index_copy(0, torch.tensor(places), value) for name, value in metrics.items()}
 
 
 def _places(block_clients: BlockClients) -> Tensor:
@@ -213,20 +236,26 @@ def _places(block_clients: BlockClients) -> Tensor:
 
 
 def _models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensor:
-    """Return the models [n, d] that clients use, after any fine-tuning steps."""
-    method = federation.method
+    """Return the models [n, d] that clients use, after `training.personalise` or any fine-tuning steps."""
+    method, personalise = federation.method, federation.personalise
     model = measuring.state["model"]
     start = model if model.dim() == 1 else canonical(rows_at(model, _places(block_clients)))
     block = federation.block(block_clients.clients, start, block_clients.client_state, measuring.round)
-    models = method.personalised_models(replace(block, server_state=measuring.state) if model.dim() == 1 else block)
+    # The function starts from the global model, and finds the stored one as context.personal_model.
+    own = {name: value for name, value in block.client_state.items() if not (personalise and name == HAS_PERSONAL)}
+    server_state = measuring.state if model.dim() == 1 else block.server_state
+    models = method.personalised_models(replace(block, client_state=own, server_state=server_state))
     broadcast = method.broadcast(measuring.state, measuring.round)
     steps = federation.experiment.federation.finetune_steps
-    if not steps or broadcast.phase != "train":
+    if not (steps or personalise) or broadcast.phase != "train":
         return models
     # The schedule is of the federation's rounds, and may have come to a rate of 0.
-    trainer = replace(federation.learner.trainer, epochs=None, steps=steps, keep_optimizer=False, schedule=Constant())
+    trainer = replace(federation.learner.trainer, keep_optimizer=False, schedule=Constant())
     with federation.seeded("method", "finetune", block):
-        return trainer.train(method.prepare_samples(broadcast, replace(block, start=models))).rows
+        block = method.prepare_samples(broadcast, replace(block, start=models))
+        if personalise:
+            return personalise(trainer, block).rows
+        return replace(trainer, epochs=None, steps=steps).train(block).rows
 
 
 def _by_client(measure: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:

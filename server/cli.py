@@ -313,13 +313,14 @@ def _search_path_beside(path: Path) -> tuple[str, ...]:
     if path.name != RESOLVED:
         return ()
     from fedgen.errors import SettingError
+    from fedgen.server.store.moved import search_path_of
     from fedgen.server.store.run_folder import read_object
 
     try:
-        found = read_object(path.parent / ENVIRONMENT).get("search_path")
+        environment = read_object(path.parent / ENVIRONMENT)
     except SettingError:  # not every experiment needs it; a missing module is reported later
         return ()
-    return tuple(map(str, found)) if isinstance(found, list) else ()
+    return search_path_of(environment, path.parent) if isinstance(environment.get("search_path"), list) else ()
 
 
 def _resume(parsed: argparse.Namespace) -> int:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from fedgen.clients.evaluate import needs_state
 from fedgen.evaluation.measure import declared_traits as declared_by
 from fedgen.evaluation.metric_names import MetricName, Statistic
 from fedgen.federation import Federation
 
-OF_CLIENTS: tuple[Statistic, ...] = ("client", "client_p10", "client_median", "client_p90", "client_worst_tenth")
+MEANS: tuple[Statistic, ...] = ("client", "client_sample_weighted")
+OF_CLIENTS: tuple[Statistic, ...] = (*MEANS, "client_p10", "client_median", "client_p90", "client_worst_tenth")
 """The statistics over clients that share a metric's direction."""
 
 
@@ -42,8 +44,10 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
         metrics |= {
             str(MetricName(measure, statistic=statistic)): declared[measure]
             for measure in declared
-            for statistic in (OF_CLIENTS[:1] if measure == "loss" else OF_CLIENTS)
+            for statistic in (MEANS if measure == "loss" else OF_CLIENTS)
         }
+    if federation.validates_clients and (needs_state(federation) or federation.experiment.training.fit):
+        metrics |= {str(MetricName(name, "validation", mean)): declared[name] for name in declared for mean in MEANS}
     return metrics
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -55,9 +55,21 @@ def unlearns(config: Mapping[str, Any]) -> bool:
     return bool(get(config, "aggregation.unlearning_samples"))
 
 
-def choosers(metric: str) -> tuple[str, str]:
+def deciding(on: str, known: Container[str]) -> str:
+    """Return the metric that decides for `on`: that of the personalised models, if it is among the `known` ones.
+
+    >>> deciding("validation_loss", ["validation_loss", "validation_client_sample_weighted_loss"])
+    'validation_client_sample_weighted_loss'
+    """
+    name = MetricName.of(on)
+    return str(name.personalised) if name.split == "validation" and str(name.personalised) in known else on
+
+
+def choosers(metric: str) -> list[str]:
     """The metrics that may choose a round for a test metric; the first that a run has does."""
-    return str(MetricName.of(metric).on("validation")), str(MetricName("loss", "validation"))
+    name = MetricName.of(metric).on("validation")
+    of_clients = [name.over("client_sample_weighted"), name.over("mean")] if name.of_clients else []
+    return [*map(str, [name, *of_clients, MetricName("loss", "validation")])]
 
 
 def select_round(metric: str, histories: Mapping[str, Points], directions: Directions) -> SelectedRound | None:
@@ -84,14 +96,15 @@ class Lead:
 
     def after(self, round: int, metrics: Mapping[str, float | None]) -> Lead:
         """The lead after another round: this very object if it was not beaten."""
-        value = finite(metrics.get(self.by))
+        by = deciding(self.by, metrics)
+        value = finite(metrics.get(by))
         if value is None:
             return self
         if self.value is not None:
             gain = self.value - value if self.lower else value - self.value
             if gain <= self.margin:
                 return self
-        return replace(self, round=round, value=value)
+        return replace(self, by=by, round=round, value=value)
 
 
 REJECTED_ROUNDS, REJECTED_UPDATES = 5, 20

@@ -239,7 +239,7 @@ def parse_seeds(text: str) -> int | list[int]:
 def _compare(parsed: argparse.Namespace) -> int:
     from fedgen.server.compare.formats import as_lines
     from fedgen.server.compare.runs import read_runs, without_earlier
-    from fedgen.server.compare.table import left_out, remarks, table_of, with_worst_clients
+    from fedgen.server.compare.table import left_out, remarks, table_of, with_client_columns
     from fedgen.server.compare.targets import with_costs
 
     folders = [Path(folder) for folder in parsed.folders]
@@ -247,7 +247,7 @@ def _compare(parsed: argparse.Namespace) -> int:
     runs = _select(without_earlier(every), folders, parsed.select, parsed.on)
     spread, at = "interval" if parsed.interval else "deviation", "chosen" if parsed.chosen else "last"
     table = table_of(runs, parsed.metric, spread, at, [run for run in every if run.earlier])  # type: ignore[arg-type]
-    shown = table if parsed.metric else with_worst_clients(table)
+    shown = table if parsed.metric else with_client_columns(table)
     table, shown = (with_costs(each, parsed.against, parsed.target) for each in (table, shown))
     axes, sides = _axes(table.runs, folders, parsed.rows, parsed.columns)
     for run in table.runs:

@@ -13,7 +13,7 @@ from statistics import median
 from fedgen.basics.amounts import format_count as format_count
 from fedgen.basics.amounts import human_bytes as human_bytes
 from fedgen.basics.amounts import human_count as human_count
-from fedgen.evaluation.metric_names import MetricName, baselines_of, in_words
+from fedgen.evaluation.metric_names import PERSONALISED, MetricName, baselines_of, in_words
 from fedgen.settings.in_words import OWN_F, part_in_words
 from fedgen.tracking.record import NOT_FINITE
 
@@ -47,11 +47,17 @@ def align_columns(lines: Sequence[Sequence[str]], texts: int | None = None) -> s
 
 
 def leading_metric(names: Iterable[str]) -> str | None:
-    """Choose the metric to show first: by test, validation, training; then accuracies, quality, others, loss, peers."""
+    """Choose the metric to show first: by test, validation, training; then accuracies, quality, others, loss, peers.
+
+    If there are personalised models, the mean over their local test sets takes the place of the global model's metric.
+    """
+    names = [*names]
+    is_personalised = PERSONALISED in names
 
     def order(name: str) -> tuple[int, int, str]:
         metric = MetricName.of(name)
-        if metric.of_participants or metric.measure.startswith("baseline_"):
+        is_leading = metric.statistic == "client" if is_personalised else not metric.of_participants
+        if not is_leading or metric.measure.startswith("baseline_"):
             rank = 5
         elif metric.measure == "loss":
             rank = 4

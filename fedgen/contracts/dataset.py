@@ -96,11 +96,12 @@ class Dataset:
         is_standardised: Whether `standardised` made this data set.
         given_y: [0, ...], the dtype and shape of the targets of an imported data set, whose kind was inferred.
         is_per_client: Whether the owners' samples came as a data set or file for each.
-        validation: The number of samples at the end of `x` that are a given validation set. They have no owner.
+        validation: The number of samples at the end of `x` that are a given validation set. `client` omits them.
         test_client: int64[s], each test sample's owner, if the clients have given test sets of their own.
         samples: For the kind "custom", the samples themselves; `x` and `test_x` then hold their numbers.
         given_labels: See `Targets.given`.
         raw_test: A few test samples of a user's data set, if it was read for their own module.
+        validation_client: int64[validation], each given validation sample's owner, or -1, if they came by client.
     """
 
     name: str
@@ -132,6 +133,7 @@ class Dataset:
     samples: SampleStore | None = None
     given_labels: GivenLabels | None = None
     raw_test: RawTest | None = None
+    validation_client: Tensor | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):

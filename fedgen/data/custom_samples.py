@@ -26,6 +26,8 @@ from fedgen.machine.moving import to_host
 IDENTIFYING = 8
 """The number of samples, evenly spaced, that identify the data together with the lengths of the data sets."""
 
+HASHED_AT_ONCE = 32
+
 
 class CustomSamples:
     """The `SampleStore` of a user's data sets, numbered consecutively: training, validation and test samples.
@@ -67,6 +69,14 @@ class CustomSamples:
             for piece in _contents(self.read([number], seed=1)[0], {}):
                 digest.update(piece)
         return digest.hexdigest()
+
+    def all_contents(self) -> Iterator[tuple[float, bytes]]:
+        """Yield the contents of all samples piece by piece, each with the fraction that has been read."""
+        count = self._starts[-1]
+        for first in range(0, count, HASHED_AT_ONCE):
+            numbers = range(first, min(first + HASHED_AT_ONCE, count))
+            samples = self.read(numbers, seed=1)
+            yield numbers.stop / count, b"".join(piece for sample in samples for piece in _contents(sample, {}))
 
     def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
         self._reopen()
@@ -141,7 +151,8 @@ def custom_dataset(
         client=None if owner is None else torch.from_numpy(np.pad(owner, (0, splits.validation.size))),
         clients=splits.train.clients,
         is_per_client=bool(splits.train.clients),
-        test_client=splits.test_owners,
+        test_client=splits.owners_in(splits.test),
+        validation_client=splits.owners_in(splits.validation),
         validation=splits.validation.size,
         remarks=(*splits.remarks, *[remark] * (not samples.is_repeatable)),
         places=places,

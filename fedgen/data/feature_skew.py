@@ -55,14 +55,17 @@ def apply_feature_skew(dataset: Dataset, shards: Sequence[Tensor], skew: Feature
     x = dataset.x[:] if isinstance(dataset.x, LazySamples) else dataset.x.clone()
     for client, (shard, amount) in enumerate(zip(shards, amounts, strict=True)):
         if amount:
-            samples = x[shard]
-            scaling = dataset.scaling if isinstance(skew, SkewInUnits) else None
-            if scaling is None:
-                x[shard] = skew.changed(samples, amount, client, streams)
-            else:
-                x[shard] = scaling.scaled(skew.changed(scaling.restored(samples).float(), amount, client, streams))
+            x[shard] = skewed(dataset, x[shard], skew, amount, client, streams)
     remark = f"data.feature_skew reads {dataset.name!r} only once, so its random transforms are drawn once per sample"
     return replace(dataset, x=x, remarks=(*dataset.remarks, remark) if is_random(dataset.x) else dataset.remarks)
+
+
+def skewed(dataset: Dataset, x: Tensor, skew: FeatureSkew, amount: float, client: int, streams: Streams) -> Tensor:
+    """Return some samples x[s, ...] of a data set with the skew of one client."""
+    scaling = dataset.scaling if isinstance(skew, SkewInUnits) else None
+    if scaling is None:
+        return skew.changed(x, amount, client, streams)
+    return scaling.scaled(skew.changed(scaling.restored(x).float(), amount, client, streams))
 
 
 @register("feature_skew", "none")

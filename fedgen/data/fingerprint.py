@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
 from inspect import isroutine
+from itertools import pairwise
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -26,6 +27,9 @@ DATA_BYTES = 256 << 20
 
 SAMPLED_SETS = 8
 """The number of data sets of which the first, the middle and the last sample are read."""
+
+ANNOTATING = ("__annotate__", "__annotate_func__")
+"""The functions that compute a class's annotations from Python 3.14 on. Their closure holds its line number."""
 
 
 def fingerprint(value: object, of_data: bool = False) -> tuple[str, frozenset[str]]:
@@ -74,6 +78,9 @@ class Hasher:
                 return [value.__name__]
             case type() | FunctionType():
                 return self._of_definition(value)
+            case CodeType() if sys.version_info >= (3, 14) and "__firstlineno__" in value.co_names:
+                steps = [(each.opname, each.argval) for each in dis.get_instructions(value)]
+                return [step for step, then in pairwise(steps) if then != ("STORE_NAME", "__firstlineno__")]
             case CodeType():
                 counts = value.co_argcount, value.co_kwonlyargcount
                 return value.co_code, value.co_consts, value.co_names, value.co_varnames, counts
@@ -123,7 +130,7 @@ class Hasher:
             self.modules.add(module)
             return module, value.__qualname__
         if isinstance(value, type):  # Python and its libraries add members such as __slotnames__ and _abc_impl
-            members = vars(value).items()
+            members = [(name, member) for name, member in vars(value).items() if name not in ANNOTATING]
             own = {name: member for name, member in members if isroutine(member) or not name.endswith(("__", "_impl"))}
             return value.__name__, value.__bases__, own
         cells = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]

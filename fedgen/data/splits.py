@@ -39,9 +39,9 @@ class Split:
         return sum(map(len, self.sets))
 
     def owners(self, clients: Sequence[str]) -> Array:
-        """Return int64[size], the index in `clients` of each sample's client."""
+        """Return int64[size], the index in `clients` of each sample's client, or -1."""
         numbers = {name: number for number, name in enumerate(clients)}
-        return np.repeat([numbers[name] for name in self.clients], [*map(len, self.sets)])
+        return np.repeat([numbers.get(name, -1) for name in self.clients], [*map(len, self.sets)])
 
 
 @dataclass(frozen=True)
@@ -63,11 +63,9 @@ class Splits:
         """The client int64[s] of each training sample, if there is a data set for each client."""
         return self.train.owners(self.train.clients) if self.train.clients else None
 
-    @property
-    def test_owners(self) -> Tensor | None:
-        """The client int64[s] of each test sample, if training and test sets are both given for each client."""
-        known = self.train.clients and self.test.clients
-        return torch.from_numpy(self.test.owners(self.train.clients)) if known else None
+    def owners_in(self, split: Split) -> Tensor | None:
+        """Return the client int64[s] of each sample of a split, if it and the training set are given by client."""
+        return torch.from_numpy(split.owners(self.train.clients)) if self.train.clients and split.clients else None
 
     def draw_test(self, name: str, labels: Array, owners: Array | None) -> Array:
         """Return bool[s], the samples of pool 0, with labels[s], that become the test set. Owners keep a sample."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
+from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -33,12 +34,14 @@ class Variables:
     unknown: list[str]
 
 
-def variables_read_by(roots: Mapping[str, object], user_modules: Iterable[str] = ()) -> Variables:
+def variables_read_by(
+    roots: Mapping[str, object], user_modules: Iterable[str] = (), moved: tuple[str, str] | None = None
+) -> Variables:
     """Hash these named objects, and every variable that the user's code among them reads, directly or not.
 
-    The code may import `user_modules` inside its functions.
+    The code may import `user_modules` inside its functions. Paths within the folder moved[0] count as within moved[1].
     """
-    return _Reader(roots, frozenset(user_modules)).read()
+    return _Reader(roots, frozenset(user_modules), moved).read()
 
 
 def is_user_module(module: object) -> bool:
@@ -51,8 +54,11 @@ def is_user_module(module: object) -> bool:
 class _Reader(Hasher):
     """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name."""
 
-    def __init__(self, roots: Mapping[str, object], user_modules: frozenset[str]) -> None:
+    def __init__(
+        self, roots: Mapping[str, object], user_modules: frozenset[str], moved: tuple[str, str] | None
+    ) -> None:
         super().__init__(in_data=False)
+        self._moved = moved
         self._importable = user_modules | {"__main__"}
         self._values = dict(roots)
         self._user_modules: dict[str, ModuleType] = {}
@@ -66,6 +72,11 @@ class _Reader(Hasher):
             hashes |= {name: self._hash_variable(name) for name in waiting}
             self._add_attributes()
         return Variables(hashes, sorted(self._unknown))
+
+    def digest(self, value: object) -> bytes:
+        if self._moved and isinstance(value, str | PurePath) and f"{value}/".startswith(f"{self._moved[0]}/"):
+            value = type(value)(str(value).replace(*self._moved, 1))
+        return super().digest(value)
 
     def _hash_variable(self, name: str) -> str:
         self._variable = name

@@ -53,6 +53,7 @@ Statistic = Literal[
     "p10",
     "worst",
     "client",
+    "client_sample_weighted",
     "client_p10",
     "client_median",
     "client_p90",
@@ -107,6 +108,11 @@ class MetricName:
         return replace(self, split=split)
 
     @property
+    def personalised(self) -> MetricName:
+        """The metric for which each of the same samples is scored by its client's own model."""
+        return self.over("client_sample_weighted") if self.statistic == "mean" else self
+
+    @property
     def of_clients(self) -> bool:
         """Whether it is measured on the clients' local test sets."""
         return self.statistic.startswith("client")
@@ -125,3 +131,6 @@ class MetricName:
 
 ALL_CLIENTS = str(MetricName("all", statistic="client_judged"))
 """The name of the metric that counts the clients which could be evaluated."""
+
+PERSONALISED = str(MetricName("personalised", statistic="client_judged"))
+"""The name of the metric that counts the clients of a run with personalised models or fine-tuning. Others lack it."""

@@ -42,6 +42,12 @@ def fit_of(experiment: Experiment) -> Fit | None:
     return Fit(function, experiment.data.augment_dataset, _guarantee_against_extras(experiment) or unread)
 
 
+def personalise_of(experiment: Experiment) -> Fit | None:
+    key = "training.personalise"
+    function = function_of(key, experiment.training.personalise, "model", "loader", "context")
+    return function and Fit(function, experiment.data.augment_dataset, "only training.fit can send", key)
+
+
 def with_functions(
     experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
 ) -> Method:

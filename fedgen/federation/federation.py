@@ -13,11 +13,13 @@ from fedgen.basics import lazy_samples
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples
 from fedgen.data.embeddings import EncodedInputReader, is_fitted
-from fedgen.data.feature_skew import FeatureSkew
+from fedgen.data.feature_skew import FeatureSkew, skewed
 from fedgen.errors import ErrorCollector
 from fedgen.federation.checks import check_batches, check_targets
-from fedgen.federation.client_split import ClientSplit, Holdings, divide_dataset, root_of
+from fedgen.federation.client_split import ClientSplit, Holdings, divide_dataset, find_owners, root_of, shuffled_numbers
+from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
+from fedgen.federation.custom_training import personalise_of
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, on_device
@@ -33,6 +35,9 @@ from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.gaps import gaps_of
 from fedgen.streams import Streams
+
+CROSS_EVALUATED = 10
+"""The size of the sample of `Federation.cross_evaluated`."""
 
 
 class Federation(Components):
@@ -95,6 +100,7 @@ class Federation(Components):
         wanted = self.rule.root_samples if client_split.serves else 0
         self.root, held_back = root_of(experiment, wanted, client_split.held_out, Streams(experiment.split_seed))
         self.trusted, self.validation = trusted_of(self, held_back)
+        self.personalise = personalise_of(experiment)
         roots = [] if self.root is None else [self.root]
         here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
         agreed = torch.nn.functional.pad(client_split.counts, (0, len(roots)))
@@ -196,6 +202,42 @@ class Federation(Components):
             return *self.samples_at(torch.cat(own)), list(map(len, own))
         test, numbers = self.evaluations[0], torch.cat(own).to(self.learner.device)
         return test.x[numbers], test.y[numbers], list(map(len, own))
+
+    @lazy_property
+    def validates_clients(self) -> bool:
+        """Whether personalised models, if there are any, are scored on their clients' validation samples.
+
+        Under differential privacy they are not: they have no noise, and must not choose a round or a setting.
+        """
+        is_wanted = self.has_local_tests or self.dataset.validation_client is not None
+        is_private = self.run_info.private or self.run_info.noisy_updates
+        return is_wanted and bool(len(self.validation)) and not is_private and not self.run_info.cross_silo
+
+    @lazy_property
+    def client_validation(self) -> list[Tensor]:
+        """The numbers of each client's validation samples."""
+        owned = find_owners(self.experiment, self.dataset)
+        return validation_by_client(self.dataset, self.shards, self.validation, owned)
+
+    def validation_of(self, client: int) -> tuple[Tensor, Tensor]:
+        """Return a client's validation samples x[s, ...], y[s] on the device, with its feature skew."""
+        x, y = self.samples_at(self.client_validation[client])
+        if len(y) and len(amounts := self.feature_skew.amounts(len(self.shards))) and amounts[client]:
+            streams = Streams(self.experiment.split_seed)
+            x = skewed(self.dataset, x.cpu(), self.feature_skew, float(amounts[client]), client, streams).to(x)
+        return x, y
+
+    @lazy_property
+    def cross_evaluated(self) -> Tensor:
+        """The clients that train alone and whose models are scored on the common test and validation sets.
+
+        If these sets grow with the clients, it is a sample, as the cost would otherwise be quadratic.
+        """
+        everyone = torch.arange(self.run_info.clients)
+        if not self.owners:
+            return everyone
+        shuffled = shuffled_numbers("cross_evaluated", everyone, Streams(self.experiment.split_seed))
+        return shuffled[:CROSS_EVALUATED].sort().values
 
     def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples x[s, ...], y[s] with these numbers, on the device."""

@@ -88,7 +88,8 @@ def build_model(
     if probe is None:
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
-        if experiment.training.fit:  # it may mix inputs, differentiate them, or read frozen layers through hooks
+        # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
+        if experiment.training.fit or experiment.training.personalise:
             frozen = frozen.without_cache()
         elif samples_vary(experiment, dataset):  # no training input comes twice, so only evaluation caches
             frozen.draws = True

@@ -79,11 +79,22 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *_graph_notes(federation),
         *federation.method.notes(),
+        *_cross_evaluation_notes(federation),
         *function_notes(federation),
         *module_notes(federation),
         *output_notes(experiment.model, federation.learner.model.form),
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
+    ]
+
+
+def _cross_evaluation_notes(federation: Federation) -> list[str]:
+    clients = federation.run_info.clients
+    if not federation.declared.traits.local or len(federation.cross_evaluated) == clients:
+        return []
+    return [
+        f"a random sample of {len(federation.cross_evaluated)} of the {clients:,} models is scored on the common test "
+        "and validation sets; the metrics client_* cover all clients"
     ]
 
 

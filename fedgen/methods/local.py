@@ -45,7 +45,7 @@ class Local(LocalSgd):
     def notes(self) -> Sequence[str]:
         return [
             "no weights are sent, so there is no global model: test and validation metrics are means over the "
-            "models of all clients, including any that federation.cohort has not sampled yet"
+            "clients' models, including any that federation.cohort has not sampled yet"
         ]
 
     def personalised_models(self, block: Block) -> Tensor:

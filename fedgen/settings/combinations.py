@@ -149,8 +149,9 @@ TABLE: tuple[Combination, ...] = (
          "", "set federation.buffer, or leave {them} out"),
         (any_set("federation.over_selection"), any_set("federation.buffer"),
          "a buffer takes the first updates anyway", "set concurrency instead"),
-        (any_set("federation.finetune_steps"), f.NO_LOCAL_TESTS,
+        (any_set("federation.finetune_steps", "training.personalise"), f.NO_LOCAL_TESTS,
          "clients hold out no local test set", "set data.client_test, such as 0.2"),
+        (any_set("federation.finetune_steps"), any_set("training.personalise"), "that function replaces fine-tuning"),
         (any_set("data.collate", "training.batch_weight"), _absent("training.compute_loss"),
          "fedgen makes the batches of (x, y) itself", "set training.compute_loss, or leave {them} out"),
         (any_set("data.label"), f.NO_CUSTOM_SAMPLES, "the targets are the labels"),
@@ -314,6 +315,7 @@ TABLE: tuple[Combination, ...] = (
         # Custom training loops.
         (any_set("training.fit"), f.NOT_SGD, "it replaces the local steps, which the method controls",
          'set training.method = "sgd"'),
+        (any_set("training.personalise"), f.SPSA, "its clients compute no gradients"),
         (engine_except("sequential"), f.CUSTOM_LOOP, "only the sequential engine runs your code"),
         (f.SAMPLE_LEVEL, f.CUSTOM_LOOP, "fedgen cannot clip the gradient of every sample inside your code",
          'set privacy.unit = "participant"'),

@@ -97,7 +97,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "federation.server_optimizer.schedule": (None,),
     "model.save_trained_only": (True, False),
     **dict.fromkeys(("training.fit", "training.compute_loss", "data.collate", "data.label"), (None,)),
-    "training.server": (None,),
+    **dict.fromkeys(("training.server", "training.personalise"), (None,)),
     "training.send_weights": (True,),
     "training.compression": ({"name": "none"},),
     "gossip.consensus_step": (0.2,),

@@ -270,6 +270,10 @@ class TrainingSection(Section):
         description="custom training loop as 'module:function', called with (model, loader, context) and the other "
         "keys of its table",
     )
+    personalise: CustomFunction = Field(
+        None,
+        description="custom adaptation of a copy of the global model before a client is evaluated, called like `fit`",
+    )
     server: CustomFunction = Field(
         None,
         description="custom step after aggregation, called with (model, replies, context) and the other keys of its "

@@ -51,7 +51,7 @@ class FunctionContext:
 
 @dataclass
 class FitContext(FunctionContext, MarksReads):
-    """The third argument of a `training.fit` function.
+    """The third argument of a `training.fit` or `training.personalise` function.
 
     Attributes:
         round: The round number, from 0.
@@ -173,12 +173,13 @@ class ClientLoader(MarksReads):
 class Fit:
     """Trains the clients of a block one after another with function(model, loader, context).
 
-    `cannot_send` is the reason why `context.send` must stay empty, if there is one.
+    `cannot_send` is the reason why `context.send` must stay empty, if there is one. `key` names the function.
     """
 
     function: Callable[[nn.Module, ClientLoader, FitContext], object]
     augments_dataset: bool = True
     cannot_send: str = ""
+    key: str = "training.fit"
 
     def __call__(self, trainer: Trainer, block: Block) -> Trained:
         model = trainer.model
@@ -191,13 +192,13 @@ class Fit:
             loader = ClientLoader(trainer, one_client(block, row), self.augments_dataset, partial(passes.batches, row))
             state = read_tree(block.client_state, row)
             context = FitContext(block.round, client, epochs, lr, model.device, state, {}, trainer, block, row)
-            guard = model.guard_frozen("training.fit", module)
+            guard = model.guard_frozen(self.key, module)
             with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(block.streams.seed_for("fit", client, block.round))
-                scalars.append(scalars_of(self.function(module, loader, context), "training.fit"))
+                scalars.append(scalars_of(self.function(module, loader, context), self.key))
             tensors = tensors_of(module)
-            rows.append(checked_row(model, tensors, "training.fit"))
-            model.check_buffers("training.fit", module)
+            rows.append(checked_row(model, tensors, self.key))
+            model.check_buffers(self.key, module)
             for name, value in buffers.items():
                 value[row] = tensors[name]
             states.append(context.state)
@@ -206,7 +207,7 @@ class Fit:
             if not self.cannot_send:
                 extras[client] = encode_tree(context.send, "context.send", model.device)
             elif context.send:
-                raise FedgenError(f"training.fit fills context.send, but {self.cannot_send}")
+                raise FedgenError(f"{self.key} fills context.send, but {self.cannot_send}")
         client_state = as_client_state(buffers) | write_trees(states, block.client_state, model.device) | personal.state
         metrics = {
             name: torch.tensor([each.get(name, NOT_REPORTED) for each in scalars], device=model.device)

@@ -5,21 +5,29 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import inf
+from math import inf, isclose
 from pathlib import Path
 from statistics import fmean
 
 from fedgen.errors import SettingError, suggest
-from fedgen.evaluation.metric_names import in_words
+from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import UNSET, is_within, key_of
 from fedgen.server.compare.labels import LABEL, heads_of, labels_of, named_value, names_in
 from fedgen.server.compare.runs import Run, heads_in, labels_in, with_names, with_settings
-from fedgen.server.selection import complaint
+from fedgen.server.selection import complaint, deciding
 from fedgen.server.store.stored_run import TO_HONEST, Index
-from fedgen.server.words import format_count, join_words, states_of
+from fedgen.server.words import finite, format_count, join_words, states_of
 
 MAX_SENTENCES = 12
+
+MAX_LISTED = 6
+"""The maximum number of combinations of several settings that a sentence lists."""
+
+MAX_NAMED = 4
+"""The maximum number of conditions that a caption names."""
+
+TIED, AT_END = "The best candidates tie", "A chosen value is at an end of its grid"
 
 Scores = Mapping[int, float]
 """The validation metric of each seed, negated if necessary so that higher is better."""
@@ -30,7 +38,8 @@ class RunSelection:
     """The result of selecting the settings `over` by the metric `on`.
 
     `runs` are the selected ones, and include those for which nothing could be selected. `tried` are all runs, `others`
-    those that were not selected, and `sentences` describe the selection.
+    those that were not selected, and `sentences` describe the selection. `weaknesses` sum up its ties, and its values
+    at an end of their grid.
     """
 
     runs: tuple[Run, ...]
@@ -39,6 +48,7 @@ class RunSelection:
     on: str
     over: tuple[str, ...]
     sentences: tuple[str, ...]
+    weaknesses: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -66,7 +76,8 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
             f"select: {on} is not a metric by which these runs can be selected; {suggest(on, list(known))}"
         )
     lower = next(run.directions[on] for run in runs if on in run.directions)
-    words = _describe_tuned(runs, over)
+    columns = _describe_tuned(runs, over)
+    words = [", ".join(each) for each in zip(*columns.values(), strict=True)]
     groups: dict[Hashable, dict[Hashable, tuple[str, list[Run]]]] = {}
     for run, setting in zip(runs, words, strict=True):
         split = [_split_setting(key, value, over) for key, value in run.settings.items()]
@@ -74,32 +85,78 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         _, runs_of_setting = groups.setdefault(compared, {}).setdefault(tuned, (setting, []))
         runs_of_setting.append(run)
     metric = in_words(on)
-    names = ", ".join(_heads(runs, over).values())
-    values = [value.removeprefix(f"{names} ") for value in dict.fromkeys(words)]
-    separator = "; " if any(", " in value for value in values) else ", "
-    sentences = [f"{_capitalise(names)} chosen from {separator.join(values)} by {metric}, the mean over the seeds."]
+    names = ", ".join(columns)
+    scored = " of each client's own model, if it has one" * any(deciding(on, run.metrics) != on for run in runs)
+    sentences = [f"{_capitalise(_describe_search(columns, words))} by {metric}{scored}, the mean over the seeds."]
+    implied = _implied_by_label(runs, over)
+    weak: dict[str, list[str]] = {}
     chosen: list[Run] = []
     undecided = set[Path]()
     fewer_candidates = []  # these remarks come last, as baselines at fixed settings make many of them
     for group in groups.values():
         candidates = [TunedSetting(setting, tried, _scores(tried, on, lower)) for setting, tried in group.values()]
         best, remarks = _best(candidates, metric)
-        remarks += _boundary_remarks(candidates, best, over)
+        where = _condition_prefix(best[0].runs[0], [*over, *implied])
+        ties = _tie_remarks(candidates, best, metric)
+        for clause, found in ((TIED, ties), (AT_END, [] if ties else _boundary_remarks(candidates, best, over))):
+            remarks += found
+            if found:
+                weak.setdefault(clause, []).append(where.removesuffix(": "))
         chosen += [run for candidate in best for run in candidate.runs]
         undecided |= {run.folder for candidate in best for run in candidate.runs if not candidate.scores}
-        where = _condition_prefix(best[0].runs[0], over)
         sentences += [f"{where}{remark}" if where else _capitalise(remark) for remark in remarks]
-        if len(candidates) < len({*words}):
+        if len(candidates) < len({*words}) and not _is_large_search(columns, words):
             tried_values = join_words(candidate.words.removeprefix(f"{names} ") for candidate in candidates)
             fewer_candidates.append(f"{where}only {tried_values} {'was' if len(candidates) == 1 else 'were'} tried.")
     sentences += fewer_candidates
+    weaknesses = [f"{clause}{_name_conditions(conditions, len(groups))}." for clause, conditions in weak.items()]
     if len(sentences) > MAX_SENTENCES:
         omitted = format_count(len(sentences) - MAX_SENTENCES, "more remark")
-        sentences = [*sentences[:MAX_SENTENCES], f"... and {omitted} on what could not be compared."]
+        sentences = [*sentences[:MAX_SENTENCES], f"... and {omitted} on what could not be compared.", *weaknesses]
     chosen_ids = {id(run) for run in chosen}
     others = tuple(run for run in runs if id(run) not in chosen_ids)
-    return RunSelection(
-        _label_chosen(runs, chosen, over, undecided), tuple(runs), others, on, tuple(over), tuple(sentences)
+    labelled = _label_chosen(runs, chosen, over, undecided)
+    return RunSelection(labelled, tuple(runs), others, on, tuple(over), tuple(sentences), tuple(weaknesses))
+
+
+def _is_large_search(columns: Mapping[str, Sequence[str]], words: Sequence[str]) -> bool:
+    return len(columns) > 1 and len({*words}) > MAX_LISTED
+
+
+def _describe_search(columns: Mapping[str, Sequence[str]], words: Sequence[str]) -> str:
+    """List the candidates, or the values of each setting if there are many combinations."""
+
+    def listed(head: str, texts: Sequence[str]) -> str:
+        values = [value.removeprefix(f"{head} ") for value in dict.fromkeys(texts)]
+        return ("; " if any(", " in value for value in values) else ", ").join(values)
+
+    if _is_large_search(columns, words):
+        return f"{join_words(f'{head} ({listed(head, texts)})' for head, texts in columns.items())} chosen"
+    return f"{', '.join(columns)} chosen from {listed(', '.join(columns), words)}"
+
+
+def _implied_by_label(runs: Sequence[Run], over: Collection[str]) -> list[str]:
+    """Return the compared settings that the runs' labels determine, so that a sentence need not name them."""
+    labels = [run.settings.get(LABEL) for run in runs]
+    if not all(isinstance(label, str) and label for label in labels):
+        return []
+
+    def values(key: str) -> list[Hashable]:
+        return [key_of(_split_setting(key, run.settings[key], over)[0]) for run in runs]
+
+    return [
+        key
+        for key in runs[0].settings
+        if key != LABEL and len({*zip(labels, values(key), strict=True)}) == len({*labels})
+    ]
+
+
+def _name_conditions(conditions: Sequence[str], count: int) -> str:
+    """Name some of `count` conditions at the end of a sentence."""
+    if len(conditions) == count:
+        return " in every case" if count > 1 else ""
+    return (
+        f" for {'; '.join(conditions)}" if len(conditions) <= MAX_NAMED else f" in {len(conditions)} of {count} cases"
     )
 
 
@@ -135,8 +192,11 @@ def _scores(runs: Sequence[Run], on: str, lower: bool) -> Scores:
     """Return the mean of the metric `on` for each seed. A value that is not finite counts as -inf."""
     by_seed: dict[int, list[float]] = {}
     for run in runs:
-        if run.is_usable and (on in run.metrics or on in run.broken):
-            value = run.metrics.get(on)
+        known = {*run.metrics, *run.broken}
+        # Without personalised models, the clients' validation samples are scored together.
+        pooled = str(MetricName.of(on).over("mean")) if MetricName.of(on).of_clients and on not in known else on
+        if run.is_usable and (name := deciding(pooled, known)) in known:
+            value = run.metrics.get(name)
             by_seed.setdefault(run.seed, []).append(-inf if value is None else -value if lower else value)
     return {seed: sum(values) / len(values) for seed, values in by_seed.items()}
 
@@ -170,18 +230,34 @@ def _best(candidates: Sequence[TunedSetting], metric: str) -> tuple[Sequence[Tun
     return [best], remarks
 
 
+def _tie_remarks(candidates: Sequence[TunedSetting], best: Sequence[TunedSetting], metric: str) -> list[str]:
+    """Remark if other candidates have the score of the best one, so that their order has decided."""
+
+    def ties(other: TunedSetting) -> bool:
+        seeds = best[0].scores.keys() & other.scores.keys()
+        return bool(seeds) and isclose(other.mean(seeds), best[0].mean(seeds), rel_tol=1e-12)
+
+    tied = [candidate.words for candidate in candidates if ties(candidate)]
+    if len(tied) < 2:
+        return []
+    return [f"{join_words(tied)} tie in {metric}, so the choice of {best[0].words} is arbitrary."]
+
+
 def _boundary_remarks(
     candidates: Sequence[TunedSetting], best: Sequence[TunedSetting], over: Collection[str]
 ) -> list[str]:
-    """Remark if the best number is the smallest or largest one tried, so that a better one may lie beyond."""
-    if len(over) != 1 or len(best) != 1 or len(candidates) < 3:  # with two values, both are at an edge
-        return []
-    values = [get(candidate.runs[0].config, *over) for candidate in candidates]
-    numbers = [value for value in values if isinstance(value, int | float)]
-    if len(numbers) < len(values):
-        return []
-    side = {min(numbers): "smallest", max(numbers): "largest"}.get(numbers[candidates.index(best[0])])
-    return [f"{best[0].words} is the {side} that was tried; a better one may lie beyond."] if side else []
+    """Remark if a best number is the largest or, unless it is 0, the smallest one tried."""
+    remarks = []
+    heads = _heads([run for candidate in candidates for run in candidate.runs], over)
+    for key in over if len(best) == 1 else ():
+        value = finite(get(best[0].runs[0].config, key))
+        numbers = {finite(get(candidate.runs[0].config, key)) for candidate in candidates}
+        tried = sorted(number for number in numbers if number is not None)
+        if value and len(tried) > 1 and (side := {tried[0]: "smallest", tried[-1]: "largest"}.get(value)):
+            words = best[0].words if len(over) == 1 else named_value(heads.get(key, key), f"{value:g}")
+            where = f"the {side} that was tried; a better one may lie beyond"
+            remarks.append(f"{words} is {where if len(tried) > 2 else 'at an end of its grid of only two values'}.")
+    return remarks
 
 
 def _why_left_out(candidate: TunedSetting, metric: str) -> str:
@@ -207,17 +283,17 @@ def _heads(runs: Sequence[Run], over: Collection[str]) -> dict[str, str]:
     return heads_of(over, [run.config for run in runs], labels_in(runs))
 
 
-def _describe_tuned(runs: Sequence[Run], over: Collection[str]) -> list[str]:
-    """Describe each run's values of the settings `over`, such as "learning rate 0.1"."""
-    columns = []
+def _describe_tuned(runs: Sequence[Run], over: Collection[str]) -> dict[str, list[str]]:
+    """Return {heading: each run's value} of the settings `over`, such as "learning rate 0.1"."""
+    columns = {}
     configs = [run.config for run in runs]
     for key, head in _heads(runs, over).items():
         if inner := [name for name in (runs[0].names if runs else ()) if is_within(name, key)]:
             names = [", ".join(run.names[name] for name in inner) for run in runs]
         else:
             names = names_in(key, labels_of([get(config, key) for config in configs]), configs, labels_in(runs))
-        columns.append([named_value(head, name) for name in names])
-    return [", ".join(each) for each in zip(*columns, strict=True)]
+        columns[head] = [named_value(head, name) for name in names]
+    return columns
 
 
 def _split_setting(key: str, value: object, over: Collection[str]) -> tuple[object, object]:

@@ -26,7 +26,9 @@ from fedgen.server.compare.table import (
     remarks,
     states_in,
     value_of,
+    weakness_notes,
 )
+from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.words import (
     align_columns,
     format_count,
@@ -306,8 +308,9 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
     seeds = max((len(estimate.values) for row in table.rows for estimate in row.estimates.values()), default=1)
     if seeds > 1:
         what += f", mean and {SPREADS[table.spread]} over {format_count(seeds, 'seed')}"
-    parts = [f"{upper_first(what)}.", *_describe_setup(table), *(table.choice.sentences[:1] if table.choice else ())]
-    parts += auto_rule_notes(table)
+    parts = [f"{upper_first(what)}.", *describe_scoring(table.runs, table.metrics), *_describe_setup(table)]
+    parts += [table.choice.sentences[0], *table.choice.weaknesses] if table.choice else []
+    parts += [*weakness_notes(table), *auto_rule_notes(table)]
     if table.target:
         parts.append(f"The target is {table.target}; a dash means that a run missed it.")
     if any(each.best for each in cells):

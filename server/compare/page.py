@@ -27,9 +27,11 @@ from fedgen.server.compare.table import (
     reason_of,
     selection_privacy_notes,
     table_of,
+    weakness_notes,
 )
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
+from fedgen.server.selection import deciding
 from fedgen.server.store.file_names import REPORT, STRESS
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.words import human_metric, metric_label
@@ -131,6 +133,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         left_out=left_out(table),
         choice=(
             *(table.choice.sentences if table.choice else ()),
+            *weakness_notes(table),
             *auto_rule_notes(table),
             *selection_privacy_notes(table),
             *outnumbered_notes(table),
@@ -167,7 +170,9 @@ def _lines(table: RunTable) -> tuple[list[str], int, list[list[str]]]:
 def _table_of_all(table: RunTable, runs: Sequence[Run]) -> RunTable:
     """Tabulate these runs with the metric of the selection, if any, and those of the table."""
     known = {name for run in runs for name in run.metrics}
-    metrics = dict.fromkeys([*([table.choice.on] if table.choice else []), *table.metrics])
+    metrics = dict.fromkeys(
+        [*([table.choice.on, deciding(table.choice.on, known)] if table.choice else []), *table.metrics]
+    )
     return table_of(runs, [name for name in metrics if name in known], table.spread, table.at)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -11,6 +12,7 @@ from statistics import fmean
 from typing import Any
 
 from fedgen.errors import SettingError
+from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.files.keys import get, put
 from fedgen.old_names import with_old_names
 from fedgen.server.compare.differences import (
@@ -53,13 +55,29 @@ class Outnumbered:
     name_of_f: str = "aggregation.f"
 
 
+def _events_with(folder: Path, text: bytes) -> list[dict[str, Any]]:
+    """Read the events of a run that contain some text. Other lines are not parsed, as they can be very long."""
+    lines = [line for line in (folder / EVENTS).read_bytes().split(b"\n")[:-1] if text in line]
+    events: list[dict[str, Any]] = json.loads(b"[%b]" % b",".join(lines))
+    return events
+
+
+def unused_in(folder: Path) -> tuple[str, ...]:
+    """Read a run's notes on settings that had no effect, without their remedies."""
+    try:
+        notes = [str(event["reason"]) for event in _events_with(folder, b" no effect") if event["event"] == "note"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return ()
+    found = (re.match(r".* ha(s|ve) no effect[^;]*", note) for note in notes)
+    return tuple(dict.fromkeys(re.sub(r" \(unused in .*?\)", "", each[0]) for each in found if each))
+
+
 def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | None:
-    """Read a run's `bound_broken` events, or return None. Other lines are not parsed, as they can be very long."""
+    """Read a run's `bound_broken` events, or return None."""
     if get(config, "byzantine.clients") in (None, 0, []):
         return None
     try:
-        lines = [line for line in (folder / EVENTS).read_bytes().split(b"\n")[:-1] if b'"bound_broken"' in line]
-        events = json.loads(b"[%b]" % b",".join(lines))
+        events = _events_with(folder, b'"bound_broken"')
         excesses = [(int(event["byzantine"]), int(event["f"])) for event in events if event["event"] == "bound_broken"]
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -89,6 +107,8 @@ class Run:
         mostly_rejected: Whether the last round rejected more updates than it admitted.
         honest_rejected: The number of rejected updates of honest clients.
         auto_rule: What the rule "auto" stood for.
+        unused: The notes on settings that had no effect.
+        initial_weights: A hash of the initial weights of a custom module.
     """
 
     folder: Path
@@ -116,6 +136,13 @@ class Run:
     mostly_rejected: bool = False
     honest_rejected: int = 0
     auto_rule: str = ""
+    unused: tuple[str, ...] = ()
+    initial_weights: str = ""
+
+    @property
+    def is_personalised(self) -> bool:
+        """Whether the run has personalised models or fine-tuning, even if they were not evaluated."""
+        return PERSONALISED in self.metrics or _personalises(self.config)
 
     @property
     def begun(self) -> bool:
@@ -252,7 +279,15 @@ def _read(folder: Path, study: Index | None) -> Run:
         mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
+        unused=unused_in(folder),
+        initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
+
+
+def _personalises(config: Mapping[str, Any]) -> bool:
+    """Return whether the settings name a built-in form of personalisation."""
+    is_personal = get(config, "training.method.name") in ("ditto", "fedbn", "fedrep", "local")
+    return is_personal or bool(get(config, "federation.finetune_steps"))
 
 
 def _data_hash(stored: StoredRun) -> str:

@@ -35,8 +35,8 @@ class Score:
         folders: The run folders, relative to the test's folder.
         problem: Why a run has no score.
         outnumbered: Whether a round had more Byzantine updates than `aggregation.f`.
-        obstacle: Why the score, or its absence, is no evidence about the rule: a run was refused, or it skipped too
-            many rounds.
+        obstacle: Why the score, or its absence, is no evidence about the rule: a run was refused or skipped too many
+            rounds, or the rule or the attack had no effect.
         diverged: Whether every run with an obstacle ended with a model from which most clients could not compute an
             admissible update.
         limited: Whether `aggregation.norm_limit` rejected attackers.

@@ -75,6 +75,7 @@ class StressResult:
         undefended: Attack -> the score of the mean without any defence, which shows whether the attack does harm.
         coverage: For a Flower app, what the attacks and rules cover in its replies, and what bypasses them.
         auto_rules: Rule -> the version and parameters that "auto" stood for.
+        weaknesses: Notes on settings that had no effect, and on seeds that share their initial weights.
     """
 
     folder: Path
@@ -92,6 +93,7 @@ class StressResult:
     undefended: Mapping[str, Score] = field(default_factory=dict)
     coverage: str = ""
     auto_rules: Mapping[str, str] = field(default_factory=dict)
+    weaknesses: tuple[str, ...] = ()
 
     @property
     def page(self) -> Path:
@@ -209,6 +211,7 @@ class StressResult:
         return {
             **vars(self),
             "folder": str(self.folder),
+            "weaknesses": [*self.weaknesses],
             "baselines": {name: record(score) for name, score in self.baselines.items()},
             "scores": {rule: {name: record(score) for name, score in of.items()} for rule, of in self.scores.items()},
             "undefended": {name: record(score) for name, score in self.undefended.items()},
@@ -336,8 +339,7 @@ class StressResult:
         if rules := [rule for rule, of in self.scores.items() if any(score.outnumbered for score in of.values())]:
             notes.append(f"Some rounds had more Byzantine updates than the f of {join_words(rules)}.")
         notes += [f"The rule {rule} is {meaning}." for rule, meaning in self.auto_rules.items()]
-        if self.coverage:
-            notes.append(f"Note: {self.coverage}.")
+        notes += [f"Note: {note}." for note in (*self.weaknesses, self.coverage) if note]
         if self.partial:
             notes.append("This is a partial test. The whole suite, or more rounds, may show further weaknesses.")
         return notes

@@ -12,11 +12,12 @@ from typing import Literal
 import numpy as np
 
 from fedgen.errors import SettingError, suggest
-from fedgen.evaluation.metric_names import MetricName, in_words, meant_by
+from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, meant_by
 from fedgen.files.keys import get
 from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.labels import named_value
 from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
+from fedgen.server.compare.weaknesses import describe_scoring, weaknesses_of
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.server.words import format_count, join_words, leading_metric, members_of, printable, states_of
@@ -127,7 +128,8 @@ def table_of(
     choice = runs if isinstance(runs, RunSelection) else None
     runs = runs.runs if isinstance(runs, RunSelection) else runs
     known = list(dict.fromkeys(name for run in runs for name in run.metrics))
-    chosen = tuple(metrics) or tuple(filter(None, [leading_metric(known)]))
+    marker = [PERSONALISED] * any(run.is_personalised and _has_local_tests(run) for run in runs)  # older runs lack it
+    chosen = tuple(metrics) or tuple(filter(None, [leading_metric([*known, *marker])]))
     chosen = tuple(meant_by(metric, known) for metric in chosen)
     for metric in chosen:
         if metric not in known:
@@ -137,6 +139,10 @@ def table_of(
         groups.setdefault(settings_key(run), []).append(run)
     rows = [_row(group, chosen, spread, at) for group in groups.values()]
     return RunTable(names_of(runs), chosen, tuple(rows), spread, at, choice, tuple(earlier), heads_in(runs))
+
+
+def _has_local_tests(run: Run) -> bool:
+    return any(MetricName.of(name).of_clients and MetricName.of(name).split == "test" for name in run.metrics)
 
 
 def _row(runs: Sequence[Run], metrics: Sequence[str], spread: Spread, at: At) -> Row:
@@ -192,6 +198,7 @@ def remarks(table: RunTable) -> list[str]:
     return [
         legend_of(table),
         *(table.choice.sentences if table.choice else ()),
+        *weakness_notes(table),
         *auto_rule_notes(table),
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
@@ -208,7 +215,20 @@ def legend_of(table: RunTable) -> str:
     words = f"Metrics of the {which}" + ("." if single_runs else f": mean over the seeds, and {SPREADS[table.spread]}.")
     words += f" Costs are those of first reaching the target, {table.target}." if table.target else ""
     means = [in_words(metric) for metric in table.metrics if metric in TO_HONEST and table.at == "last"]
-    return f"{words} The mean over the rounds is shown for {join_words(means)}." if means else words
+    words += f" The mean over the rounds is shown for {join_words(means)}." if means else ""
+    return " ".join([words, *describe_scoring(table.runs, table.metrics)])
+
+
+def weakness_notes(table: RunTable) -> list[str]:
+    """Name the rows whose seeds share their initial weights, or in whose runs a setting had no effect."""
+    rows_by_clause: dict[str, list[Row]] = {}
+    for row in table.rows:
+        for clause in weaknesses_of(row.runs):
+            rows_by_clause.setdefault(clause, []).append(row)
+    sentences = [f"In {_name_rows(table, rows)} {clause}." for clause, rows in rows_by_clause.items()]
+    if len(sentences) > MAX_REASONS:
+        sentences[MAX_REASONS:] = [f"... and {format_count(len(sentences) - MAX_REASONS, 'more such note')}."]
+    return sentences
 
 
 def auto_rule_notes(table: RunTable) -> list[str]:
@@ -335,12 +355,14 @@ def states_in(runs: Sequence[Run]) -> str:
     return join_words(dict.fromkeys(run.state for run in runs))
 
 
-def with_worst_clients(table: RunTable) -> RunTable:
-    """Add a column for the worst tenth of the clients, if clients were evaluated (`data.client_test`)."""
+def with_client_columns(table: RunTable) -> RunTable:
+    """Add the worst tenth of the clients if they were evaluated, and beside their mean the one weighted by samples."""
     if not table.metrics:
         return table
-    worst = str(MetricName.of(table.metrics[0]).over("client_worst_tenth"))
-    if worst in table.metrics or not any(worst in run.metrics for run in table.runs):
+    first = MetricName.of(table.metrics[0])
+    more = [*[first.over("client_sample_weighted")] * first.of_clients, first.over("client_worst_tenth")]
+    known = [name for name in map(str, more) if any(name in run.metrics for run in table.runs)]
+    metrics = [*dict.fromkeys([*table.metrics, *known])]
+    if len(metrics) == len(table.metrics):
         return table
-    metrics = [*table.metrics, worst]
     return table_of(table.choice or table.runs, metrics, table.spread, table.at, table.earlier)

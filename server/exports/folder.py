@@ -39,6 +39,7 @@ from fedgen.server.exports.program import VERSION, layers_of, program_of, source
 from fedgen.server.exports.prompted import PromptedExport
 from fedgen.server.exports.readme import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
+from fedgen.server.run.changes import ALL_SAMPLES
 from fedgen.server.run.recorded import TEST_OF_CLIENTS, Recorded
 from fedgen.server.run.result import Result
 from fedgen.server.run.scoring import differing
@@ -273,7 +274,7 @@ def _metrics_of(run: Path, client: str, result: Result) -> tuple[dict[str, Json]
     They are those of its local test set, or else those of a peer in the last round.
     """
     experiment = Recorded.read(run).experiment({})
-    if (run / CLIENTS).exists() and not experiment.federation.finetune_steps:
+    if (run / CLIENTS).exists() and not (experiment.federation.finetune_steps or experiment.training.personalise):
         lines = [*csv.DictReader((run / CLIENTS).read_text("utf-8").splitlines())]
         line = next((line for key in ("name", "client") for line in lines if line.get(key) == client), {})
         where = (
@@ -295,7 +296,7 @@ def _origin(run: Path, result: Result, best: bool) -> dict[str, Json]:
     recorded = Recorded.read(run)
     experiment = recorded.experiment({})
     data = {**recorded.environment["data"], "sha256": recorded.publishable_sha256(experiment, bool(result.privacy))}
-    data = {key: value for key, value in data.items() if key not in ("remarks_sha256", TEST_OF_CLIENTS)}
+    data = {key: value for key, value in data.items() if key not in ("remarks_sha256", ALL_SAMPLES, TEST_OF_CLIENTS)}
     rounds = result.best.round + 1 if best and result.best else result.rounds
     training = training_of(experiment, rounds, result.auto_rule, state=result.state, sha256=result.sha256)
     return {"data": data, "training": training}

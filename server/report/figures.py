@@ -116,7 +116,7 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
     for text, history in run.histories.items():
         name = MetricName.of(text)
         if name.of_clients:
-            of_clients[name.measure][name.statistic] = history
+            of_clients[name.measure] |= {name.statistic: history} if name.split == "test" else {}
         elif name.statistic == "mean":
             by_measure[name.measure][name.split] = history
         elif name.split == "test":
@@ -152,6 +152,7 @@ def _clients_metric_figure(run: RunFolder, measure: str, known: Mapping[str, Ser
 
 OF_CLIENTS: Mapping[Statistic, str] = {
     "client": "mean",
+    "client_sample_weighted": "weighted by samples",
     "client_median": "median",
     "client_p10": "10th percentile",
     "client_p90": "90th percentile",

@@ -11,12 +11,12 @@ from torch import Tensor
 from fedgen.clients.cohort import BlockClients
 from fedgen.clients.evaluate import Measuring, has_own_models, measure_clients, needs_state
 from fedgen.evaluation.measure import BLOCK, is_mean
-from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName, Statistic, in_words
+from fedgen.evaluation.metric_names import ALL_CLIENTS, PERSONALISED, MetricName, Split, Statistic, in_words
 from fedgen.exhibits import Curve, Curves
 from fedgen.federation import Federation
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
-from fedgen.server.directions import OF_CLIENTS, directions
+from fedgen.server.directions import MEANS, OF_CLIENTS, directions
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.measures import Metrics, honest
@@ -31,24 +31,51 @@ MOST_POINTS = 200
 def evaluate_clients(
     session: Session, state: Tensors, kept: Sequence[PendingState], may_be_undefined: bool = False
 ) -> Metrics:
-    """Evaluate the uncommitted state on each local test set, log the values, and summarise the honest clients."""
+    """Evaluate the uncommitted state on each local test set, log the values, and summarise the honest clients.
+
+    Personalised models are evaluated on their clients' validation samples too.
+    """
     federation, round = session.federation, session.run_state.round
     assigned = HAS_PERSONAL in session.run_state.clients.names or any(HAS_PERSONAL in each.state for each in kept)
-    blocks = _blocks(federation, session.held_out, assigned or has_own_models(federation))
-    if not blocks:
-        return {}
-    values = evaluate_blocks(session, state, kept, blocks)
-    measured = torch.cat(blocks).sort().values
-    sound = honest(federation, measured, round)
+    is_personalised = assigned or needs_state(federation)
+    validates = is_personalised and federation.validates_clients
+    counts: dict[Split, Tensor] = {"test": session.held_out}
+    if validates:
+        counts["validation"] = torch.tensor([*map(len, federation.client_validation)])
+    blocks = _blocks(federation, torch.stack([*counts.values()]).sum(0), assigned or has_own_models(federation))
+    values = evaluate_blocks(session, state, kept, blocks, validates) if blocks else {}
+    metrics: Metrics = {}
+    for split, sizes in counts.items():
+        measured = sizes.nonzero().flatten()
+        if not len(measured):
+            continue
+        sound = honest(federation, measured, round)
+        prefix = "" if split == "test" else f"{split}_"
+        of_split = {
+            name.removeprefix(prefix): each for name, each in values.items() if MetricName.of(name).split == split
+        }
+        of_honest = {name: value[measured[sound]] for name, value in of_split.items()}
+        summary = summarise_clients(federation, of_honest, sizes[measured[sound]], may_be_undefined)
+        if split == "test":
+            _log(session, measured, sound, of_split)
+            metrics |= summary | ({PERSONALISED: float(sound.sum())} if is_personalised else {})
+        else:
+            metrics |= {
+                prefix + name: value for name, value in summary.items() if MetricName.of(name).statistic in MEANS
+            }
+    return metrics
+
+
+def _log(session: Session, measured: Tensor, sound: Tensor, values: Tensors) -> None:
     session.journal.table(CLIENTS, _table(session, measured, sound, values))
-    if federation.experiment.tracking.report:
-        for curves in _curves(federation, measured, sound, values):
-            session.journal.exhibit({"round": round, "by": "run", **curves.to_json()})
-    of_honest = {name: value[measured[sound]] for name, value in values.items()}
-    return summarise_clients(federation, of_honest, may_be_undefined)
+    if session.federation.experiment.tracking.report:
+        for curves in _curves(session.federation, measured, sound, values):
+            session.journal.exhibit({"round": session.run_state.round, "by": "run", **curves.to_json()})
 
 
-def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingState], blocks: list[Tensor]) -> Tensors:
+def evaluate_blocks(
+    session: Session, state: Tensors, kept: Sequence[PendingState], blocks: list[Tensor], validates: bool = False
+) -> Tensors:
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
     names = None if needs_state(federation) else (PERSONAL, HAS_PERSONAL)
@@ -59,7 +86,7 @@ def evaluate_blocks(session: Session, state: Tensors, kept: Sequence[PendingStat
     items = Placed.of_blocks(blocks, members, [*map(session.node_of, blocks)] if session.pool.remote else ())
     round = session.run_state.round
     values: Tensors = {}
-    results = session.evaluated(measure_clients, items, Measuring(round + 1, session.shared_state(state)))
+    results = session.evaluated(measure_clients, items, Measuring(round + 1, session.shared_state(state), validates))
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
             blank = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)
@@ -77,8 +104,10 @@ def _blocks(federation: Federation, counts: Tensor, differ: bool) -> list[Tensor
     return list(measured.split(torch.bincount(place)[place.unique()].tolist())) if len(measured) else []
 
 
-def summarise_clients(federation: Federation, values: Tensors, may_be_undefined: bool = False) -> Metrics:
-    """Mean, quantiles, mean of the worst tenth, and standard deviation of {metric: float64[n]}.
+def summarise_clients(
+    federation: Federation, values: Tensors, samples: Tensor, may_be_undefined: bool = False
+) -> Metrics:
+    """Means, quantiles, mean of the worst tenth, and standard deviation of {metric: float64[n]} on samples[n].
 
     A metric over whole sets is not defined for every client, such as the AUC of one class; those do not count, and
     another metric says how many are left. `may_be_undefined` treats all metrics so, as a site may not answer.
@@ -87,12 +116,13 @@ def summarise_clients(federation: Federation, values: Tensors, may_be_undefined:
     measures = federation.learner.model.measures
     metrics: Metrics = {}
     for name, by_client in values.items():
-        defined = by_client
+        defined, weights = by_client, samples
         if not is_mean(measures.get(name)) or may_be_undefined:
-            defined = by_client[~by_client.isnan()]
+            defined, weights = by_client[~by_client.isnan()], samples[~by_client.isnan()]
             metrics |= {_of_clients(name, "client_judged"): float(len(defined)), ALL_CLIENTS: float(len(by_client))}
-        mean, *spread = (_of_clients(name, statistic) for statistic in OF_CLIENTS)
+        mean, weighted, *spread = (_of_clients(name, statistic) for statistic in OF_CLIENTS)
         metrics[mean] = float(defined.mean()) if len(defined) else None
+        metrics[weighted] = float((defined * weights).sum() / weights.sum()) if len(defined) else None
         if name == "loss" or mean not in lower_is_better or not len(defined):
             continue
         sign = -1 if lower_is_better[mean] else 1

@@ -26,7 +26,9 @@ class LocalLoop(StarLoop):
         self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
     ) -> Metrics:
         federation = session.federation
-        blocks = federation.cohort(0, everyone=True)
+        scored = federation.cross_evaluated
+        blocks = [clients[torch.isin(clients, scored)] for clients in federation.cohort(0, everyone=True)]
+        blocks = [clients for clients in blocks if len(clients)]
         items = Placed.of_blocks(
             blocks,
             lambda clients: BlockClients(clients, state_after(session, clients, kept), None),
@@ -40,7 +42,7 @@ class LocalLoop(StarLoop):
                 values.setdefault(name, torch.zeros(federation.run_info.clients, dtype=torch.float64))[clients] = value
             for name, tally in result.tallies.items():
                 session.tallies[name] = session.tallies.get(name, 0) + tally
-        return summary(session, values) | evaluate_clients(session, state, kept)
+        return summary(session, values, scored) | evaluate_clients(session, state, kept)
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         """Write nothing: the clients' models are in the checkpoint."""

@@ -117,6 +117,7 @@ class Session:
         model, training = self.federation.experiment.model, self.federation.experiment.training
         named = (
             ("training.fit", str(name_of(training.fit))),
+            ("training.personalise", str(name_of(training.personalise))),
             ("model.name", model.name),
             ("model.loss", model.loss),
             ("training.compute_loss", str(name_of(training.compute_loss))),

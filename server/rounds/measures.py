@@ -224,9 +224,9 @@ def _candidate(
     return EvaluationTarget(number, state)
 
 
-def summary(session: Session, values_of: Tensors) -> Metrics:
-    """Average every metric [N] over the honest peers. Directed ones but the loss also get their p10 and worst value."""
-    peers = honest_participants(session.federation, session.run_state.round)
+def summary(session: Session, values_of: Tensors, peers: Tensor | None = None) -> Metrics:
+    """Average every metric [N] over these peers, or the honest ones. Directed metrics also get their `spread`."""
+    peers = honest_participants(session.federation, session.run_state.round) if peers is None else peers
     declared = directions(session.federation)
     metrics: dict[str, float] = {}
     for name, values in values_of.items():

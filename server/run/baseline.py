@@ -12,7 +12,7 @@ from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.constant import class_counts, constant_scores
 from fedgen.evaluation.losses import huber
-from fedgen.evaluation.metric_names import BASELINES, baselines_of
+from fedgen.evaluation.metric_names import BASELINES, PERSONALISED, MetricName, baselines_of
 from fedgen.federation import Federation
 from fedgen.server.words import NOT_LEARNED, format_count, format_metric, human_metric
 from fedgen.tracking.record import RoundRecord, final_metrics
@@ -47,19 +47,32 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if remark := _compare_with_gaussian(metrics):
         return remark
+    y, is_personalised = federation.dataset.test_y, PERSONALISED in metrics and not federation.run_info.cross_silo
+    if is_personalised:
+        y = _local_test_targets(federation)
+        names = {MetricName.of(name): value for name, value in metrics.items()}
+        metrics = {
+            name.measure: value for name, value in names.items() if name == MetricName(name.measure).personalised
+        }
     section = federation.experiment.model
     is_changed = (
         section.class_weights is not None or section.label_smoothing or federation.experiment.training.compute_loss
     )
     if "loss" in metrics and not is_changed:
         metrics.setdefault(section.loss_name, metrics["loss"])
-    verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics)
+    verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics, y)
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
         return f"whether the model has learned anything could not be tested: {verdict.reason}"
     constant = CONSTANTS[federation.dataset.kind]
-    return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", _likely_cause(federation, records)]))
+    scored = "this is each client's own model on its local test set" if is_personalised else ""
+    return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", scored, _likely_cause(federation, records)]))
+
+
+def _local_test_targets(federation: Federation) -> Tensor:
+    dataset = federation.dataset
+    return (dataset.test_y if federation.client_split.given_tests else dataset.y)[torch.cat(federation.client_tests)]
 
 
 def _compare_with_gaussian(metrics: dict[str, float]) -> str:
@@ -71,9 +84,8 @@ def _compare_with_gaussian(metrics: dict[str, float]) -> str:
     return f"the generator loses to one Gaussian per class, which needs no training ({', '.join(lost)})" if lost else ""
 
 
-def beats_constant(dataset: Dataset, metrics: Mapping[str, float]) -> Verdict | None:
-    """Test whether a model is better than a constant prediction. Return None if no metric can be compared with one."""
-    y = dataset.test_y
+def beats_constant(dataset: Dataset, metrics: Mapping[str, float], y: Tensor) -> Verdict | None:
+    """Test whether a model beats a constant prediction of the targets y. Return None if no metric can show that."""
     if dataset.kind == "numbers":
         return _beats_one_number(y.double().reshape(len(y), -1), metrics)
     if dataset.kind not in CONSTANTS:
@@ -81,7 +93,7 @@ def beats_constant(dataset: Dataset, metrics: Mapping[str, float]) -> Verdict | 
     known = {name: score for name, score in constant_scores(dataset.targets, y).items() if name in metrics}
     if not known:
         return None
-    if reason := _why_untested(dataset):
+    if reason := _why_untested(dataset, y):
         return Verdict("untested", reason)
     # One metric is enough, as class weights trade accuracy for balanced accuracy. A high AUC changes no prediction.
     scores = [name for name in known if name not in (*LOSSES, "auc")] or [name for name in known if name == "auc"]
@@ -92,9 +104,8 @@ def beats_constant(dataset: Dataset, metrics: Mapping[str, float]) -> Verdict | 
     return Verdict("holds" if is_better else "fails")
 
 
-def _why_untested(dataset: Dataset) -> str:
+def _why_untested(dataset: Dataset, y: Tensor) -> str:
     """Say why the test targets vary too little to show that a model has learned; "" if they vary enough."""
-    y = dataset.test_y
     if dataset.kind != "labels":
         unit = {"masks": "pixel", "tokens": "token"}.get(dataset.kind, "sample")
         return _too_uniform(class_counts(dataset.targets, y), unit)
@@ -148,9 +159,9 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause"
     if not trained and not federation.run_info.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
-    if federation.declared.traits.local:
+    if federation.declared.traits.local and not federation.has_local_tests:
         return "each client has learned only from its own samples, which data.client_test evaluates"
-    if federation.method.personal:
+    if federation.method.personal and not federation.has_local_tests:
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
         return "the privacy noise may be too large for this number of clients and samples"

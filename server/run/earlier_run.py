@@ -26,6 +26,7 @@ from fedgen.federation.standardising import standardise_data
 from fedgen.files.keys import get
 from fedgen.files.measurements import TAKEN
 from fedgen.server.store.file_names import CARD, PREPARATION, RESOLVED
+from fedgen.server.store.moved import search_path_of
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS, custom_modules, generator_file, named_modules
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
@@ -102,7 +103,7 @@ class EarlierRun:
             experiment = experiment.replace(data={"feature_skew": "none"})  # it is applied already
         elif (self.folder / CARD).is_file() and experiment.data.dataset.name != federation.experiment.data.dataset.name:
             raise SettingError(f"it comes from another data set, {experiment.data.dataset.name!r}")
-        registry.search_in(self.record.get("search_path", ()))
+        registry.search_in(search_path_of(self.record, self.folder))
         raw = None if is_same else read_dataset(experiment)
         dataset = federation.dataset if raw is None else standardise_data(experiment, raw)
         skew = registry.build("feature_skew", experiment.data.feature_skew.name, experiment.data.feature_skew.params)

@@ -14,6 +14,7 @@ from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import EvalData
 from fedgen.errors import SettingError
+from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
@@ -96,7 +97,7 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     untested = federation.method.personal and not (federation.has_local_tests or federation.declared.traits.local)
     gossip = experiment.merges_models
     plain = federation.declared.traits.gradients and not untested and not gossip
-    if accuracy is None or federation.dataset.kind != "classes" or plain:
+    if accuracy is None or federation.dataset.kind != "classes" or plain or PERSONALISED in record.metrics:
         return None
     y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
     scores = (accuracy, same), (record.metrics.get("balanced_accuracy") or 0.0, 1 / len(y[y >= 0].unique()))

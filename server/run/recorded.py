@@ -7,8 +7,9 @@ import platform
 import shlex
 import subprocess
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
@@ -22,7 +23,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json, Table
 from fedgen.basics.own_code import HOME
 from fedgen.data.targets import reading_of
-from fedgen.errors import SettingError
+from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.pretrained import named_in, pretrained_record
@@ -35,12 +36,22 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
 from fedgen.server.directions import directions
-from fedgen.server.run.adjustments import ADJUSTABLE, why_fixed, with_fitting_engine
+from fedgen.server.run.adjustments import ADJUSTABLE, differs, why_fixed, with_fitting_engine
+from fedgen.server.run.changes import (
+    VARIABLES,
+    Changes,
+    Hashes,
+    Present,
+    all_samples_record,
+    compare_samples,
+    without_unstable,
+)
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
+from fedgen.server.store.moved import FOLDER, code_at, search_path_of
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.choice import Choice, build_nested
@@ -92,7 +103,7 @@ class Recorded:
 
     @property
     def search_path(self) -> tuple[str, ...]:
-        return tuple(self.environment["search_path"])
+        return search_path_of(self.environment, self.folder)
 
     def publishable_sha256(self, experiment: Experiment, private: bool) -> Json:
         """Return the hash of the data, unless it would confirm a guess of them, or covers only the server's samples."""
@@ -130,7 +141,7 @@ class Recorded:
         if experiment.identity == planned.identity:
             return
         now, before = experiment.decisive, planned.decisive
-        differing = [key for key in changes if get(now, new_path(key)) != get(before, new_path(key))]
+        differing = [key for key in changes if differs(before, now, new_path(key))]
         for key in differing:
             if key in ADJUSTABLE and (why := why_fixed(key, planned)):
                 raise SettingError(f"{self.folder} cannot continue with {key} = {changes[key]}: {why}; start a new run")
@@ -221,31 +232,43 @@ class Recorded:
                 )
         return ""
 
-    def upgrade(self, experiment: Experiment, code: Sources, adjustment: Table | None = None) -> dict[str, Json]:
+    def upgrade(self, experiment: Experiment, code: Table, adjustment: Table | None = None) -> dict[str, Json]:
         """environment.json of the present format, for a run that continues with this experiment and code."""
-        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, "code": code}
+        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, **code}
+        now |= {FOLDER: str(self.folder.resolve()), "search_path": [*self.search_path]}
         if adjustment:
             latest = {**adjustment, "identity": self.environment["identity"]}
             now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
         return {**now, "run_id": uuid4().hex, **self.environment, **now}
 
-    def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Sources, list[str]]:
-        """Return the sources of the user's modules and the changed files, which are an error unless `accept`."""
-        now = own_sources.sources(experiment)
-        files = [] if self.environment["code"] is None else own_sources.changed_files(self.environment["code"], now)
-        if files and not accept:
+    def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Table, Changes]:
+        """Return the present `code_record`, and the changed files or variables, which are an error unless `accept`."""
+        present, sources = Present(), own_sources.sources(experiment)
+        files = self._changed_files(sources)
+        changes = Changes(frozenset(files)) if files else self._changed_variables(present, experiment)
+        if changes.changed and not accept:
             command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
-            raise SettingError(
-                f"{' and '.join(files)}: changed since this run began (the hash differs); restore it, or continue with "
-                f"the changed code: `{command}`"
-            )
-        return now, files
+            what = _describe_files(files) if files else changes.describe_changed("this run began")
+            raise SettingError(f"{what}; restore it, or continue with the changed code: `{command}`")
+        return code_record(sources, present.hashes(experiment, self.folder)), changes
+
+    def _changed_files(self, sources: Sources) -> list[str]:
+        is_recorded = self.environment["code"] is not None
+        return own_sources.changed_files(code_at(self.environment, self.folder), sources) if is_recorded else []
+
+    def _changed_variables(self, present: Present, experiment: Experiment, only_model: bool = False) -> Changes:
+        return present.compare(self.environment.get(VARIABLES, {}), experiment, self.folder, only_model)
 
     def check_code(self, experiment: Experiment) -> None:
         """Raise SettingError if a file of the user's has changed since the run began."""
-        before = self.environment["code"]
-        if before is not None and (files := own_sources.changed_files(before, own_sources.sources(experiment))):
-            raise SettingError(f"{' and '.join(files)}: changed since this run began (the hash differs); restore it")
+        if self.environment["code"] is not None and (files := self._changed_files(own_sources.sources(experiment))):
+            raise SettingError(f"{_describe_files(files)}; restore it")
+
+    def warn_of_changed_model(self, experiment: Experiment) -> None:
+        """Warn if the model's code, or a variable that it reads, has changed, as in a notebook's cell."""
+        if (changes := self._changed_variables(Present(), experiment, only_model=True)).changed:
+            what = changes.describe_changed(f"{self.folder} began")
+            warnings.warn(f"{what}, so the model may not compute what it was trained to", stacklevel=2)
 
     def federation(self, experiment: Experiment) -> Federation:
         """Rebuild the federation of a stored run. Raises SettingError if user code has changed or data are missing."""
@@ -263,7 +286,8 @@ class Recorded:
 
     def check(self, federation: Federation) -> None:
         """Raise SettingError if data, pretrained weights or graph have changed since the run began."""
-        if federation.dataset.sha256 != self.environment["data"]["sha256"] and not self._is_encoded_again(federation):
+        changes = compare_samples(self.environment["data"], federation.dataset)
+        if changes.changed and not self._is_encoded_again(federation):
             raise SettingError(
                 f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
                 "restore the data or start a new run"
@@ -284,6 +308,28 @@ class Recorded:
                 f"gossip.topology {federation.network.name!r} has changed since this run began (its hash differs); "
                 f"restore its file or {self.folder / file_names.NETWORK}, or start a new run"
             )
+
+
+def _describe_files(files: list[str]) -> str:
+    return f"{' and '.join(files)}: changed since this run began (the hash differs)"
+
+
+def code_record(sources: Sources, hashes: Hashes) -> Table:
+    """Return what environment.json says about custom code."""
+    record: dict[str, Any] = {"code": sources, **({VARIABLES: dict(hashes)} if hashes else {})}
+    return record
+
+
+@contextmanager
+def noting_unstable_variables(folder: Path, experiment: Experiment, environment: Mapping[str, Any]) -> Iterator[None]:
+    """Afterwards, record which variables the run has changed, so that they do not prevent a resume."""
+    try:
+        yield
+    finally:
+        before = environment.get(VARIABLES, {})
+        if before and (after := without_unstable(before, experiment, folder)) != before:
+            with suppress(FedgenError, OSError):  # the run has reported a folder that cannot be written
+                write_json(folder / file_names.ENVIRONMENT, {**environment, VARIABLES: dict(after)})
 
 
 def _is_code(value: object) -> bool:
@@ -307,9 +353,7 @@ def partition_record(federation: Federation) -> dict[str, Json]:
     }
 
 
-def describe(
-    experiment: Experiment, federation: Federation, search_path: tuple[str, ...], code: Sources
-) -> dict[str, Json]:
+def describe(folder: Path, federation: Federation, search_path: tuple[str, ...], code: Table) -> dict[str, Json]:
     """The contents of environment.json."""
     dataset = federation.dataset
     return {
@@ -332,6 +376,7 @@ def describe(
         "data": {
             "dataset": dataset.name,
             "sha256": dataset.sha256,
+            **all_samples_record(dataset),
             "remarks_sha256": remarks_sha256(federation),
             "training": len(federation.training),
             "validation": len(federation.validation),
@@ -340,11 +385,22 @@ def describe(
             **({file_names.CLIENT_TESTS: held_out} if (held_out := sum(map(len, federation.client_tests))) else {}),
         },
         "lower_is_better": directions(federation),
-        "identity": experiment.identity,
+        "identity": federation.experiment.identity,
+        **_initial_weights(federation),
         **pretrained_record(federation.experiment),
+        FOLDER: str(folder.resolve()),
         "search_path": list(search_path),
-        "code": code,
+        **code,
     }
+
+
+def _initial_weights(federation: Federation) -> dict[str, Json]:
+    """Hash a part of each parameter of a custom module, so that a study can tell whether its seeds vary them."""
+    section, model = federation.experiment.model, federation.learner.model
+    if ":" not in section.name or section.weights or model.xavier:
+        return {}
+    parts = [each.detach().flatten()[:64].tolist() for each in model.module.parameters() if each.requires_grad]
+    return {"initial_weights": sha256(repr(parts).encode()).hexdigest()[:16]}
 
 
 def remarks_sha256(federation: Federation) -> str:

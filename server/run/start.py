@@ -26,13 +26,14 @@ from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
+from fedgen.server.run.changes import Present, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.given_objects import changes_in, use_objects
 from fedgen.server.run.loops import check_federation, deployment_of
 from fedgen.server.run.notebook import with_view
 from fedgen.server.run.observers import Observers, build_observers
-from fedgen.server.run.recorded import Recorded, describe, partition_record
+from fedgen.server.run.recorded import Recorded, code_record, describe, noting_unstable_variables, partition_record
 from fedgen.server.run.result import Result as Result
 from fedgen.server.run.result import RunFailed as RunFailed
 from fedgen.server.run.result import RunStopped as RunStopped
@@ -105,15 +106,16 @@ def _run(
         experiment = for_debugging(experiment)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
-    asked = experiment
+    asked, present = experiment, Present()
+    present.hashes(experiment, folder)  # now, as a resume does: trial calls of custom code may change its variables
     with show_progress(observers):
         deployment = deployment_of(experiment, begins=True)
         experiment, make = deployment.begin(experiment, lambda asked, make: check_federation(asked, True, make))
         federation = check_federation(experiment, begins=True, make=make)
     folder = run_folder.make(folder, named=out is not None)
     with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, watchers.interrupted):
-        code = own_sources.sources(experiment)
-        environment = describe(federation.experiment, federation, tuple(search_path), code)
+        code = code_record(own_sources.sources(experiment), present.hashes(experiment, folder))
+        environment = describe(folder, federation, tuple(search_path), code)
         if auto_rule := describe_auto(asked, federation.experiment):  # resolved.toml has only its result
             environment["auto_rule"] = auto_rule
         text = text if text is not None else experiment_file.dump(experiment)
@@ -121,7 +123,7 @@ def _run(
         runner = Runner(folder, federation, tuple(search_path), watchers, interrupt, began, deployment)
         if is_debugging():
             runner.opening.add("note", DEBUG_NOTE)
-        with runner.tracebacks.storing():
+        with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment):
             return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
 
 
@@ -150,7 +152,7 @@ def resume(
         overrides: New values for dotted keys of [runtime] and [tracking]. The device and the settings that save
             memory may also change, and the hash with them. Other changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
-        accept_code: Resume although the user's modules have changed.
+        accept_code: Resume although the user's modules, or variables that they read, have changed.
 
     Returns:
         A `Result` with the end state, the metrics by round and the run folder.
@@ -173,7 +175,7 @@ def resume(
     check_situation(experiment, resumes=True)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
-    code, changed = recorded.accept_code(experiment, accept_code)
+    code, found = recorded.accept_code(experiment, accept_code)
     with run_folder.lock_folder(folder):
         with show_progress(observers):
             deployment = deployment_of(experiment)
@@ -188,7 +190,10 @@ def resume(
             )
         if why := recorded.describe_stretching(federation, run_state.round):
             runner.opening.add("note", why)
-        if changed:
+        unknown = found | compare_samples(recorded.environment["data"], federation.dataset)
+        if unknown.unknown and not accept_code:
+            runner.opening.add("note", unknown.describe_unknown())
+        if changed := sorted(found.changed):
             runner.opening.add("code_changed", f"{' and '.join(changed)} changed", files=changed)
             _write_main(folder, experiment)
         adjustment = None
@@ -206,7 +211,11 @@ def resume(
         if not (folder / file_names.PREPARATION).exists():  # earlier versions wrote none
             write_json(folder / file_names.PREPARATION, Preparation.of(federation.dataset).record())
         write_text(folder / file_names.RESOLVED, experiment_file.dump(experiment))
-        with guard.stop_on_signal(interrupt, watchers.interrupted), runner.tracebacks.storing():
+        with (
+            guard.stop_on_signal(interrupt, watchers.interrupted),
+            runner.tracebacks.storing(),
+            noting_unstable_variables(folder, experiment, environment),
+        ):
             return replace(runner.run(run_state), objects=experiment.objects)
 
 

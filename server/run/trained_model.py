@@ -269,6 +269,7 @@ def trained_model(
     check_situation(experiment, uses_model=True, predicts=predicts)
     if own_sources.named_modules(experiment):
         recorded.check_code(experiment)
+    recorded.warn_of_changed_model(experiment)
     if _makes_samples(experiment):
         command = shlex.join(["fedgen", "sample", str(folder), "--n", "100", "--out", "samples.npz"])
         raise SettingError(

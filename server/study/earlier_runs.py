@@ -20,7 +20,9 @@ from fedgen.federation.pretrained import DATASETS, hub_dataset, named_in, pin_re
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
 from fedgen.server.experiment_file import read_text
+from fedgen.server.run.changes import Changes, Present, compare_samples
 from fedgen.server.store import file_names, own_sources
+from fedgen.server.store.moved import code_at
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.plan import Planned, id_of
@@ -105,8 +107,33 @@ def _rounds(folder: Path) -> int:
 USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
 
 
-def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) -> None:
-    """Raise SettingError if data or (unless `accept_code`) code differ from those of the runs that have begun."""
+def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) -> tuple[Index, list[str]]:
+    """Return the index with the hashes for the runs that have not begun, and notes on what could not be compared.
+
+    Raises SettingError if data or (unless `accept_code`) code or its variables have changed since a run began.
+    """
+    changes, hashes, present = _check_files_and_data(index, runs, accept_code), dict(index.variables), Present()
+    for run in runs:
+        folder = index.folder / file_names.RUNS / run.name
+        if (folder / file_names.RESOLVED).is_file():
+            changes |= present.compare(hashes.get(run.name, {}), run.experiment, folder)
+        elif now := present.hashes(run.experiment, folder):
+            hashes[run.name] = now
+    if changes.changed and not accept_code:
+        raise SettingError(
+            f"{changes.describe_changed(f'the runs in {index.folder} were made')}; {USE_ANOTHER_FOLDER}, or keep those "
+            "runs with --accept-code (accept_code=True)"
+        )
+    notes = []
+    if changes.unknown and not accept_code:
+        unknown = changes.describe_unknown()
+        notes.append(f"the runs in {index.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}")
+    return replace(index, variables=hashes), notes
+
+
+def _check_files_and_data(index: Index, runs: Sequence[Planned], accept_code: bool) -> Changes:
+    """Raise SettingError as `check_unchanged` does, and return what cannot be compared."""
+    changes = Changes()
     begun = [folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()]
     now: own_sources.Sources = {}
     for run in {own_sources.named_modules(run.experiment): run for run in runs}.values() if begun else ():
@@ -115,7 +142,7 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
     planned = [run.experiment.data.dataset for run in runs]
     for folder in begun:
         environment = read_object(folder / file_names.ENVIRONMENT)
-        if not accept_code and (changed := sorted(changed_sources(environment.get("code"), now))):
+        if not accept_code and (changed := sorted(changed_sources(code_at(environment, folder), now))):
             raise SettingError(
                 f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; "
                 f"{USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
@@ -130,8 +157,9 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
             if len(readings) == 1:  # further runs would read the samples with this version
                 experiment = experiment.replace(data={"dataset": {**chosen.model_dump(), "reading": readings.pop()}})
             dataset = load_dataset(experiment).dataset
-            if dataset.sha256 != environment["data"]["sha256"]:
-                if environment["data"]["sha256"] in _by_earlier_readings(experiment):
+            if (changes := changes | compare_samples(environment["data"], dataset)).changed:
+                recorded = environment["data"]["sha256"]
+                if recorded != dataset.sha256 and recorded in _by_earlier_readings(experiment):
                     raise SettingError(
                         f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
                         "were made: set data.dataset.reading as in their resolved.toml, resume them one by one, which "
@@ -141,6 +169,7 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
                     f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "
                     f"the data, or {USE_ANOTHER_FOLDER}"
                 )
+    return changes
 
 
 def revisions_of(index: Index, runs: Sequence[Planned], resizings: dict[str, Table]) -> dict[str, str]:

@@ -48,7 +48,8 @@ class RunJob:
     """One run for a process to execute.
 
     `main` and `objects` hold pickled components. If `drawn` is set, the run's report is written when it ends.
-    `hides_test` keeps test metrics out of the progress messages.
+    `hides_test` keeps test metrics out of the progress messages. `variables` are the hashes for the run to record,
+    and `gpus` is the number of this machine's GPUs from which it may get one.
     """
 
     name: str
@@ -60,6 +61,8 @@ class RunJob:
     drawn: bool = False
     hides_test: bool = False
     objects: Mapping[str, bytes] = field(default_factory=dict)
+    variables: Mapping[str, str] = field(default_factory=dict)
+    gpus: int = 0
 
 
 @dataclass(frozen=True)
@@ -129,6 +132,7 @@ def leading(metrics: object, hides_test: bool = False) -> str:
 def run_job(job: RunJob, connection: Connection) -> Ended:
     """Execute a run to its end, from its checkpoint if it has one."""
     from fedgen.server.report.page import write_report
+    from fedgen.server.run.changes import compared_by_study
     from fedgen.server.run.loops import loop_of
     from fedgen.server.run.result import RunFailed, RunStopped
     from fedgen.server.run.start import resume, run
@@ -137,17 +141,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     objects.receive(job.objects)
     reporter = Reporter(job.name, connection, job.hides_test)
     try:
-        if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
-            own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
-            changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
-            changes["training.device"] = job.experiment.training.device
-            rounds = job.experiment.federation.rounds
-            result = resume(
-                job.folder, rounds=rounds, overrides=changes, observers=[reporter], accept_code=job.accept_code
-            )
-        else:
-            shutil.rmtree(job.folder, ignore_errors=True)  # left by a process that was killed before its first round
-            result = run(job.experiment, job.folder, observers=[reporter], search_path=job.search_path)
+        with compared_by_study(job.variables):
+            if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
+                own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
+                changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
+                changes["training.device"] = job.experiment.training.device
+                rounds = job.experiment.federation.rounds
+                result = resume(
+                    job.folder, rounds=rounds, overrides=changes, observers=[reporter], accept_code=job.accept_code
+                )
+            else:
+                shutil.rmtree(job.folder, ignore_errors=True)  # of a process that was killed before its first round
+                result = run(job.experiment, job.folder, observers=[reporter], search_path=job.search_path)
     except (RunFailed, RunStopped) as ended:
         result = ended.result
     except FedgenError as error:
@@ -255,10 +260,11 @@ class PoolProcess:
 class RunPool:
     """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their reports.
 
-    Several processes take one each of this many `gpus`, in turn.
+    Several processes take one each of the jobs' `gpus`, in turn.
     """
 
-    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener, gpus: int = 0) -> None:
+    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener) -> None:
+        gpus = max((job.gpus for job in jobs), default=0)
         self.waiting = deque(jobs)
         self.at_once = min(at_once, len(jobs))
         self.log = log

@@ -30,6 +30,7 @@ from fedgen.server.compare.stress_criteria import (
 )
 from fedgen.server.compare.stress_paper import success_metric, write_for_paper
 from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
+from fedgen.server.compare.weaknesses import weaknesses_of
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.rejections import LIMITED
@@ -270,12 +271,19 @@ def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, se
     )
 
 
+def _without_planned_notes(run: Run) -> Run:
+    """Drop the note that an attack has no effect from a baseline, which has it only to measure its trigger."""
+    if get(run.config, "byzantine.clients"):
+        return run
+    return replace(run, unused=tuple(note for note in run.unused if not note.startswith("byzantine.")))
+
+
 def _runs_of(study: Study, ids: Mapping[Case, Sequence[str]]) -> dict[Case, list[Run]]:
     """Return the runs of each case, given their ids."""
     named = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in named.items()}
     by_id |= {id: named[name] for id, name in study.index.longer.items() if name in named}
-    return {case: [by_id[id] for id in of_seeds] for case, of_seeds in ids.items()}
+    return {case: [_without_planned_notes(by_id[id]) for id in of_seeds] for case, of_seeds in ids.items()}
 
 
 def _result(
@@ -321,6 +329,7 @@ def _result(
         inconclusive=_why_inconclusive(runs["", HONEST_ONLY], metric),
         undefended=undefended,
         coverage=coverage,
+        weaknesses=tuple(dict.fromkeys(clause for of_case in runs.values() for clause in weaknesses_of(of_case))),
         auto_rules={
             rule: run.auto_rule
             for (rule, _), of_case in runs.items()
@@ -381,6 +390,10 @@ def _obstacle(runs: Sequence[Run]) -> str:
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
         if reason := failure_of(run, "refused") or _error_of_attack(run):
             return reason
+        if unused := next(
+            (note for note in run.unused if note.startswith(("aggregation.rule =", "byzantine.attack ="))), ""
+        ):
+            return unused
         if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
             return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
     return ""

@@ -19,7 +19,7 @@ from fedgen.server.compare.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.page import PAGE, write_comparison
 from fedgen.server.compare.runs import Run, read_runs, without_earlier
 from fedgen.server.compare.scales import Sides
-from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_worst_clients
+from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_client_columns
 from fedgen.server.compare.targets import with_costs
 from fedgen.server.report.card import Card
 from fedgen.server.run.notebook import LiveOutput, Pace
@@ -156,8 +156,8 @@ class Study:
         return with_costs(table, self.index.against, self.index.target) if table.metrics else table
 
     def _for_display(self, table: RunTable) -> RunTable:
-        """Add the worst clients to the default table, unless the study chooses its columns."""
-        return table if self.index.metrics or self.index.target is not None else with_worst_clients(table)
+        """Add the statistics of the clients to the default table, unless the study chooses its columns."""
+        return table if self.index.metrics or self.index.target is not None else with_client_columns(table)
 
     def curves(self, metric: str = "") -> list[MetricCurve]:
         """Collect the learning curves of a metric.

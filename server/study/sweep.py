@@ -54,7 +54,6 @@ from fedgen.server.study.plan import Planned, plan_runs
 from fedgen.server.study.processes import Ended, Happened, Progress, RunJob, RunPool
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
-from fedgen.server.study.variables import compare_variables
 from fedgen.settings.experiment import Experiment, tables_of
 from fedgen.settings.objects import by_name
 from fedgen.settings.old_keys import OldKeys, old_keys
@@ -172,8 +171,7 @@ def study_of(
         raise SettingError(f"--part {number}/{parts}: the study has {len(all_runs)} runs; make fewer parts")
     index = _index(folder, runs, sweep_table)
     index = replace(index, earlier=tuple(sorted(index.runs.keys() - {run.name for run in all_runs})))
-    check_unchanged(index, runs, accept_code)
-    index, warning_texts = compare_variables(index, runs, accept_code)
+    index, warning_texts = check_unchanged(index, runs, accept_code)
     warning_texts = [*warning_texts, *legacy_notes(folder, runs)]
     for warning_text in warning_texts if view is None else ():
         warnings.warn(warning_text, stacklevel=3)
@@ -189,7 +187,7 @@ def study_of(
         refused: dict[str, str] = {}
         drawn = "report" not in base.get("tracking", {})
         paths = tuple(search_path)
-        runner = StudyRunner(folder, runs_at_once, paths, accept_code, drawn, view, interrupt, refused, pin, hides_test)
+        runner = StudyRunner(index, runs_at_once, paths, accept_code, drawn, view, interrupt, refused, pin, hides_test)
         pending = [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)]
         keys = [*settings_of(tables.get("sweep", {})), *(key for run in runs for key in run.experiment.old.keys)]
         notes = [*OldKeys(old_keys(keys)).notes(), *warning_texts, *idle_gpu_notes(first)]
@@ -249,7 +247,7 @@ def _check_rounds(table: Sweep, experiment: Experiment) -> None:
 class StudyRunner:
     """Executes runs of a study, and collects {name: reason} of those that could not begin in `refused`."""
 
-    folder: Path
+    index: Index
     runs_at_once: AtOnce
     search_path: tuple[str, ...]
     accept_code: bool
@@ -270,9 +268,9 @@ class StudyRunner:
         pickled = pickle_objects(run.experiment for run in pending)
         jobs = [self._job(run, pickled) for run in pending]
         listener = partial(_on_report, self.view, self.refused)
-        with RunPool(jobs, at_once, self.folder / file_names.PRINTED, listener, _gpus_to_divide(typical)) as pool:
+        with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, listener) as pool:
             if self.view is not None:  # after the processes have begun, as it may start a thread
-                self.view.begin(title, str(self.folder), len(runs), len(runs) - len(pending), at_once)
+                self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
                 for note in notes:
                     self.view.note(note)
             with importing_in_background():
@@ -284,11 +282,13 @@ class StudyRunner:
         if gpu is not None and not _names_cluster(experiment):  # other processes do not inherit the current GPU
             experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
         main = by_value(named_in_main(experiment))
-        folder = self.folder / file_names.RUNS / run.name
+        folder = self.index.folder / file_names.RUNS / run.name
         objects = {held.reference: pickled[held.reference] for held in experiment.objects}
-        return RunJob(
-            run.name, folder, experiment, self.search_path, main, self.accept_code, self.drawn, self.hides_test, objects
+        job = RunJob(
+            run.name, folder, experiment, self.search_path, main, self.accept_code, self.drawn, self.hides_test
         )
+        variables = self.index.variables.get(run.name, {})
+        return replace(job, objects=objects, variables=variables, gpus=_gpus_to_divide(experiment))
 
 
 def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection) -> list[Planned]:

@@ -175,6 +175,7 @@ SETTINGS: dict[str, Feature] = {
     "client_test": Feature({"data.client_test": 0.2}),
     "finetune": Feature({"data.client_test": 0.2, "federation.finetune_steps": 1}),
     "compute_loss": Feature({"training.compute_loss": f"{__name__}:compute_loss"}),
+    "personalise": Feature({"data.client_test": 0.2, "training.personalise": f"{__name__}:fit"}),
     "fit": Feature({"training.fit": f"{__name__}:fit"}),
     "server_function": Feature({"training.server": f"{__name__}:server"}),
     "no_weights": Feature({"training.send_weights": False, "training.server": None}, learns=False),

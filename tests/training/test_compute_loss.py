@@ -202,6 +202,8 @@ def linear():
 def test_only_the_samples_of_batches_are_read_and_changed_data_are_refused(run_in, monkeypatch):
     data = {"dataset": many_clients, "collate": None, "validation": 0}
     training = {"compute_loss": reconstruction, "steps": 1}
+    monkeypatch.setattr("fedgen.server.run.changes.CHEAP_S", 0)  # as for samples that are slow to read
+    monkeypatch.setattr("fedgen.server.run.changes.TRIAL_S", 0)
     READ.clear()
     result = run_in(task(data=data, model={"name": linear}, training=training, federation={"cohort": 2}))
     assert len(READ) < 200

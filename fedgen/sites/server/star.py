@@ -41,6 +41,6 @@ class SiteStar(StarLoop):
         values = evaluate_blocks(session, state, kept, [torch.arange(federation.run_info.clients)])
         return metrics | {
             name: value
-            for name, value in summarise_clients(federation, values, may_be_undefined=True).items()
+            for name, value in summarise_clients(federation, values, session.held_out, may_be_undefined=True).items()
             if name == ALL_CLIENTS or MetricName.of(name).statistic in ("client", "client_judged")
         }

@@ -117,3 +117,6 @@ def test_a_cohort_of_one_client_differs_from_that_of_all(tiny, run_in):
     folder = run_in(tiny(federation={"cohort": 1.0})).folder
     resume(folder, rounds=3, overrides={"federation.cohort": 1})
     assert any("federation.cohort = 1 (before: 1.0)" in note for note in notes(folder))
+    private = run_in(tiny(federation={"cohort": 1.0}, privacy={"epsilon": 5.0}), "private").folder
+    with pytest.raises(SettingError, match="calibrated"):
+        resume(private, rounds=3, overrides={"federation.cohort": 1})

@@ -89,8 +89,8 @@ def test_the_best_constant_prediction_fails_the_baseline_check_and_a_good_one_pa
             values = metric(outputs.movedim(-1, 1) if kind == "masks" else outputs, dataset.y)
             scores.append(finish_metric(metric, values.double(), dataset.y))
         assert constant_scores(dataset.targets, dataset.y)[name] == pytest.approx(max(scores)), name
-        assert beats_constant(dataset, {name: max(scores)}).fails
-        assert beats_constant(dataset, {name: 0.99}).holds
+        assert beats_constant(dataset, {name: max(scores)}, dataset.test_y).fails
+        assert beats_constant(dataset, {name: 0.99}, dataset.test_y).holds
 
 
 def test_without_a_metric_the_loss_decides(tiny, run_in):

@@ -68,7 +68,7 @@ def test_a_choice_at_the_edge_of_the_grid_is_reported() -> None:
     runs = [run_of(lr, 0, score) for lr, score in ((0.1, 0.9), (0.2, 0.8), (0.3, 0.7))]
     assert "0.1 is the smallest" in chosen(runs)[1]
     assert "beyond" not in chosen([*runs, run_of(0.05, 0, 0.2)])[1]
-    assert "beyond" not in chosen(runs[:2])[1]
+    assert "0.1 is at an end of its grid" in chosen(runs[:2])[1]
 
 
 def test_baselines_at_a_fixed_rate_do_not_displace_the_other_remarks() -> None:
