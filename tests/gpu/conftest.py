@@ -1,12 +1,16 @@
 """These tests need the CUDA build of torch and a real or emulated GPU. `make gputest` runs them."""
 
 import gc
+import os
 from pathlib import Path
 
 import pytest
 import torch
 
 collect_ignore_glob = ["emulator"] if torch.cuda.is_available() else ["*"]
+
+if torch.cuda.is_available():  # as fedgen does; torch reads it once, so memory would depend on the first test
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
 def pytest_itemcollected(item):

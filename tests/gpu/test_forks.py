@@ -84,8 +84,10 @@ def test_the_default_runtime_keeps_all_clients_of_a_cnn_on_the_cpu(data_dir, tmp
 
 
 QUICK_START = """
+    import platform
     from unittest.mock import patch
 
+    platform.platform()  # which starts uname the first time
     with patch("subprocess.Popen", side_effect=AssertionError("a new Python was started")):
         from fedgen.server.run import recorded
 

@@ -99,14 +99,18 @@ def memory_notes(result):
     ("tables", "megabytes"),
     [
         ({"data": {"clients": 12}, "training": {"optimizer": "adam", "batch_size": 8}}, 256),
-        ({"data": {"clients": 12}, "federation": {"rounds": 1}}, 150),
         (private({"name": "mlp", "hidden": [512, 512]}, 32), 400),
     ],
-    ids=["adam", "mean", "dp_sgd"],
+    ids=["adam", "dp_sgd"],
 )
 def test_fewer_clients_at_once_fit(tables, megabytes, large, run_in, limit_gpu):
     limit_gpu(megabytes)
     assert memory_notes(completed(run_in(large(**tables))))
+
+
+def test_the_sum_of_a_block_needs_no_float64_copies_of_its_updates(large, run_in, limit_gpu):
+    limit_gpu(180)
+    completed(run_in(large(data={"clients": 12}, federation={"rounds": 1})))
 
 
 def test_a_model_that_does_not_fit_is_named(large, run_in, limit_gpu):

@@ -14,7 +14,7 @@ from fedgen import Experiment, SettingError, resume, run
 from fedgen.federation import Federation
 from fedgen.federation.memory_plan import optimizer_rows
 
-with torch.random.fork_rng():
+with torch.random.fork_rng(devices=[]):
     torch.manual_seed(0)
     X, Y = torch.randn(24, 4), torch.arange(24) % 3
     NET = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3))

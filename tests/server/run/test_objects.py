@@ -29,7 +29,7 @@ def samples(seed=0, size=60):
 
 
 def network(seed=0, activation=nn.Tanh):
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return nn.Sequential(nn.Linear(4, 5), activation(), nn.Linear(5, 2))
 
@@ -321,7 +321,7 @@ print(first)
 @pytest.mark.extra
 def test_the_identity_is_the_same_in_another_process(tmp_path, capsys):
     (tmp_path / "script.py").write_text(SCRIPT)
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         runpy.run_path(str(tmp_path / "script.py"), run_name="__main__")
     other = subprocess.check_output([sys.executable, "-c", f"\n{SCRIPT}"], env={**os.environ, "PYTHONHASHSEED": "1"})
     assert other.decode() == capsys.readouterr().out
