@@ -293,6 +293,8 @@ def _result(
     clean = runs["", ATTACK_FREE][0]
     leading = leading_metric(name for name in clean.metrics if not re.search("backdoor|label_flip|poison|attack", name))
     metric = str(MetricName.of(leading or "loss").on(request.split))
+    if request.split == "validation" and MetricName.of(metric).of_clients and metric not in clean.metrics:
+        metric = str(MetricName.of(metric).over("mean"))  # under differential privacy, only the global model has it
     asked, _, better = request.metric.partition(":")
     metric = asked or (leading if leading and metric not in clean.metrics and request.split == "test" else metric)
     if (asked or not leading) and clean.is_usable and metric not in clean.metrics:

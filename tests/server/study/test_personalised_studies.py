@@ -200,3 +200,11 @@ def test_a_stress_test_does_not_blame_a_discarded_rule(tiny, tmp_path):
     result = stress(asked, rules=["median"], attacks=[{"name": "sign_flip", "scale": 50.0}], out=tmp_path)
     assert result.verdict("median").untested
     assert "has no effect" in result.conclusion("median")
+
+
+def test_a_private_stress_test_on_validation_data_scores_the_global_model(tiny, tmp_path):
+    privacy = {"release": {"name": "local", "clip": 1.0, "multiplier": 0.01}}
+    tables = {"data": {"client_test": 0.2}, "training": {"method": "ditto"}, "byzantine": {"clients": 1}}
+    asked = tiny(**tables, privacy=privacy, federation={"cohort": 1.0})
+    result = stress(asked, rules=["median"], attacks=["sign_flip"], split="validation", out=tmp_path)
+    assert result.metric == "validation_accuracy"
