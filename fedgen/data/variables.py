@@ -5,12 +5,13 @@ from __future__ import annotations
 import dis
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from argparse import Namespace
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from importlib import import_module
 from pathlib import PurePath
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from fedgen.basics.own_code import is_user_code
@@ -35,13 +36,17 @@ class Variables:
 
 
 def variables_read_by(
-    roots: Mapping[str, object], user_modules: Iterable[str] = (), moved: tuple[str, str] | None = None
+    roots: Mapping[str, object],
+    user_modules: Iterable[str] = (),
+    moved: tuple[str, str] | None = None,
+    whole: Container[str] = (),
 ) -> Variables:
     """Hash these named objects, and every variable that the user's code among them reads, directly or not.
 
     The code may import `user_modules` inside its functions. Paths within the folder moved[0] count as within moved[1].
+    Of a global with options, only the fields that are read count, unless its name is in `whole`.
     """
-    return _Reader(roots, frozenset(user_modules), moved).read()
+    return _Reader(roots, frozenset(user_modules), moved, whole).read()
 
 
 def is_user_module(module: object) -> bool:
@@ -55,10 +60,14 @@ class _Reader(Hasher):
     """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name."""
 
     def __init__(
-        self, roots: Mapping[str, object], user_modules: frozenset[str], moved: tuple[str, str] | None
+        self,
+        roots: Mapping[str, object],
+        user_modules: frozenset[str],
+        moved: tuple[str, str] | None,
+        whole: Container[str],
     ) -> None:
         super().__init__(in_data=False)
-        self._moved = moved
+        self._moved, self._whole = moved, whole
         self._importable = user_modules | {"__main__"}
         self._values = dict(roots)
         self._user_modules: dict[str, ModuleType] = {}
@@ -86,15 +95,12 @@ class _Reader(Hasher):
             self._unknown.add(f"{name} cannot be hashed")
             return ""
 
-    def _add(self, module: str, name: str, value: object) -> None:
-        self._values[name if module == "__main__" else f"{module}.{name}"] = value
-
     def _add_attributes(self) -> None:
         reads_all = bool(self._words & READS_ANY_ATTRIBUTE)
         for module in self._user_modules.values():
             for name, value in vars(module).items():
                 if not name.startswith("__") and (reads_all or name in self._words):
-                    self._add(module.__name__, name, value)
+                    self._values[_qualified(module.__name__, name)] = value
         if self._words & READS_ENVIRONMENT:
             self._values |= {f"os.environ[{name!r}]": os.environ[name] for name in self._words & os.environ.keys()}
 
@@ -112,7 +118,9 @@ class _Reader(Hasher):
 
     def _variables_of(self, function: FunctionType) -> object:
         for name, value in self._globals_of(function).items():
-            self._add(function.__globals__.get("__name__", ""), name, value)
+            variable = _qualified(function.__globals__.get("__name__", ""), name)
+            fields = {} if variable in self._whole else _fields_read(function.__code__, name, value)
+            self._values |= {variable + field: each for field, each in fields.items()} or {variable: value}
         if is_user_module(sys.modules.get(function.__globals__.get("__name__", ""))):
             for code in code_within(function.__code__):
                 self._words.update(code.co_names, _strings_in(code.co_consts))
@@ -133,6 +141,31 @@ class _Reader(Hasher):
     def _of_opaque(self, value: object) -> Iterable[object]:
         self._unknown.add(f"{self._variable} holds a {type(value).__name__}")
         return super()._of_opaque(value)
+
+
+def _qualified(module: str, name: str) -> str:
+    return name if module == "__main__" else f"{module}.{name}"
+
+
+def _fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:
+    """Return the fields of a global that some code reads, or {} if it uses the global in any other way too.
+
+    >>> _fields_read((lambda: args.lr).__code__, "args", Namespace(lr=0.1, resume=True))
+    {'.lr': 0.1}
+    """
+    has_keys = type(options) is dict
+    if not (has_keys or type(options) in (Namespace, SimpleNamespace) or is_dataclass(type(options))):
+        return {}
+    known, fields = options if has_keys else getattr(options, "__dict__", {}), {}
+    for steps in ([*dis.get_instructions(each)] for each in code_within(code)):
+        for step, field, then in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
+            if step.opname not in ("LOAD_GLOBAL", "LOAD_NAME") or step.argval != name:
+                continue
+            is_key = field.opname == "LOAD_CONST" and (then.opname == "BINARY_SUBSCR" or then.argrepr == "[]")
+            if not (is_key if has_keys else field.opname == "LOAD_ATTR") or field.argval not in known:
+                return {}
+            fields[f"[{field.argval!r}]" if has_keys else f".{field.argval}"] = known[field.argval]
+    return fields
 
 
 def _strings_in(constants: Iterable[object]) -> Iterator[str]:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -73,7 +74,7 @@ def _listed(words: Iterable[str]) -> str:
 class Present:
     """The variables of this process, each of which is hashed once."""
 
-    _known: dict[tuple[tuple[str, ...], Move | None], Variables] = field(default_factory=dict)
+    _known: dict[tuple[tuple[str, ...], Move | None, frozenset[str]], Variables] = field(default_factory=dict)
 
     def hashes(self, experiment: Experiment, folder: Path) -> dict[str, str]:
         """Return the `Hashes` for a run that begins in this folder."""
@@ -89,7 +90,9 @@ class Present:
             return Changes()
         if before.get(PYTHON) != VERSION:
             return Changes(unknown=frozenset({"another version of fedgen or Python recorded them"}))
-        now = self._read(names, move_of(before.get(PLACE), folder))
+        # Earlier versions hashed every variable as a whole.
+        whole = frozenset(before) - {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
+        now = self._read(names, move_of(before.get(PLACE), folder), whole)
         changed = {name for name, value in now.hashes.items() if before.get(name) not in (None, "", value)}
         if only_model:  # its object is found by its hash, unless the user passes a module in its place
             changed -= {name for name in now.hashes if objects.is_reference(name.replace(".", ":"))}
@@ -98,16 +101,17 @@ class Present:
         unstable = {f"the run changes {name}" for name, value in now.hashes.items() if value and before.get(name) == ""}
         return Changes(frozenset(changed), frozenset({*now.unknown, *unstable}))
 
-    def _read(self, names: tuple[str, ...], move: Move | None) -> Variables:
-        if (names, move) not in self._known:
+    def _read(self, names: tuple[str, ...], move: Move | None, whole: frozenset[str] = frozenset()) -> Variables:
+        if (names, move, whole) not in self._known:
             roots = {}
             for name in names:
                 with suppress(SettingError):  # the run reports it
                     roots[name.removeprefix("__main__:").replace(":", ".")] = registry.import_object("", name)
             imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
             modules = {*imported, *own_sources.modules_of(own_sources.custom_modules({"": names}))}
-            self._known[names, move] = variables_read_by(roots, modules, move and (str(move.new), str(move.old)))
-        return self._known[names, move]
+            moved = move and (str(move.new), str(move.old))
+            self._known[names, move, whole] = variables_read_by(roots, modules, moved, whole)
+        return self._known[names, move, whole]
 
 
 @contextmanager

@@ -249,7 +249,7 @@ class Recorded:
         if changes.changed and not accept:
             command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
             what = _describe_files(files) if files else changes.describe_changed("this run began")
-            raise SettingError(f"{what}; restore it, or continue with the changed code: `{command}`")
+            raise SettingError(f"{what}; restore it, or continue with the changed code: `{command}` (accept_code=True)")
         return code_record(sources, present.hashes(experiment, self.folder)), changes
 
     def _changed_files(self, sources: Sources) -> list[str]:

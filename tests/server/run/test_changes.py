@@ -31,6 +31,14 @@ def fit(model, loader, context):
     assert HERE.is_dir()
     model.bias.data += OPTIONS.step
 
+CONFIG = {"step": 0.1, "rounds": 2}
+
+def fit_by_key(model, loader, context):
+    model.bias.data += CONFIG["step"]
+
+def fit_by_any_field(model, loader, context):
+    model.bias.data += OPTIONS.step + len(vars(OPTIONS))
+
 def logging_fit(model, loader, context):
     ROUNDS.append(context.round)
 
@@ -78,6 +86,33 @@ def test_resume_refuses_a_changed_variable_until_it_is_accepted(start):
         resume(folder, rounds=3)
     assert resume(folder, rounds=3, accept_code=True).rounds == 3
     assert resume(folder, rounds=4).rounds == 4
+
+
+def test_options_that_no_component_reads_prevent_no_resume(start):
+    folder = start(training={"fit": f"{NAME}:fit_by_key"}).folder
+    sys.modules[NAME].OPTIONS.resume, sys.modules[NAME].CONFIG["rounds"] = True, 3
+    assert resume(folder, rounds=3).rounds == 3
+    sys.modules[NAME].CONFIG["step"] = 0.2
+    with pytest.raises(SettingError, match=r"CONFIG\['step'\].*changed"):
+        resume(folder, rounds=4)
+
+
+def test_options_that_are_passed_on_count_as_a_whole(start):
+    folder = start(training={"fit": f"{NAME}:fit_by_any_field"}).folder
+    assert resume(folder, rounds=3).rounds == 3
+    sys.modules[NAME].OPTIONS.resume = True
+    with pytest.raises(SettingError, match=r"OPTIONS: .*changed"):
+        resume(folder, rounds=4)
+
+
+def test_a_study_that_recorded_whole_options_is_reused(start, monkeypatch):
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("fedgen.data.variables._fields_read", lambda *_: {})
+        assert f"{NAME}.OPTIONS" in next(iter(start(sweep).index.variables.values()))
+    start(sweep)
+    sys.modules[NAME].OPTIONS.step = 0.2
+    with pytest.raises(SettingError, match=r"OPTIONS: .*changed"):
+        start(sweep)
 
 
 def test_a_variable_that_the_run_changes_prevents_no_resume(start):

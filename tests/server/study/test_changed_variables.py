@@ -60,7 +60,7 @@ def loop(tmp_path, monkeypatch):
     ("change", "name"),
     [
         ("SCALE = 2.0", "study_loop.SCALE"),
-        ("TABLE['weights'][0] = 3", "study_loop.TABLE"),
+        ("TABLE['weights'][0] = 3", "study_loop.TABLE['weights']"),
         ("Options.decay = 0.6", "study_loop.Options"),
         ("closed = closing_over(2)", "study_loop.closed"),
         ("helper = lambda: 2 * SCALE", "study_loop.helper"),
