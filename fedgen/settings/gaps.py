@@ -116,9 +116,10 @@ def _of_samples(setup: f.ExperimentSetup) -> Iterator[str]:
     is_imported = dataset.given_y is not None
     reads_classes = is_imported or registry.registered_as("dataset", source.name) in c.READS_CLASSES
     if reads_classes and dataset.kind == "classes" and held is not None:
-        rare = _classes_of_one_client(dataset, held)
+        held_out = set[int]() if setup.built("run_info").cross_silo else _held_out_classes(dataset, held)
+        rare = _classes_of_one_client(dataset, held, held_out)
         if dataset.raw_test is not None and dataset.classes == tuple(map(str, range(len(dataset.classes)))):
-            occurring = held.sum(0).nonzero().flatten().tolist()
+            occurring = sorted(held_out.union(held.sum(0).nonzero().flatten().tolist()))
             rare &= {occurring[0], occurring[-1]}  # the user's module gets its labels, of which only the range shows
         if rare:
             yield (
@@ -127,14 +128,20 @@ def _of_samples(setup: f.ExperimentSetup) -> Iterator[str]:
             )
 
 
-def _classes_of_one_client(dataset: Any, class_counts: Any) -> set[int]:
-    """Return the classes that no public test sample has, and only one client, given the counts [N, classes]."""
+def _held_out_classes(dataset: Any, class_counts: Any) -> set[int]:
+    """Return the classes that the clients have only among their validation or local test samples."""
+    y = dataset.y[: len(dataset.y) - (dataset.validation if dataset.validation_client is None else 0)]
+    return {*y[y >= 0].unique().tolist()} - {*class_counts.sum(0).nonzero().flatten().tolist()}
+
+
+def _classes_of_one_client(dataset: Any, class_counts: Any, held_out: set[int]) -> set[int]:
+    """Return the classes that no public test sample has, and at most one client by the counts [N, classes]."""
     holds = class_counts > 0
     public = set[int]() if dataset.has_test_of_clients else {*dataset.test_y.tolist()}
     if dataset.test_client is not None and len(holds) == len(dataset.clients):
         scored = dataset.test_y >= 0
         holds[dataset.test_client[scored], dataset.test_y[scored]] = True
-    return {*(holds.sum(0) == 1).nonzero().flatten().tolist()} - public
+    return held_out.union((holds.sum(0) == 1).nonzero().flatten().tolist()) - public
 
 
 def refused_gaps(experiment: Any, built: object) -> list[str]:

@@ -80,3 +80,12 @@ def test_a_class_of_one_client_has_no_epsilon(test, tmp_path):
     train[0] = TensorDataset(X[:15], torch.arange(15) % 3)
     with pytest.raises(fedgen.SettingError, match="class '2'"):
         fedgen.run(experiment({"train": train, "test": train if test == "of clients" else test}), tmp_path / "run")
+
+
+@pytest.mark.parametrize("rare", [0, 1, 2, 3, "validation"])
+def test_a_class_of_one_held_out_sample_has_no_epsilon(rare, tmp_path):
+    data = {"train": clients(False, 0, 4), "validation": clients(False, 4, 4), "test": PUBLIC_TEST, "client_test": 0.5}
+    role, place = ("validation", 0) if rare == "validation" else ("train", rare)
+    data[role][0] = TensorDataset(X[:4], Y[:4].index_fill(0, torch.tensor(place), 2))
+    with pytest.raises(fedgen.SettingError, match="class '2'"):
+        fedgen.run(experiment(data), tmp_path / "run")
