@@ -68,8 +68,8 @@ def deciding(on: str, known: Container[str]) -> str:
 def choosers(metric: str) -> list[str]:
     """The metrics that may choose a round for a test metric; the first that a run has does."""
     name = MetricName.of(metric).on("validation")
-    of_clients = [name.over("client_sample_weighted"), name.over("mean")] if name.of_clients else []
-    return [*map(str, [name, *of_clients, MetricName("loss", "validation")])]
+    names = [name.over("client_sample_weighted"), name.over("mean")] if name.of_clients else [name]
+    return [*map(str, [*names, MetricName("loss", "validation")])]
 
 
 def select_round(metric: str, histories: Mapping[str, Points], directions: Directions) -> SelectedRound | None:

@@ -10,8 +10,8 @@ from fedgen.server.compare.runs import Run
 from fedgen.server.words import join_words, upper_first
 
 SHARED_WEIGHTS = (
-    "the seeds share their initial weights, so the spread is too small; as model.name, pass the module's class or a "
-    "function that creates it, instead of an instance"
+    "the seeds share their initial weights, so the spread may be too small; to vary them, pass as model.name a class "
+    "or function that draws new weights, instead of an instance"
 )
 
 

@@ -12,6 +12,7 @@ from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, FedgenError, run, stress, sweep
 from fedgen.federation import Federation
+from fedgen.server.selection import select_round
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")
 
@@ -98,6 +99,14 @@ def test_early_stopping_follows_the_personal_models(run_in):
     frozen = {"rounds": 4, "server_optimizer": {"lr": 1e-30}, "stop": {"on": "validation_loss", "patience": 1}}
     assert run_in(experiment(federation=frozen), "global").rounds == 2
     assert run_in(experiment(federation=frozen, method="ditto", optimizer={"lr": 0.05}), "own").rounds == 4
+
+
+def test_reports_choose_the_round_by_the_metric_of_the_best_model():
+    weighted = "validation_client_sample_weighted_accuracy"
+    values = {"client_accuracy": (0.7, 0.8), "validation_client_accuracy": (0.6, 0.5), weighted: (0.5, 0.6)}
+    histories = {name: [*enumerate(each)] for name, each in values.items()}
+    chosen = select_round("client_accuracy", histories, dict.fromkeys(values, False))
+    assert (chosen.by, chosen.round, chosen.value) == (weighted, 1, 0.8)
 
 
 def test_pooled_validation_samples_go_to_clients_of_their_class(tiny):
