@@ -109,7 +109,7 @@ class Present:
                     roots[name.removeprefix("__main__:").replace(":", ".")] = registry.import_object("", name)
             imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
             modules = {*imported, *own_sources.modules_of(own_sources.custom_modules({"": names}))}
-            moved = move and (str(move.new), str(move.old))
+            moved = (str(move.new), str(move.old)) if move else None
             self._known[names, move, whole] = variables_read_by(roots, modules, moved, whole)
         return self._known[names, move, whole]
 
