@@ -45,6 +45,14 @@ def gradient_reach(model: Model, x: Tensor, y: Tensor) -> GradientReach:
     )
 
 
+def parameters_named_by(function: object) -> list[str]:
+    """Return the names of the trainable parameters that a function refers to, for code that no trial can call."""
+    with suppress(Exception):  # the search meets any object of the user's
+        found = _named_tensors("", function, DEPTH, set())
+        return sorted({name for name, tensor in found if isinstance(tensor, nn.Parameter) and tensor.requires_grad})
+    return []
+
+
 def graph_nodes(tensor: Tensor) -> set[Any]:
     """Return the nodes of a tensor's autograd graph."""
     nodes, level = set[Any](), {tensor.grad_fn}

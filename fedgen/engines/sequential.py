@@ -129,6 +129,18 @@ class Workspace:
             loss.backward(inputs=[each for each in self.parameters.values() if each.requires_grad])
         else:
             loss.backward()
+        if self.model.policy.is_checked:
+            self._take_replaced()
+
+    def _take_replaced(self) -> None:
+        """Copy into the row the values that a pass has assigned to `parameter.data`, as a norm constraint does."""
+        for name, parameter in self.parameters.items():
+            view = self._values[name]
+            if parameter.data_ptr() == view.data_ptr():
+                continue
+            is_alike = (parameter.shape, parameter.dtype) == (view.shape, view.dtype)
+            if is_alike and parameter.untyped_storage().data_ptr() != view.untyped_storage().data_ptr():
+                parameter.data = view.copy_(parameter.detach())  # `finish` reports the others
 
     def train_only(self, own: Collection[str]) -> None:
         for name, parameter in self.parameters.items():

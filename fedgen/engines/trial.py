@@ -75,7 +75,7 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     if not torch.allclose(_losses(model, module, x, y), _losses(model, model.fresh(), x, y), equal_nan=True):
         raise SettingError(
             f"{start}: two modules from the same seed compute different outputs, so that no result could be repeated; "
-            "keep what changes in buffers, and draw with torch, such as torch.rand"
+            "keep what changes in buffers of the model, not in the loss, and draw with torch, such as torch.rand"
         )
     if not is_checked:
         kept = [name for name in constants if not _same(module.get_buffer(name), before[name])]

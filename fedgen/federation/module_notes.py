@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedgen.basics.debugging import is_debugging
+from fedgen.engines.reach import parameters_named_by
 from fedgen.federation import Federation
+from fedgen.federation.custom_training import fit_of
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.functional import spectral_vectors
+from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.settings.sections import ModelSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -17,8 +20,9 @@ NAMED = 3
 
 
 def module_notes(federation: Federation) -> list[str]:
-    of_trials = [] if is_debugging() else [_aggregated_note, _kept_note, _attribute_note, _outside_note, _decay_note]
-    checks = [*of_trials, _lightning_note, _groups_note, _loop_targets_note, _metrics_note]
+    of_trials = [_aggregated_note, _teacher_note, _kept_note, _attribute_note, _outside_note, _decay_note]
+    checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note]
+    checks = checks if is_debugging() else of_trials + checks
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
     return [*filter(None, (check(federation) for check in checks)), *of_task]
@@ -42,6 +46,21 @@ def _aggregated_note(federation: Federation) -> str:
     return (
         f"the buffers or frozen parameters {_listed(names)} change in training, and are aggregated like running "
         "statistics; to keep one with its client, list it in model.local_tensors"
+    )
+
+
+def _teacher_note(federation: Federation) -> str:
+    """Name the BatchNorm layers that count as frozen, although training changes their weights."""
+    model = federation.learner.model
+    layers = {name.rpartition(".")[0] for name in model.changed}
+    names = [
+        path for path, part in model.skeleton.named_modules() if path in layers and hasattr(part, FROZEN_STATISTICS)
+    ]
+    if not names:
+        return ""
+    return (
+        f"the frozen BatchNorm layers {_listed(names)} stay in evaluation mode, although their weights change; to let "
+        "them measure statistics as in plain PyTorch, set model.frozen_statistics = false"
     )
 
 
@@ -80,6 +99,17 @@ def _outside_note(federation: Federation) -> str:
         f"the loss has a gradient for {_listed(names)}, outside the model that a client trains, so they are neither "
         "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
         "them with requires_grad_(False)"
+    )
+
+
+def _loop_note(federation: Federation) -> str:
+    fit = fit_of(federation.experiment)
+    names = parameters_named_by(fit.function) if fit else []
+    if not names:
+        return ""
+    return (
+        f"training.fit refers to {_listed(names)}, outside the model that a client trains, so they are not sent; train "
+        "the copy that your function is given, and freeze the others with requires_grad_(False)"
     )
 
 

@@ -398,7 +398,7 @@ class Model:
         """Yield the tensors for a `functional_call` after which the module is as it was."""
         kept = {name: value.clone() for name, value in self.first_kept.items()}
         if self.policy.is_checked and not self.module.training:  # evaluation must not write to the row
-            tensors = tensors | {name: tensors[name].clone() for name in self.layout.statistics & tensors.keys()}
+            tensors = {name: value.clone() for name, value in tensors.items()}
         changed = {
             name: form.loaded(tensors[name]) if name in tensors else tensor_of(self.module, name).detach().clone()
             for name, form in self.changed.items()

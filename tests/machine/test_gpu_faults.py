@@ -109,19 +109,20 @@ def test_an_lstm_that_flattens_its_parameters_learns_the_same(
     assert run_in(experiment, "cudnn").sha256 == plain.sha256
 
 
-class Clipped(nn.Linear):
+class Tied(nn.Linear):
     def __init__(self) -> None:
         super().__init__(64, 10)
+        self.other = nn.Parameter(torch.zeros(10, 64))
 
     def forward(self, x: Tensor) -> Tensor:
-        self.weight.data = self.weight.data.clamp(-1, 1)
+        self.weight.data = self.other.data
         return super().forward(x.flatten(1))
 
 
 def test_a_module_that_moves_a_parameter_out_of_the_row_is_reported(tiny: Tiny) -> None:
-    federation = Federation(tiny(model={"name": Clipped}, training={"engine": "sequential"}))
+    federation = Federation(tiny(model={"name": Tied}, training={"engine": "sequential"}))
     block = federation.block(torch.arange(1), federation.method.initial_state(0)["model"], {}, 0)
-    with pytest.raises(FedgenError, match=r"Clipped.*'weight'.*other memory"):
+    with pytest.raises(FedgenError, match=r"Tied.*'weight'.*other memory"):
         federation.learner.trainer.train(block)
 
 

@@ -324,3 +324,74 @@ def test_a_run_from_before_the_setting_resumes_with_its_buffers_on_the_clients(t
     for path in folder.glob("*.toml"):
         path.write_text(path.read_text().replace("aggregate_changes = false\n", ""))
     assert fedgen.resume(folder, rounds=3).sha256 == whole.sha256
+
+
+class Constrained(nn.Linear):
+    """Limits the norms of its weights in every pass, as EEGNet and `nn.Embedding(max_norm=...)` do."""
+
+    def __init__(self, replaces):
+        super().__init__(4, 3)
+        self.replaces = replaces
+
+    def forward(self, x):
+        if self.replaces:
+            self.weight.data = self.weight.data.renorm(2, 0, 0.1)
+        else:
+            self.weight.data.renorm_(2, 0, 0.1)
+        return super().forward(x)
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize(
+    ("replaces", "training"),
+    [
+        (False, {}),
+        (False, PATHS["compute_loss"]),
+        (True, {}),
+        (True, {"optimizer": {"name": torch.optim.SGD, "lr": 0.1}}),
+    ],
+)
+def test_a_constraint_on_trained_weights_acts_in_training_and_not_on_the_global_model(replaces, training, run_in):
+    torch.manual_seed(0)
+    net = Constrained(replaces)
+    result = run_in(experiment_of(net, CLIENTS, TEST, training=training))
+    assert_same_state(result.model(), plain_fedavg(net, CLIENTS))
+
+
+def test_a_teacher_whose_batch_norm_is_frozen_gets_a_note_with_a_setting_that_helps(run_in):
+    torch.manual_seed(0)
+    net = MeanTeacher()
+    net.student = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
+    net.teacher = copy.deepcopy(net.student).requires_grad_(False)
+
+    def consistency(model, batch):
+        return cross_entropy_of(model, batch) + (model(batch[0]) - model.teacher(batch[0])).square().mean()
+
+    experiment = experiment_of(net, CLIENTS, TEST, training={"compute_loss": consistency})
+    assert not missing(notes_of(run_in(experiment)), "'teacher.1'", "model.frozen_statistics = false")
+    result = run_in(experiment.replace(model={"frozen_statistics": False}), "measured")
+    assert "frozen_statistics" not in notes_of(result)
+    assert_same_state(result.model(), plain_fedavg(net, CLIENTS, consistency))
+
+
+def test_a_loop_that_names_the_module_of_the_script_gets_a_note(run_in):
+    net = nn.Linear(4, 3)
+
+    def penalised(model, loader, context):
+        net.weight.abs().sum().backward()
+        fit(model, loader, context)
+
+    result = run_in(experiment_of(net, CLIENTS, TEST, training={"fit": penalised}))
+    assert not missing(notes_of(result), "training.fit", "'net.weight'")
+    assert not notes_of(run_in(experiment_of(net, CLIENTS, TEST, training={"fit": fit}), "plain"))
+
+
+def test_the_refusal_of_a_loss_with_state_names_the_loss():
+    centred = Centred()
+
+    def loss(model, batch):
+        centred(batch[0])
+        return cross_entropy_of(model, (batch[0] + centred.centre, batch[1]))
+
+    with pytest.raises(fedgen.SettingError, match="not in the loss"):
+        Federation(experiment_of(nn.Linear(4, 3), CLIENTS, TEST, training={"compute_loss": loss}))
