@@ -27,6 +27,7 @@ from fedgen.server.compare.table import (
     states_in,
     value_of,
     weakness_notes,
+    with_client_columns,
 )
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.words import (
@@ -221,6 +222,8 @@ class PaperCell:
 def as_paper_table(table: RunTable, axes: Sequence[Axis] = (), sides: Sides = NO_SIDES) -> str:
     """Write a booktabs `table`, or `table*` if it is wide. With one setting or several metrics, columns are metrics."""
     varying = leading(table, table.metrics[0], axes, sides) if table.metrics else scales(table, axes)
+    if len(varying) < 2 and len(table.metrics) == 1:
+        table = with_client_columns(table, worst=False)
     rows = sort_rows(table.rows, varying)
     across = varying.pop(1) if len(varying) > 1 and len(table.metrics) == 1 else None
     compared = [scale for scale in varying if scale.compared]

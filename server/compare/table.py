@@ -355,12 +355,13 @@ def states_in(runs: Sequence[Run]) -> str:
     return join_words(dict.fromkeys(run.state for run in runs))
 
 
-def with_client_columns(table: RunTable) -> RunTable:
-    """Add the worst tenth of the clients if they were evaluated, and beside their mean the one weighted by samples."""
+def with_client_columns(table: RunTable, worst: bool = True) -> RunTable:
+    """Put the mean weighted by samples beside a leading mean over clients, and add their `worst` tenth if known."""
     if not table.metrics:
         return table
     first = MetricName.of(table.metrics[0])
-    more = [*[first.over("client_sample_weighted")] * first.of_clients, first.over("client_worst_tenth")]
+    more = [first.over("client_sample_weighted")] if first.statistic == "client" else []
+    more += [first.over("client_worst_tenth")] if worst else []
     known = [name for name in map(str, more) if any(name in run.metrics for run in table.runs)]
     metrics = [*dict.fromkeys([*table.metrics, *known])]
     if len(metrics) == len(table.metrics):

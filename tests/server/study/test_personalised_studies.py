@@ -174,6 +174,7 @@ def test_a_study_leads_with_own_models_and_tunes_them(tmp_path):
     assert study.table().metrics == ("client_accuracy",)
     assert study.table().rows[1].runs[0].config["federation"]["finetune_steps"] == 20
     assert "client sample weighted accuracy (%)" in str(study)
+    assert "client sample weighted accuracy" in (tmp_path / "paper.tex").read_text()
     for text in texts_of(study):
         assert "own model (the global one if it has none) is scored on its own test set" in text
         assert re.search("largest that was tried|at an end of its grid", text)
