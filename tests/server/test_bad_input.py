@@ -260,12 +260,12 @@ def test_resuming_a_folder_without_a_run_is_refused(fedgen: Fedgen, tmp_path: Pa
 @pytest.mark.parametrize(
     ("words", "fragments"),
     [
-        (["--set", "training.epochs=8"], ["no longer describe the experiment", "start a new run"]),
+        (["--set", "training.optimizer.lr=8"], ["no longer describe the experiment", "start a new run"]),
         (["--set", "experiment.seed=8"], ["no longer describe the experiment", "start a new run"]),
         (["--rounds", "1"], ["--rounds 1", "planned for 2 rounds"]),
         (["--set", "runtime.worker=3"], ["runtime.worker", "did you mean 'workers'"]),
     ],
-    ids=["batch size", "seed", "fewer rounds", "unknown key"],
+    ids=["learning rate", "seed", "fewer rounds", "unknown key"],
 )
 def test_resuming_another_experiment_is_refused_and_the_run_unharmed(
     words: list[str], fragments: list[str], fedgen: Fedgen, write: Callable[[str], str], tmp_path: Path
