@@ -59,7 +59,7 @@ def _current_gpu() -> int:
 
 def _select_gpu() -> None:
     """Let calls that name no device use this process's GPU. CUDA keeps that choice per thread, and starts with 0."""
-    if (GPU.index or 0) != _current_gpu():
+    if GPU.index or (not _is_assigned and _current_gpu()):
         cuda.set_device(GPU)
 
 

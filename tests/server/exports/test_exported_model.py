@@ -370,7 +370,8 @@ def test_the_card_of_a_private_run_states_epsilon_and_omits_the_data_hash(tiny: 
     assert result.privacy is not None
     readme = (exported / "README.md").read_text()
     assert "| method | FedAvg |" in readme
-    assert "| validation accuracy |" in readme
+    assert "| accuracy |" in readme
+    assert "validation accuracy" not in readme  # of samples that clients have given
     assert re.search(r"epsilon is [78][\d.]* for every participant", readme)
     assert json.loads((exported / "card.json").read_text())["data"]["sha256"] is None
     assert json.loads((result.folder / "environment.json").read_text())["data"]["sha256"] not in readme
