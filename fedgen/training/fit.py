@@ -208,7 +208,8 @@ class Fit:
                 extras[client] = encode_tree(context.send, "context.send", model.device)
             elif context.send:
                 raise FedgenError(f"{self.key} fills context.send, but {self.cannot_send}")
-        client_state = as_client_state(buffers) | write_trees(states, block.client_state, model.device) | personal.state
+        client_state = as_client_state(buffers, block.client_state)
+        client_state |= write_trees(states, block.client_state, model.device) | personal.state
         metrics = {
             name: torch.tensor([each.get(name, NOT_REPORTED) for each in scalars], device=model.device)
             for name in dict.fromkeys(chain.from_iterable(scalars))

@@ -17,13 +17,16 @@ PACKED = "buffers."
 """The prefix of the packed buffers of one dtype, [n, size + 1]; the last column is that flag."""
 
 
-def as_client_state(buffers: Tensors) -> Tensors:
-    """Convert buffers {name: [n, ...]} to client state. A GPU packs them, as each copy to the host synchronises."""
+def as_client_state(buffers: Tensors, before: Tensors) -> Tensors:
+    """Convert buffers {name: [n, ...]} to client state. A GPU packs them, as each copy to the host synchronises.
+
+    They stay packed if the state was `before`, as when a GPU run resumes on the host.
+    """
     if not buffers:
         return {}
     any_buffer = next(iter(buffers.values()))
     clients = len(any_buffer)
-    if any_buffer.device == HOST:
+    if any_buffer.device == HOST and not any(name.startswith(PACKED) for name in before):
         named = {BUFFER + name: value for name, value in buffers.items()}
         return {BUFFERS: torch.ones(clients, dtype=torch.bool), **named}
     packed = {}

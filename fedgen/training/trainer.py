@@ -342,7 +342,7 @@ class Trainer:
             if self.keep_optimizer
             else {}
         )
-        client_state |= as_client_state(trained.buffers)
+        client_state |= as_client_state(trained.buffers, block.client_state)
         metrics = _metrics(task.optimizer_steps, trained.losses)
         return replace(
             trained, steps=_steps_on(trained.steps, trained.rows.device), client_state=client_state, metrics=metrics

@@ -12,4 +12,4 @@ def test_every_check_passes(gpus, tmp_path):
     found = json.loads((tmp_path / "fedgen-doctor.json").read_text())
     assert len(found["gpus"]) == gpus
     assert [check["error"] for check in found["workflows"]] == [""] * 3
-    assert len(found["exchange"]) == 2 * (gpus > 1)
+    assert [each["same_hash"] for each in found["exchange"]] == [True] * (6 if gpus > 1 else 0)

@@ -105,7 +105,8 @@ def test_gossip_runs_on_the_gpu(rule: str, variant: str, on_both: Both) -> None:
     aggregation = {"rule": rule, "f": 1, **tables.get("aggregation", {})}
     here, there = on_both(**peers(**{**tables, "aggregation": aggregation}))
     if aggregation["rule"] == "median" and "wrappers" not in aggregation:  # sorts, and no sum has another order
-        assert (there.sha256, there.client_sha256) == (here.sha256, here.client_sha256)
+        assert there.sha256 == here.sha256
+        assert there.client_sha256 == here.client_sha256 or variant == "batch norm"  # a GPU packs the counters
 
 
 @pytest.mark.parametrize(("prototypes", "report"), [(0, False), (2, False), (0, True)])

@@ -15,6 +15,7 @@ from fedgen.basics.state_tree import decode_tree, encode_tree, read_tree, write_
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.machine.moving import criterion_on, cuda_as_host, made_anywhere, to_device
 from fedgen.server.pools.ray_cluster import _deserialise, _to_array
+from fedgen.training.kept_buffers import as_client_state, from_client_state
 
 META = torch.device("meta")
 
@@ -94,3 +95,9 @@ def test_the_loss_of_bfloat16_outputs_is_not_rounded():
     with torch.autocast("cpu", torch.bfloat16):
         expected = nn.functional.cross_entropy(outputs, targets, reduction="none")
         torch.testing.assert_close(cross_entropy(outputs, targets), expected)
+
+
+def test_buffers_that_a_gpu_has_packed_keep_changing_on_the_host():
+    state = {"buffers.int64": torch.tensor([[2, 1]])}
+    state |= as_client_state({"count": torch.tensor([3])}, state)
+    assert from_client_state(state, {"count": torch.tensor([0])})["count"].item() == 3
