@@ -86,7 +86,8 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         runs_of_setting.append(run)
     metric = in_words(on)
     names = ", ".join(columns)
-    scored = " of each client's own model, if it has one" * any(deciding(on, run.metrics) != on for run in runs)
+    is_personalised = any(deciding(on, run.metrics) != on for run in runs)
+    scored = " of each client's own model, if it has one" if is_personalised else ""
     sentences = [f"{_capitalise(_describe_search(columns, words))} by {metric}{scored}, the mean over the seeds."]
     implied = _implied_by_label(runs, over)
     weak: dict[str, list[str]] = {}
@@ -97,8 +98,8 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
         candidates = [TunedSetting(setting, tried, _scores(tried, on, lower)) for setting, tried in group.values()]
         best, remarks = _best(candidates, metric)
         where = _condition_prefix(best[0].runs[0], [*over, *implied])
-        ties = _tie_remarks(candidates, best, metric)
-        for clause, found in ((TIED, ties), (AT_END, [] if ties else _boundary_remarks(candidates, best, over))):
+        ties, ends = _tie_remarks(candidates, best, metric), _boundary_remarks(candidates, best, over)
+        for clause, found in ((TIED, ties), (AT_END, ends)):
             remarks += found
             if found:
                 weak.setdefault(clause, []).append(where.removesuffix(": "))

@@ -29,7 +29,9 @@ def describe_scoring(runs: Sequence[Run], metrics: Sequence[str]) -> list[str]:
     common = [str(name) for name in names if not name.of_clients and any(str(name) in run.points for run in runs)]
     if common and is_personalised:
         is_local = any(get(run.config, "training.method.name") == "local" for run in runs)
-        model = "the global model" + ", or without one the mean over the clients' models," * (is_local or is_gossip)
+        model = "the global model"
+        if is_local or is_gossip:
+            model += ", or without one the mean over the clients' models,"
         is_scored = any(PERSONALISED in run.metrics for run in runs)
         hint = "" if is_scored else "; data.client_test would score the personalised models"
         sentences.append(f"{upper_first(join_words(map(in_words, common)))}: {model} on the common test set{hint}.")
@@ -41,4 +43,4 @@ def weaknesses_of(runs: Sequence[Run]) -> list[str]:
     seeds = {run.seed for run in runs if run.initial_weights}
     is_shared = len(seeds) > 1 and len({run.initial_weights for run in runs if run.initial_weights}) == 1
     unused = dict.fromkeys(note for run in runs for note in run.unused)
-    return [*[SHARED_WEIGHTS] * is_shared, *unused]
+    return [SHARED_WEIGHTS, *unused] if is_shared else [*unused]

@@ -218,3 +218,8 @@ def test_runs_that_have_not_begun_are_counted(tmp_path: Path) -> None:
     Index(tmp_path, "study", {"training.method": "a", "experiment.seed": 0}, (("training.method",),), points).write()
     table = Study.open(tmp_path).table()
     assert [(row.labels, row.remark) for row in table.rows] == [(["a"], ""), (["b"], "1 not begun")]
+
+
+def test_a_tie_does_not_hide_the_end_of_the_grid() -> None:
+    runs = [run_of(lr, 0, score) for lr, score in ((0.1, 0.9), (0.2, 0.9), (0.3, 0.7))]
+    assert not missing(chosen(runs)[1], "tie in validation accuracy", "0.1 is the smallest")
