@@ -11,7 +11,13 @@ idle_timeout_minutes: 5
 docker:
   image: registry.example.org/fedgen:0.3.0 # built with --build-arg EXTRAS=boto3
   container_name: fedgen
-  run_options: [--entrypoint=/usr/bin/env] # Ray starts the container with the command bash
+  run_options: [--entrypoint=/usr/bin/env, --volume=/mnt/runs:/runs] # Ray starts the container with the command bash
+# /runs is an EFS file system, which outlasts the cluster. Its mount targets must admit the nodes on port 2049.
+initialization_commands:
+  - command -v mount.nfs4 || (sudo apt-get update && sudo apt-get install --yes nfs-common)
+  - sudo mkdir -p /mnt/runs
+  - mountpoint -q /mnt/runs || sudo mount -t nfs4 -o nfsvers=4.1,hard,noresvport fs-FILL-IN.efs.eu-central-1.amazonaws.com:/ /mnt/runs
+  - sudo chown 1000 /mnt/runs # the user of the image
 available_node_types:
   head:
     node_config: { InstanceType: m7i.large }

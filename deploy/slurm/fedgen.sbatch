@@ -48,7 +48,7 @@ choose_part() {
 }
 
 # Start a study if the file has a [sweep] table, and otherwise a run. Repeating the command resumes it.
-if grep -Eq '^ *\[+ *sweep' "$experiment"; then
+if grep -Eq '^[[:space:]]*(\[+[[:space:]]*sweep[[:space:]]*[].]|sweep[[:space:]]*[.=])' "$experiment"; then
     launch=(fedgen sweep "$experiment" --out "$folder" "${@:3}")
     if [ -n "${SLURM_ARRAY_TASK_ID:-}" ]; then # each job of an array executes its share of the runs
         choose_part

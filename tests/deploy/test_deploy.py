@@ -143,6 +143,14 @@ def test_the_ray_launcher_accepts_the_cluster_files(name: str) -> None:
         validate_config(prepare_config(configuration))
 
 
+@pytest.mark.parametrize("name", ["aws.yaml", "aws-gpu.yaml"])
+def test_runs_on_aws_are_written_to_a_network_file_system(name: str) -> None:
+    configuration = yaml.safe_load((DEPLOY / "ray" / name).read_text())
+    (mount,) = [command for command in configuration["initialization_commands"] if "mount -t nfs4" in command]
+    assert f"--volume={mount.split()[-1]}:/runs" in configuration["docker"]["run_options"]
+    assert f".efs.{configuration['provider']['region']}." in mount
+
+
 @pytest.mark.parametrize("role", ["head", "worker"])
 def test_the_launcher_raises_memlock_on_own_machines(role: str) -> None:
     command = yaml.safe_load((DEPLOY / "ray/cluster.yaml").read_text())[f"{role}_start_ray_commands"][-1]

@@ -199,3 +199,24 @@ def test_only_an_unfinished_run_is_restarted(code: int, told: int, tmp_path: Pat
     Path(folder).mkdir(parents=True)
     (Path(folder) / "resolved.toml").touch()
     assert run_script() == f"resume {folder} --set a=b"
+
+
+@pytest.mark.parametrize(
+    ("text", "command"),
+    [
+        ("[sweep]\nseeds = 3", "sweep"),
+        ("[ sweep.grid ]\ntraining.epochs = [1, 2]", "sweep"),
+        ("[[sweep.list]]\ntraining.epochs = 1", "sweep"),
+        ("sweep = { seeds = 3 }", "sweep"),
+        ("sweep.seeds = 3", "sweep"),
+        ('# [sweep]\n[experiment]\nname = "sweep"', "run"),
+    ],
+)
+def test_the_job_runs_a_whole_study(text: str, command: str, tmp_path: Path) -> None:
+    (tmp_path / "fedgen").write_text('#!/bin/sh\necho "$@"\n')
+    (tmp_path / "fedgen").chmod(0o755)
+    shutil.copy(DEPLOY / "kubernetes/base/run.sh", tmp_path)
+    (tmp_path / "experiment.toml").write_text(text)
+    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": str(tmp_path / "runs")}
+    printed = subprocess.check_output(["sh", f"{tmp_path}/run.sh"], env=environment, text=True)
+    assert printed.split()[:3] == [command, f"{tmp_path}/experiment.toml", "--out"]

@@ -1,8 +1,11 @@
 #!/bin/sh
-# Runs the experiment, or resumes it from its last checkpoint. Arguments are those of `fedgen run`.
+# Runs or resumes the experiment, or its study if it has a [sweep]. Arguments are those of `fedgen run` or `fedgen sweep`.
 file=$(dirname "$0")/experiment.toml
 folder=${RUNS:-/runs}/$(sha256sum "$file" | cut -c 1-12) # each experiment has its own
-if [ -f "$folder/resolved.toml" ]; then
+if grep -Eq '^[[:space:]]*(\[+[[:space:]]*sweep[[:space:]]*[].]|sweep[[:space:]]*[.=])' "$file"; then
+    # Earlier versions wrote the first run of a study to $folder itself.
+    fedgen sweep "$file" --out "$folder-study" "$@"
+elif [ -f "$folder/resolved.toml" ]; then
     fedgen resume "$folder" "$@"
 else
     fedgen run "$file" --out "$folder" "$@"
