@@ -15,6 +15,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from fedgen.files.local_path import local_path
 from fedgen.files.toml_json import argument
 from fedgen.server.commands import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
 from fedgen.server.starters import STARTERS, list_components, written_for
@@ -73,6 +74,8 @@ def _run_command(parsed: argparse.Namespace) -> int:
 
     try:
         with ending_at_once(), stop_on_quit(KeyboardInterrupt), debugging(parsed.debug):
+            if out := vars(parsed).get("out"):
+                local_path(out)
             return int(parsed.command(parsed))
     except KeyboardInterrupt:
         print("fedgen: stopped", file=sys.stderr)
@@ -365,7 +368,7 @@ def _init(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.server.words import join_words
 
-    path = Path(parsed.file)
+    path = local_path(parsed.file, "FILE")
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(written_for(parsed.purpose).read_text("utf-8"))

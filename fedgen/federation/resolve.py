@@ -19,6 +19,7 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.pretrained import with_lora_settings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
+from fedgen.machine.ray_task import inherited_address
 from fedgen.models.model import Model
 from fedgen.privacy.accountant import compose_epsilon, multiplier_for
 from fedgen.privacy.dp_sgd import PrivateSteps
@@ -41,7 +42,9 @@ def on_device(experiment: Experiment, gpus: int | None = None) -> Experiment:
 def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] = os.environ) -> bool:
     """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
     runtime = experiment.runtime
-    joins = runtime.backend == "auto" and bool(runtime.address or environment.get("RAY_ADDRESS"))
+    joins = runtime.backend == "auto" and bool(
+        runtime.address or inherited_address(experiment.training.on_gpu, environment)
+    )
     return not experiment.cross_silo and (runtime.backend == "ray" or joins or runtime.is_collective)
 
 

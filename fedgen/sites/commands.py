@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedgen.basics.amounts import format_count
+from fedgen.files.local_path import local_path
 from fedgen.server.store.file_names import EXHIBITS
 from fedgen.server.study_commands import Add
 
@@ -94,7 +95,7 @@ def _nothing(parsed: argparse.Namespace) -> int:
 def _sites_init(parsed: argparse.Namespace) -> int:
     from fedgen.sites.server.sites_file import begin_study
 
-    print(begin_study(Path(parsed.folder), parsed.host))
+    print(begin_study(local_path(parsed.folder, "FOLDER"), parsed.host))
     return 0
 
 
@@ -146,14 +147,14 @@ def _sites_demo(parsed: argparse.Namespace) -> int:
     from fedgen.server.starters import PATIENTS, TEMPLATES
     from fedgen.sites.server.demo import run_demo
 
-    run_demo(Path(parsed.folder), TEMPLATES / PATIENTS)
+    run_demo(local_path(parsed.folder, "FOLDER"), TEMPLATES / PATIENTS)
     return 0
 
 
 def _site_init(parsed: argparse.Namespace) -> int:
     from fedgen.sites.server.sites_file import begin_site
 
-    print(begin_site(Path(parsed.file)))
+    print(begin_site(local_path(parsed.file, "FILE")))
     return 0
 
 

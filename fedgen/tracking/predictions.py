@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.file_form import PLAIN, FileForm, Format
 from fedgen.errors import SettingError
+from fedgen.files.local_path import local_path
 from fedgen.files.table_file import Cells, TableFile
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class Predictions:
 
         `format` is "plain" for commas and decimal points, or "table" for the format of the input file.
         """
-        with TableFile(Path(path), self.form if format == "table" else PLAIN) as file:
+        with TableFile(local_path(path, "path"), self.form if format == "table" else PLAIN) as file:
             file.add(self.table())
         return Path(path)
 

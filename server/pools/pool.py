@@ -16,8 +16,9 @@ from fedgen.clients.worker import HEAP, compute_task
 from fedgen.errors import FedgenError
 from fedgen.errors import StopRequested as StopRequested
 from fedgen.federation import Federation
+from fedgen.machine import linux
 from fedgen.machine.device import OutOfMemory
-from fedgen.machine.linux import cores as cores
+from fedgen.machine.ray_task import task_resources
 from fedgen.parameters import canonical
 from fedgen.tracking.usage import ClusterUsage, WorkerUsage
 
@@ -256,6 +257,12 @@ class Share:
 
 SHARE = Share()
 """The current share. A study lowers it while several runs execute concurrently."""
+
+
+def cores() -> int:
+    """Return the CPU cores that this process may use: in a Ray task, at most those that Ray has reserved for it."""
+    task = task_resources()
+    return linux.cores() if task is None else min(task.cpus, linux.cores())
 
 
 def default_workers() -> int:

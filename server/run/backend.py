@@ -18,7 +18,9 @@ from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import coordinates_on_host, on_device
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
+from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
 from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_of
+from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 
 
@@ -53,11 +55,13 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
     runtime = federation.experiment.runtime
     if runtime.backend != "auto":
         return Backend(runtime.backend)
-    if runtime.address is not None or environment.get("RAY_ADDRESS"):
+    on_gpu = federation.experiment.training.on_gpu
+    if runtime.address is not None or inherited_address(on_gpu, environment):
         return Backend("ray", f"{'RAY_ADDRESS' if runtime.address is None else 'runtime.address'} is given")
     if runtime.is_collective:
         return Backend("ray", 'runtime.transport = "collective"')
-    on_gpu = federation.experiment.training.on_gpu
+    if task := _confining_task(federation.experiment):
+        return _backend_in_task(federation, task)
     if runtime.workers != "auto":
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
     if on_gpu and not gpus() and _has_joined_ray():
@@ -77,6 +81,30 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
     few = blocks_a_round(federation)
     idle = f"{few} of {cores()} CPU cores can train, one for each block of clients" if few < cores() else ""
     return Backend("processes", idle, sparing=True)
+
+
+def _confining_task(experiment: Experiment) -> TaskResources | None:
+    """Return the resources of the Ray task in which the run trains, unless its settings ask for Ray workers."""
+    runtime = experiment.runtime
+    if runtime.backend == "ray" or runtime.address is not None or runtime.is_collective:
+        return None
+    return task_resources(experiment.training.on_gpu)
+
+
+def _backend_in_task(federation: Federation, task: TaskResources) -> Backend:
+    """Choose a backend without Ray workers, which would need resources besides those that the task holds."""
+    experiment = federation.experiment
+    if experiment.training.on_gpu:
+        which = "the GPU" if task.gpus == 1 else f"one of the {task.gpus} GPUs"
+        return Backend("serial", f"the run uses {which} of its Ray task")
+    if not is_linux():
+        return Backend("serial", "the run is inside a Ray task, and local worker processes need Linux")
+    reason = f"the run uses the {format_count(task.cpus, 'CPU')} of its Ray task"
+    if experiment.runtime.workers != "auto" or federation.declared.traits.own_server:
+        return Backend("processes", reason)
+    if min(cores(), blocks_a_round(federation)) < 2:
+        return Backend("serial", reason)
+    return Backend("processes", reason, sparing=True)
 
 
 def spare_cores(federation: Federation, backend: Backend) -> int:
@@ -103,6 +131,8 @@ def _has_joined_ray() -> bool:
 def coordinator_of(experiment: Experiment) -> Federation:
     """Build the coordinator's federation. With Ray it stays on the host, and device "auto" follows the cluster."""
     runtime = experiment.runtime
+    if task := _confining_task(experiment):
+        return Federation(experiment if task.gpus else on_device(experiment, gpus=0))
     may_use_ray = runtime.backend in ("auto", "ray")
     has_cluster = may_use_ray and bool(runtime.address or os.environ.get("RAY_ADDRESS") or _has_joined_ray())
     if has_cluster and experiment.training.device == "auto":

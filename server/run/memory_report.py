@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,6 +10,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.federation import Federation
 from fedgen.federation.step_memory import PassMemory, memory_plan, pass_memory
 from fedgen.machine.device import OutOfMemory, gpus
+from fedgen.machine.ray_task import inherited_address
 from fedgen.models.saved import SavedModel
 from fedgen.server.pools.limits import exhausted_memory, limit_reached
 from fedgen.server.pools.pool import Node, default_workers
@@ -74,9 +74,8 @@ def _planned_nodes(federation: Federation) -> Sequence[Node]:
     """Return the nodes of a cluster that can be reached, or else one node with all workers."""
     experiment = federation.experiment
     runtime = experiment.runtime
-    if (runtime.address or os.environ.get("RAY_ADDRESS", "local")) != "local" and (
-        nodes := nodes_of_cluster(experiment)
-    ):
+    address = runtime.address or inherited_address(experiment.training.on_gpu) or "local"
+    if address != "local" and (nodes := nodes_of_cluster(experiment)):
         return nodes
     here = max(1, gpus()) if experiment.training.on_gpu else default_workers()
     return [Node("", "", here if runtime.workers == "auto" else runtime.workers, 0, 0)]

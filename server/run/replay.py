@@ -9,6 +9,7 @@ from fedgen import registry
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import check_new
+from fedgen.files.local_path import local_path
 from fedgen.machine.process import process_kept
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.measures import honest_participants
@@ -63,7 +64,7 @@ def replay(
     if step is not None and step < 0:
         raise SettingError(f"--step {step}: the first round is 0")
     if out is not None:
-        check_new(Path(out), (".safetensors",), "a model is written to .safetensors")
+        check_new(local_path(out), (".safetensors",), "a model is written to .safetensors")
     experiment = recorded.experiment({})
     federation = recorded.federation(experiment)
     recorded.check(federation)

@@ -14,6 +14,7 @@ from fedgen.basics.json_types import Json
 from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
+from fedgen.files.local_path import local_path
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
@@ -174,7 +175,7 @@ def export(
         SettingError: The run has neither a model nor a generator, `out` already contains files, or the exported
             folder does not reproduce the run's outputs.
     """
-    folder = Path(out)
+    folder = local_path(out)
     if adapter:
         return export_adapter(Path(run), folder, best, client)
     check_new_folder(folder, (CARD, README, GENERATOR, DISCRIMINATOR, JURY, SCALING, CODE, *PROGRAMS))

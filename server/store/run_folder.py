@@ -19,6 +19,7 @@ from typing import Any
 from fedgen.errors import SettingError
 from fedgen.files.atomic import writing
 from fedgen.files.keys import get
+from fedgen.files.local_path import local_path
 from fedgen.server.store import file_names
 from fedgen.server.store.journal import remedy
 
@@ -51,7 +52,7 @@ def choose(out: str | Path | None, name: str) -> Path:
     """Choose the folder of a new run: `out`, or runs/NAME-TIME. Refuses one with files that a run would overwrite."""
     if out is None:
         return Path("runs") / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
-    folder = Path(out)
+    folder = local_path(out)
     existing = [name for name in file_names.ALL if (folder / name).exists()]
     if file_names.RESOLVED in existing:
         raise SettingError(

@@ -222,6 +222,7 @@ class Index:
         metrics, against, target: What the tables and plots show, as in [sweep].
         other_labels: By run, the labels under which it is also a candidate of the selection.
         variables: By run, {name: hash} of the variables that its custom code read when it began.
+        division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
     """
 
     folder: Path
@@ -243,6 +244,7 @@ class Index:
     against: tuple[str, ...] = ()
     target: float | None = None
     other_labels: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    division: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def folders(self) -> list[Path]:
@@ -277,6 +279,7 @@ class Index:
                 against=tuple(map(str, contents.get("against", ()))),
                 target=None if contents.get("target") is None else float(contents["target"]),
                 other_labels={str(name): tuple(each) for name, each in contents.get("other_labels", {}).items()},
+                division={str(key): int(part) for key, part in contents.get("division", {}).items()},
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

@@ -20,6 +20,7 @@ from fedgen.custom.origin import notebook
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
+from fedgen.files.local_path import local_path
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
@@ -160,7 +161,8 @@ def run_stress(
     wanted = list(request.seeds) if isinstance(request.seeds, Sequence) else request.seeds
     checked = parse_sweep({"seeds": wanted}, source).seeds or [experiment.experiment.seed]
     seeds = list(range(checked) if isinstance(checked, int) else dict.fromkeys(checked))
-    out = request.out or Path("runs") / f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
+    default_name = f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
+    out = local_path(request.out or Path("runs") / default_name)
 
     def run_cases(cases: Mapping[Case, Table], hides_test: bool) -> tuple[Study, dict[Case, list[Run]]]:
         ids = {case: [_id(tables, source, case, cases[case], seed) for seed in seeds] for case in cases}

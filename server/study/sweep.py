@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -22,7 +21,9 @@ from fedgen.custom.origin import notebook
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
+from fedgen.files.local_path import local_path
 from fedgen.machine.device import chosen_gpu, device_name, gpus
+from fedgen.machine.ray_task import inherited_address, passing_on_task_resources
 from fedgen.server.compare.differences import decisive, is_within
 from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings
@@ -50,6 +51,7 @@ from fedgen.server.study.earlier_runs import (
     with_rounds,
 )
 from fedgen.server.study.measurements import MEASURES, measure_runs
+from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
 from fedgen.server.study.processes import Ended, Happened, Progress, RunJob, RunPool
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
@@ -143,7 +145,7 @@ class StudyOptions:
     """How a study is executed.
 
     Attributes:
-        part: (k, n) executes only every n-th run, starting with the k-th.
+        part: (k, n) executes only the k-th of n shares of the runs.
         by_label: Name runs by label and seed alone.
         hides_test: Show no test metric, and write no comparison.
     """
@@ -156,6 +158,7 @@ class StudyOptions:
     hides_test: bool = False
 
 
+@passing_on_task_resources()
 def study_of(
     tables: Mapping[str, Any], source: str, out: str | Path | None, options: StudyOptions, view: StudyView | None = None
 ) -> Study:
@@ -204,14 +207,12 @@ def _plan_part(
     all_runs = plan_runs(_with_study_defaults(base), sweep_table, source)
     first = all_runs[0].experiment
     _check_rounds(sweep_table, first)
-    folder = Path(out) if out is not None else Path("runs") / first.experiment.name
+    folder = local_path(out) if out is not None else Path("runs") / first.experiment.name
     all_runs = with_known_names(folder, [run.with_label() for run in all_runs] if options.by_label else all_runs)
-    number, parts = options.part
-    if not (runs := list(all_runs[number - 1 :: parts])):
-        raise SettingError(f"--part {number}/{parts}: the study has {len(all_runs)} runs; make fewer parts")
+    runs, division = select_part(folder, all_runs, *options.part)
     index = _index(folder, runs, sweep_table)
     no_longer_planned = index.runs.keys() - {run.name for run in all_runs}
-    return first, runs, replace(index, earlier=tuple(sorted(no_longer_planned)))
+    return first, runs, replace(index, earlier=tuple(sorted(no_longer_planned)), division=division)
 
 
 def _old_key_notes(tables: Mapping[str, Any], runs: Sequence[Planned]) -> Iterator[str]:
@@ -351,7 +352,8 @@ def _on_report(view: StudyView | None, refused: dict[str, str], report: Progress
 def _names_cluster(experiment: Experiment) -> bool:
     """Return whether the run uses the Ray of `runtime.address`, or of RAY_ADDRESS, which Ray jobs set."""
     runtime = experiment.runtime
-    return runtime.address is not None or (runtime.backend == "auto" and bool(os.environ.get("RAY_ADDRESS")))
+    inherited = runtime.backend == "auto" and bool(inherited_address(experiment.training.on_gpu))
+    return runtime.address is not None or inherited
 
 
 def _gpus_to_divide(experiment: Experiment) -> int:

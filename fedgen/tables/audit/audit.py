@@ -13,6 +13,7 @@ import torch
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json, write_text, writing
+from fedgen.files.local_path import local_path
 from fedgen.judging.roc import Scores
 from fedgen.machine.process import one_thread
 from fedgen.parameters import Array
@@ -57,7 +58,7 @@ def audit(run: str | Path, columns: Sequence[str] = (), out: str | Path | None =
         Unwritable: The files cannot be written.
     """
     folder = Path(run)
-    target = folder if out is None else Path(out)
+    target = folder if out is None else local_path(out)
     if is_exported(folder):
         raise SettingError(f"{folder} is exported, without the data to compare it with; name its run folder")
     if target.is_file():

@@ -1,0 +1,84 @@
+"""Divides the runs of a study among the jobs of an array (`--part`), so that no run ever changes its part."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from fedgen.errors import SettingError
+from fedgen.server.store import file_names
+from fedgen.server.store.stored_run import Index
+from fedgen.server.study.earlier_runs import is_done, with_known_names
+from fedgen.server.study.plan import Planned, id_of
+
+NUMBERED = re.compile(r"(?P<before>.*?)(?P<number>\d+)(?P<after>\D*|\D*of\D*\d+)")
+"""The name of a part's folder, such as part-2 or 2-of-8."""
+
+
+def select_part(folder: Path, runs: Sequence[Planned], number: int, count: int) -> tuple[list[Planned], dict[str, int]]:
+    """Return the runs of part `number` of `count`, and the division of all runs, {key: part}, for its index.
+
+    Each new run goes to the part that has the fewest. Every part records the whole division, so that jobs agree on it
+    in whichever order they start. Raises SettingError if the part gets no run.
+    """
+    if count == 1:
+        return list(runs), {}
+    if number > len(runs):
+        raise SettingError(f"--part {number}/{count}: the study has {len(runs)} runs; make fewer parts")
+    keys = _keys_of(runs)
+    division = _earlier_division(_read_parts(folder, number, count), runs, keys, count)
+    sizes = dict.fromkeys(range(1, count + 1), 0)
+    for key in division.keys() & set(keys):
+        sizes[division[key]] += 1
+    for key in keys:
+        if key not in division:
+            division[key] = min(sizes, key=sizes.__getitem__)
+            sizes[division[key]] += 1
+    own = [run for run, key in zip(runs, keys, strict=True) if division[key] == number]
+    if not own:
+        raise SettingError(
+            f"--part {number}/{count} has nothing to do: earlier commands gave all {len(runs)} runs to other parts; "
+            "name new folders to divide the study again"
+        )
+    return own, division
+
+
+def _keys_of(runs: Sequence[Planned]) -> list[str]:
+    """Return an id for each run that stays the same when all runs get more rounds."""
+    if len({run.experiment.federation.rounds for run in runs}) > 1:
+        return [run.id for run in runs]
+    return [id_of(run.experiment, 0) for run in runs]
+
+
+def _read_parts(folder: Path, number: int, count: int) -> dict[int, Index]:
+    """Return the indexes of the parts that have begun: this folder, and those beside it with another number."""
+    folders = {number: folder}
+    own = NUMBERED.fullmatch(folder.name)
+    if own and folder.parent.is_dir():
+        for other in sorted(folder.parent.iterdir()):
+            name = NUMBERED.fullmatch(other.name)
+            if name and (name["before"], name["after"]) == (own["before"], own["after"]):
+                folders.setdefault(number + int(name["number"]) - int(own["number"]), other)
+    begun = [part for part in range(1, count + 1) if part in folders and (folders[part] / file_names.STUDY).exists()]
+    return {part: Index.read(folders[part]) for part in begun}
+
+
+def _earlier_division(
+    indexes: Mapping[int, Index], runs: Sequence[Planned], keys: Sequence[str], count: int
+) -> dict[str, int]:
+    """Return {key: part} as the parts have recorded it, or else as their folders show it.
+
+    Earlier versions recorded no division, and may have given a run to several parts. One that finished it keeps it.
+    """
+    finished: dict[str, int] = {}
+    listed: dict[str, int] = {}
+    recorded: dict[str, int] = {}
+    for part, index in indexes.items():
+        recorded = {key: owner for key, owner in index.division.items() if owner <= count} | recorded
+        for key, run in zip(keys, with_known_names(index.folder, runs), strict=True):
+            if key not in recorded and run.name in index.runs:
+                listed.setdefault(key, part)
+                if is_done(index.folder, run):
+                    finished.setdefault(key, part)
+    return listed | finished | recorded
