@@ -13,6 +13,7 @@ import pickle
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, replace
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, Protocol
@@ -28,7 +29,7 @@ from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.federation.custom_training import function_of
 from fedgen.machine.device import VISIBLE_GPUS
-from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, reopen_files
+from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, is_linux, memory_file, reopen_files
 from fedgen.machine.process import as_in_a_new_process, prepare_process
 from fedgen.settings.experiment import Experiment
 
@@ -63,7 +64,7 @@ class Packed:
         file = io.BytesIO()
         packer = _Packer(file)
         packer.dump(value)
-        storage = torch.UntypedStorage._new_shared(packer.size + file.tell())
+        storage = _shared_storage(packer.size + file.tell())
         buffer = torch.empty(0, dtype=torch.uint8).set_(storage)
         for tensor, place in packer.places:
             _tensor_in(storage, *place).copy_(tensor)
@@ -78,6 +79,30 @@ class Packed:
     def value(self) -> Any:
         """Return the value. Unless they are pinned for a copy to a GPU, its tensors get their own memory."""
         return _Unpacker(self).load()
+
+
+def _shared_storage(size: int) -> torch.UntypedStorage:
+    """Allocate shared memory. On Linux it is anonymous, since a container's /dev/shm may hold only a few batches."""
+    storage: torch.UntypedStorage
+    if not is_linux():
+        storage = torch.UntypedStorage._new_shared(size)
+        return storage
+    file = memory_file()
+    try:
+        os.ftruncate(file, size)
+        storage = torch.UntypedStorage._new_shared_fd_cpu(file, size)
+    finally:
+        os.close(file)
+    return storage
+
+
+def read_afresh(source: Source, numbers: Sequence[int] = (0,)) -> None:
+    """Do what a new process does for these samples: call the data function, and read them."""
+    unopened = copy(source)  # as it would be pickled
+    if isinstance(unopened, CustomSamples):
+        unopened.read(numbers, seed=1)
+    else:
+        fetch(Request(unopened, tuple(numbers)))
 
 
 def _tensor_in(

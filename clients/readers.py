@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, takewhile
 from time import monotonic
@@ -14,11 +15,12 @@ import torch
 
 from fedgen.basics.lazy_samples import reader_of
 from fedgen.basics.reading import Readers, ReadingReport, Request
-from fedgen.clients.reader_process import Failure, Modules, Packed, RequestedSamples, Source
+from fedgen.clients.reader_process import Failure, Modules, Packed, RequestedSamples, Source, read_afresh
 from fedgen.clients.request_loader import RequestLoader, RequestQueue, start_method
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.data.snapshot import Snapshot
 from fedgen.federation import Federation
+from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
 from fedgen.machine.device import HOST, gpu_marker
 from fedgen.machine.linux import available_bytes, resident_bytes
 from fedgen.models.custom_task import TaskModel
@@ -38,6 +40,9 @@ PIECE_SAMPLES = 32, 256
 FAILURES = 3
 """The number of failures after which a process reads its samples itself."""
 
+PATIENCE_S, SLOWDOWN = 8.0, 4
+"""A forked reader is stuck once a batch takes twice this long, plus this multiple of the training process's time."""
+
 MISSED_SEEDS = 3
 """The number of batches that were read ahead with a wrong seed, after which a note says so."""
 
@@ -53,6 +58,10 @@ def add_readers(federation: Federation, spare_cores: int, modules: Callable[[], 
     """Let the tasks of a federation read ahead, if it reads any samples. No process starts yet."""
     if sources := sources_of(federation):
         federation.readers = ParallelReaders(federation, sources, spare_cores, modules)
+
+
+class _StuckFork(Exception):
+    """A forked reader does not deliver samples that the training process has read."""
 
 
 @dataclass
@@ -79,7 +88,8 @@ class ParallelReaders(Readers):
         self._device, self.spare_cores = federation.learner.device, spare_cores
         self._wanted, self._timeout_s = experiment.runtime.loader_workers, experiment.runtime.block_timeout_s
         self._count = max(0, min(MOST_AUTOMATIC, spare_cores)) if self._wanted == "auto" else self._wanted
-        self._method = start_method(experiment.training.threads)
+        self._threads = experiment.training.threads
+        self._patience_s = PATIENCE_S
         self._piece = min(max(experiment.training.batch_size, PIECE_SAMPLES[0]), PIECE_SAMPLES[1])
         self._loader: RequestLoader | None = None
         self._reset()
@@ -95,6 +105,10 @@ class ParallelReaders(Readers):
         self._failures = self._other_seeds = 0
         self._waited_s = self._worked_s = self._task_began = 0.0
         self._report = ReadingReport()
+
+    @property
+    def _method(self) -> str:
+        return start_method(self._threads)
 
     @property
     def are_running(self) -> bool:
@@ -182,7 +196,10 @@ class ParallelReaders(Readers):
         if self._loader is None or not pieces or not self._skip_to(pieces[0]):
             return read_here()
         try:
-            values = [self._receive(piece) for piece in pieces]
+            values = [self._receive(piece, read_here) for piece in pieces]
+        except _StuckFork:
+            self._stop_forking()
+            return read_here()
         except Exception as error:
             self._stop()
             values = [Failure(str(error))]
@@ -209,12 +226,11 @@ class ParallelReaders(Readers):
             )
         return False
 
-    def _receive(self, request: Request) -> Any:
+    def _receive(self, request: Request, read_here: Callable[[], Any]) -> Any:
         """Return the value of a queued request, a `Failure`, or None if it was read with another seed."""
-        assert self._loader is not None
         while True:
             asked = self._queue.sent[0]
-            result = self._loader.answer(self._timeout_s)
+            result = self._answer(asked or request, read_here)
             if asked is not None and self._are_equal(asked, request):
                 break
         if not isinstance(result, Packed):
@@ -222,6 +238,38 @@ class ParallelReaders(Readers):
         if result.is_random:
             self._random.add(request.source)
         return result.value() if self._are_equal(asked, request) else None
+
+    def _answer(self, asked: Request, read_here: Callable[[], Any]) -> Packed | Failure | None:
+        """Wait for the oldest batch. If a fork is late, time the same work here to tell slow from stuck."""
+        loader = self._loader
+        assert loader is not None
+        if loader.is_forked and self._patience_s < self._timeout_s:
+            with suppress(TimeoutError):
+                return loader.answer(self._patience_s)
+            began = monotonic()
+            read_afresh(asked.source, asked.numbers)
+            read_here()  # which includes `collate`
+            allowed_s = PATIENCE_S + SLOWDOWN * (monotonic() - began)
+            self._patience_s += allowed_s
+            try:
+                return loader.answer(min(allowed_s, self._timeout_s))
+            except TimeoutError:
+                if allowed_s < self._timeout_s:
+                    raise _StuckFork from None
+        else:
+            with suppress(TimeoutError):
+                return loader.answer(self._timeout_s)
+        raise RuntimeError(f"no batch came within runtime.block_timeout_s = {self._timeout_s:g}")
+
+    def _stop_forking(self) -> None:
+        """Replace the forked readers by spawned ones, or give up if the data sets cannot be sent to those."""
+        self._stop()
+        BROKEN_FORKS.symptom = "a forked reader was stuck on samples that the training process reads quickly"
+        self._note(f"{BROKEN_FORKS.symptom}, probably as {CAUSE}; readers are no longer forked")
+        if any(each.has_gpu_tensors for each in self._accepted.values()):
+            self._give_up("spawned readers cannot have a data set that holds GPU tensors")
+        else:
+            self._start()
 
     def _continue_trial(self, source: Source, waited_s: float) -> None:
         """Take a snapshot of a slow source halfway to the start of readers, and then decide."""
@@ -273,7 +321,9 @@ class ParallelReaders(Readers):
             self._start()
 
     def _give_up(self, reason: str) -> None:
-        self._note(f"{reason}, so samples are read in the training process")
+        is_full = os.strerror(errno.ENOSPC) in reason or "shared memory" in reason
+        advice = "; free or enlarge /dev/shm, as with `docker run --shm-size=1g`" if is_full else ""
+        self._note(f"{reason}, so samples are read in the training process{advice}")
         self.close()
 
     def _note(self, text: str) -> None:

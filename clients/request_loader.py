@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 from fedgen.basics.reading import THREAD_NAME, Request
 from fedgen.clients.reader_process import Failure, Packed, RequestedSamples, Source
 from fedgen.files.progress import count_sample
+from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import own_generator
 from fedgen.machine.linux import is_linux
 
@@ -33,7 +34,7 @@ END_S = 1.0
 def start_method(threads: int) -> str:
     """Return "fork" where that is possible and the program has chosen nothing else. A fork has one torch thread."""
     may_fork = is_linux() and threads == 1 and multiprocessing.get_start_method(allow_none=True) != "spawn"
-    return "fork" if may_fork else "spawn"
+    return "fork" if may_fork and not BROKEN_FORKS.symptom else "spawn"
 
 
 class RequestQueue:
@@ -63,6 +64,7 @@ class RequestLoader:
 
     def __init__(self, samples: RequestedSamples, queue: RequestQueue, count: int, method: str, pins: bool) -> None:
         self._queue = queue
+        self.is_forked = method == "fork"
         if method == "spawn":
             samples.prepare_spawn()
         else:
@@ -91,7 +93,7 @@ class RequestLoader:
             thread.name = THREAD_NAME
 
     def answer(self, timeout_s: float) -> Packed | Failure | None:
-        """Return the result of the oldest sent batch. Raises RuntimeError if a reader has died or does not answer."""
+        """Return the result of the oldest sent batch. Raises RuntimeError if a reader has died, or TimeoutError."""
         deadline = monotonic() + timeout_s
         while True:
             try:
@@ -100,7 +102,7 @@ class RequestLoader:
                 if "timed out" not in str(error):
                     raise
                 if monotonic() > deadline:
-                    raise RuntimeError(f"no batch came within runtime.block_timeout_s = {timeout_s:g}") from None
+                    raise TimeoutError from None
             else:
                 self._queue.sent.popleft()
                 count_sample()

@@ -27,6 +27,7 @@ from paths import ROOT
 
 from fedgen import registry
 from fedgen.federation import Federation
+from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.process import prepare_process
 from fedgen.server.run import recorded
@@ -284,6 +285,13 @@ def full_disk() -> Iterator[Callable[[int], None]]:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     yield lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
+@pytest.fixture(autouse=True)
+def forks_trusted_again() -> Iterator[None]:
+    """A test whose forks were broken does not make later tests spawn their workers."""
+    yield
+    BROKEN_FORKS.symptom = ""
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.data.splits import Splits
 from fedgen.data.targets import name_indices
 from fedgen.errors import FedgenError, SettingError
-from fedgen.files.progress import count_sample, say
+from fedgen.files.progress import count_sample, counting_failure, say
 from fedgen.machine.device import without_autocast
 
 IDENTIFYING = 8
@@ -96,7 +96,7 @@ class CustomSamples:
 
     def fetch(self, collate: object, numbers: Sequence[int]) -> Any:
         """Return the list of these samples. A custom `collate` gets a whole batch if `__getitems__` returns one."""
-        with without_autocast():
+        with without_autocast(), counting_failure():
             count_sample()
             if collate and self.returns_batch(numbers):
                 return _join_batches([self._sets[part].__getitems__(own) for part, own in self._places(numbers)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from math import inf
 from pathlib import Path
@@ -30,6 +30,7 @@ from fedgen.data.own_targets import own_targets
 from fedgen.data.receiver import Receiver
 from fedgen.data.records import array_of, note_unused_columns, split_record
 from fedgen.data.scan import KEPT_BYTES
+from fedgen.data.single_opening import OpenSplits
 from fedgen.data.splits import (
     Splits,
     all_samples,
@@ -142,6 +143,7 @@ class MakerCall:
     twice: bool
     reading: int
     is_custom: bool = False
+    opened: OpenSplits = field(default_factory=OpenSplits, compare=False, repr=False)
 
     @contextmanager
     def with_seeds(self) -> Iterator[None]:
@@ -156,7 +158,7 @@ class MakerCall:
         _MADE.clear()
         if self.reading > 3 and key not in _COUNTED:
             with self.with_seeds():
-                data = self._make()
+                data = self._make(self._call_maker)
                 _MADE.append((self, data))
             _COUNTED[key] = self.maker, 0 if isinstance(data, Dataset) else len(data.train.clients)
         return _COUNTED[key][1] if self.reading > 3 else 0
@@ -165,9 +167,14 @@ class MakerCall:
         made = [data for call, data in _MADE if call == self]
         _MADE.clear()
         _COUNTED.clear()
-        return made[0] if made else self._make()
+        return self._make(lambda: made[0]) if made else self._make(self._call_maker)
 
-    def _make(self) -> Splits | Dataset:
+    def _make(self, function: Callable[[], Splits | Dataset], has_succeeded: bool = False) -> Splits | Dataset:
+        call = self.maker, self.arguments, self.reading, self.is_custom
+        data: Splits | Dataset = self.opened.make(call, function, has_succeeded)
+        return data
+
+    def _call_maker(self) -> Splits | Dataset:
         name = self.maker.__name__
         if self.twice:
             data = tuple(self.maker(**self.arguments, train=part) for part in (True, False))
@@ -186,14 +193,14 @@ class MakerCall:
     def indexed(self) -> Splits:
         """Make the data sets again, as `load_custom` has them. Their size has been accepted."""
         with self.with_seeds(), limiting_streams(inf):
-            data = self._make()
+            data = self._make(self._call_maker, has_succeeded=True)
             assert isinstance(data, Splits)
             return with_indexed_sets(self.maker.__name__, data)
 
     def part(self, number: int) -> Any:
         """Make the training and validation samples (0) or the test samples (1) again."""
         with self.with_seeds(), limiting_streams(inf):
-            data = self._make()
+            data = self._make(self._call_maker, has_succeeded=True)
         assert isinstance(data, Splits)
         return data.pool(number)
 

@@ -21,7 +21,7 @@ from fedgen.data.images import as_displayed, channels_first, pixels_of
 from fedgen.data.records import array_of, note_unused_columns, split_record
 from fedgen.data.scan import fingerprint, scan, store
 from fedgen.errors import FedgenError, SettingError
-from fedgen.files.progress import count_sample
+from fedgen.files.progress import count_sample, counting_failure
 from fedgen.machine.device import without_autocast
 
 PROBED = 16
@@ -131,7 +131,7 @@ class DatasetReader(SampleReader):
     def read(self, numbers: Array, seeds: Array | None) -> Array:
         samples = np.empty((len(numbers), *self.shape), self.dtype)
         seeds = numbers + self._first_seed if seeds is None else seeds
-        with _READING, without_autocast():
+        with _READING, without_autocast(), counting_failure():
             data, generators = self._open()
             with generators.borrow() if self.is_random else nullcontext():
                 for place, (number, seed) in enumerate(zip(numbers.tolist(), seeds.tolist(), strict=True)):

@@ -22,6 +22,21 @@ def count_sample() -> None:
     samples_read += 1
 
 
+failed_reads = 0
+"""The number of times that a user's data set has raised an error in this process."""
+
+
+@contextmanager
+def counting_failure() -> Iterator[None]:
+    """Count an error of the block in `failed_reads`."""
+    global failed_reads
+    try:
+        yield
+    except Exception:
+        failed_reads += 1
+        raise
+
+
 @contextmanager
 def reporting_to(*listeners: Listener) -> Iterator[None]:
     """Send the progress reports of the `with` block to these listeners."""

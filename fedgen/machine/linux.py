@@ -184,6 +184,25 @@ def cpu_time_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") if fields else 0.0
 
 
+FUTEX_PRIVATE = 0x80
+
+
+def lock_waits(pid: int) -> dict[int, int | None]:
+    """Return {thread id: its context switches} for a child process, with None for threads that could wake up alone.
+
+    The other threads wait without a timeout for a lock or condition that only a thread of the same process can release.
+    """
+    waits: dict[int, int | None] = {}
+    with suppress(OSError):
+        for thread in (PROC / f"{pid}/task").iterdir():
+            call = _text(thread / "syscall").split()  # its number, then futex's address, operation, value and timeout
+            is_futex = "futex" in _text(thread / "wchan") and len(call) > 4
+            is_locked = is_futex and int(call[2], 16) & FUTEX_PRIVATE and not int(call[4], 16)
+            switches = sum(_field(thread / "status", "\nvoluntary_ctxt_switches:"))
+            waits[int(thread.name)] = switches if is_locked else None
+    return waits
+
+
 @dataclass(frozen=True)
 class RunningProcess:
     """A process of this machine, with its parent's id and its command line."""

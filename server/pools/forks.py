@@ -16,6 +16,7 @@ from socket import socket
 from typing import Protocol
 
 from fedgen.basics.reading import THREAD_NAME
+from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import (
     die_before_parent,
     end_with_parent,
@@ -29,7 +30,7 @@ QUIET = ("fedgen", "rich", "ipykernel", "IPython", "threading", "flwr")
 """Packages whose threads a fork does not need: they compute nothing, and hold no lock that a worker needs."""
 
 NATIVE = ("jax", "tensorflow", "xgboost", "lightgbm", "catboost")
-"""Packages whose native threads Python cannot see, and without which a fork would hang."""
+"""Packages with native threads, without which a fork would hang. `fork_watch` notices others after some seconds."""
 
 
 def can_fork(threads: int) -> bool:
@@ -45,6 +46,8 @@ def why_no_fork(threads: int) -> str:
         return "forking is safe only on Linux"
     if threads != 1:
         return f"training.threads = {threads}"
+    if BROKEN_FORKS.symptom:
+        return BROKEN_FORKS.symptom
     if torch is not None and torch.cuda.is_initialized():
         return "this process has used a GPU"
     others += [package for package in NATIVE if package in sys.modules]

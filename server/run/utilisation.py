@@ -39,10 +39,12 @@ class ReadingNotes:
         is_due = (is_last or total.training_s > TRAINED_S) and not self._has_noted_waiting
         if is_due and total.waited_s > max(WAITED_S, WAITING_SHARE * total.training_s):
             self._has_noted_waiting = True
+            advice = "raise runtime.loader_workers, which helps if there are spare CPU cores or the storage is slow"
+            if total.notes:  # they name what keeps readers from working, which more readers would not change
+                advice = "see the note on runtime.loader_workers"
             notes.append(
                 f"{100 * total.waited_s / total.training_s:.0f} % of the training time was spent waiting for samples, "
-                f"with {format_count(total.readers, 'reader')} for each worker; raise runtime.loader_workers, which "
-                "helps if there are spare CPU cores or the storage is slow"
+                f"with {format_count(total.readers, 'reader')} for each worker; {advice}"
             )
         return notes
 
