@@ -90,7 +90,7 @@ def _shared_storage(size: int) -> torch.UntypedStorage:
     file = memory_file()
     try:
         os.ftruncate(file, size)
-        storage = torch.UntypedStorage._new_shared_fd_cpu(file, size)
+        storage = torch.UntypedStorage._new_shared_fd_cpu(file, size)  # type: ignore[attr-defined]
     finally:
         os.close(file)
     return storage

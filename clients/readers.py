@@ -18,6 +18,7 @@ from fedgen.basics.reading import Readers, ReadingReport, Request
 from fedgen.clients.reader_process import Failure, Modules, Packed, RequestedSamples, Source, read_afresh
 from fedgen.clients.request_loader import RequestLoader, RequestQueue, start_method
 from fedgen.data.custom_samples import CustomSamples
+from fedgen.data.single_opening import HOLDERS
 from fedgen.data.snapshot import Snapshot
 from fedgen.federation import Federation
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
@@ -93,6 +94,13 @@ class ParallelReaders(Readers):
         self._piece = min(max(experiment.training.batch_size, PIECE_SAMPLES[0]), PIECE_SAMPLES[1])
         self._loader: RequestLoader | None = None
         self._reset()
+        HOLDERS.add(self)
+
+    def release_inherited(self) -> None:
+        """In a reader, drop the snapshots, which refer to the parent's data sets."""
+        if self._process != os.getpid():
+            self._trials = {}
+            self._accepted = {}
 
     def _reset(self) -> None:
         """Begin in this process. A fork keeps its parent's loader, whose finaliser would end the parent's readers."""
@@ -247,7 +255,8 @@ class ParallelReaders(Readers):
             with suppress(TimeoutError):
                 return loader.answer(self._patience_s)
             began = monotonic()
-            read_afresh(asked.source, asked.numbers)
+            with suppress(Exception):  # as for a file that cannot be opened twice
+                read_afresh(asked.source, asked.numbers)
             read_here()  # which includes `collate`
             allowed_s = PATIENCE_S + SLOWDOWN * (monotonic() - began)
             self._patience_s += allowed_s

@@ -21,6 +21,7 @@ from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.moving import to_host
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.single_opening import HOLDERS
 from fedgen.data.splits import Splits
 from fedgen.data.targets import name_indices
 from fedgen.errors import FedgenError, SettingError
@@ -52,6 +53,12 @@ class CustomSamples:
         self._generators: dict[int, RandomStates] = {}
         self._returns_batches: dict[int, bool] = {}
         self._process: int | None = os.getpid()
+        HOLDERS.add(self)
+
+    def release_inherited(self) -> None:
+        if self._process != os.getpid():
+            self._sets = ()
+            self._generators = {}
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_sets": (), "_generators": {}, "_process": None}
@@ -59,7 +66,8 @@ class CustomSamples:
     def _reopen(self) -> None:
         if self._process == os.getpid():
             return
-        self._open(self._make())
+        with counting_failure():
+            self._open(self._make())
         if self._identity(self.is_repeatable) != self.sha256:
             self._process = None
             raise FedgenError(
@@ -137,6 +145,7 @@ class CustomSamples:
     @property
     def user_objects(self) -> tuple[object, ...]:
         """The data sets that this process reads."""
+        self._reopen()
         return self._sets
 
     def _generators_of(self, part: int) -> RandomStates:

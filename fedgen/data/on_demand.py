@@ -20,6 +20,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.data.images import as_displayed, channels_first, pixels_of
 from fedgen.data.records import array_of, note_unused_columns, split_record
 from fedgen.data.scan import fingerprint, scan, store
+from fedgen.data.single_opening import HOLDERS
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import count_sample, counting_failure
 from fedgen.machine.device import without_autocast
@@ -67,14 +68,20 @@ class DatasetReader(SampleReader):
         self.targets: list[Array] | Array = []
         self.owners: list[object] = []
         self.remarks: tuple[str, ...] = ()
+        HOLDERS.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_opened": None, "_find_byte_form": None, "owners": []}
+
+    def release_inherited(self) -> None:
+        if self._opened is not None and self._opened[0] != os.getpid():
+            self._opened = None
 
     def _open(self) -> tuple[Any, RandomStates]:
         if self._opened is None or self._opened[0] != os.getpid():
             data = self._make()
             self._opened = os.getpid(), data, RandomStates(data)
+            HOLDERS.add(self)
         return self._opened[1:]
 
     @property

@@ -1,10 +1,15 @@
-"""Shares the data sets of a function that cannot be called twice in a process, such as one that opens an LMDB."""
+"""Lets every process call a data function that cannot be called twice, such as one that opens an LMDB.
+
+A fork first releases the data sets that it has inherited. Within one process, a second call shares those of the first.
+"""
 
 from __future__ import annotations
 
+import gc
+import os
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from fedgen.data.splits import Splits
@@ -13,34 +18,52 @@ IS_IN_USE = re.compile(r"already|\block", re.IGNORECASE)
 """Matches the errors with which LMDB, HDF5, LevelDB and the like refuse a second opening."""
 
 
+class Holder(Protocol):
+    """An object that refers to a user's data sets."""
+
+    def release_inherited(self) -> None:
+        """Forget the data sets if another process has made them."""
+
+
+HOLDERS = WeakSet[Holder]()
+
+
 class OpenSplits:
-    """Keeps the first result of a call of the data function, for as long as a reader of its samples exists."""
+    """Keeps this process's first result of a call of the data function, while a reader of its samples exists."""
 
     def __init__(self) -> None:
         self._call: object = None
         self._splits: Splits | None = None
+        self._process = os.getpid()
 
     def __reduce__(self) -> tuple[type[OpenSplits], tuple[()]]:
         return OpenSplits, ()
 
-    def make(self, call: object, function: Callable[[], Any], has_succeeded: bool) -> Any:
-        """Return the result of `function`, or else the data sets of an equal `call` that are open in this process.
+    def release_inherited(self) -> None:
+        if self._process != os.getpid():
+            self._call = None
+            self._splits = None
 
-        A fork has those of its parent. They replace any error of a call that `has_succeeded` in this run, and otherwise
-        only an error that says that something is open already.
-        """
+    def make(self, call: object, function: Callable[[], Any], has_succeeded: bool) -> Any:
+        """Return the result of `function`, or that of an equal `call` if it says that something is open already."""
+        for holder in list(HOLDERS):
+            holder.release_inherited()
         try:
             made = function()
         except Exception as error:
-            earlier = [each._splits for each in _OPEN if each._call == call]
-            if not earlier or not (has_succeeded or IS_IN_USE.search(str(error))):
+            if not IS_IN_USE.search(str(error)):
                 raise
-            made = earlier[0]
+            made = _open_splits_of(call)
+        if made is None:
+            gc.collect()  # data sets that were released may refer to themselves
+            made = function()
         if self._splits is None and isinstance(made, Splits):
             self._call = call
             self._splits = made
-            _OPEN.add(self)
+            self._process = os.getpid()
+            HOLDERS.add(self)
         return made
 
 
-_OPEN = WeakSet[OpenSplits]()
+def _open_splits_of(call: object) -> Splits | None:
+    return next((each._splits for each in HOLDERS if isinstance(each, OpenSplits) and each._call == call), None)

@@ -70,6 +70,7 @@ class Environment:
         if path in OPEN:
             raise RuntimeError(f"The environment {path!r} is already open in this process.")
         OPEN[path] = self
+        self.process = os.getpid()
 
 
 class Samples(torch.utils.data.Dataset):
@@ -82,6 +83,9 @@ class Samples(torch.utils.data.Dataset):
         return len(self.x)
 
     def __getitem__(self, index):
+        if isinstance(self.held, str):
+            self.held = Environment(self.held)
+        assert self.held is None or self.held.process == os.getpid(), "LMDB's locks do not survive a fork"
         if self.how:
             query(self.how)
         return self.x[index] + 0.1 * torch.randn(4), index % 2
@@ -91,7 +95,9 @@ def threaded(how="waits"):
     return Samples(how)
 
 
-def database(path=""):
+def database(path="", lazily=False):
+    if lazily:
+        return Samples(held=path), Samples(held=f"{path}/test")
     environment = Environment(path)
     return Samples(held=environment), Samples(held=environment)
 
@@ -123,6 +129,7 @@ def named(function, **arguments):
 def run_beside_serial(run_in, dataset, runtime, **training):
     """Return the notes of a run, which must have the hash of one without other processes."""
     result = run_in(experiment(dataset, runtime, **training))
+    gc.collect()
     alone = run_in(experiment(dataset, SERIAL, **training), "alone")
     assert (result.state, result.sha256) == ("completed", alone.sha256)
     return notes_of(result)
@@ -142,8 +149,9 @@ def test_forks_are_kept_if_the_data_function_is_slow_everywhere(runtime, run_in)
 
 @pytest.mark.parametrize("training", [{}, {"compute_loss": cross_entropy_of}], ids=["plain", "custom"])
 @pytest.mark.parametrize("runtime", [WORKERS, READERS], ids=["workers", "readers"])
-def test_a_database_that_cannot_be_opened_twice_is_shared(runtime, training, run_in, tmp_path):
-    notes = run_beside_serial(run_in, named(database, path=str(tmp_path)), runtime, **training)
+@pytest.mark.parametrize("lazily", [False, True], ids=["eager", "lazy"])
+def test_each_process_opens_a_database_once(lazily, runtime, training, run_in, tmp_path):
+    notes = run_beside_serial(run_in, named(database, path=str(tmp_path), lazily=lazily), runtime, **training)
     assert "loader_workers" not in notes
     assert not BROKEN_FORKS.symptom
     gc.collect()
