@@ -20,8 +20,8 @@ from fedgen.server.pools.group_failures import Failure, GroupBroken
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.process_groups import Membership, ProcessGroups
 from fedgen.server.pools.rank_link import Diverged, Link, StepFailed
-from fedgen.server.pools.rank_output import RECORDER, Output
 from fedgen.server.pools.rank_pool import RankPool
+from fedgen.server.pools.worker_output import RECORDER, Output
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class Rank:
                     return self._execute_or_fail(command)
                 except StepFailed as failed:
                     outputs, lendable = zip(
-                        *self.link.gather("failed", (RECORDER.output, self.pool.lendable)), strict=True
+                        *self.link.gather("failed", (RECORDER.take_output(), self.pool.lendable)), strict=True
                     )
                     self.pool.lendable = max(lendable)  # on which the ranks must agree again
                     output = [entry for of_rank in outputs for entry in of_rank]
@@ -134,7 +134,7 @@ class Rank:
         with shared_secret(secret), running_once_by(pool.run_once), gpu_errors():
             result = command.function(self, *command.arguments)
         usage = pool.computing_s, link.transfer_s, link.moved_bytes
-        ends = link.gather("end", (self.checksums, usage, take_gpu_notes(), RECORDER.output))
+        ends = link.gather("end", (self.checksums, usage, take_gpu_notes(), RECORDER.take_output()))
         checksums, usages, notes, outputs = zip(*ends, strict=True)
         for rank, theirs in enumerate(checksums):
             if theirs != checksums[0]:

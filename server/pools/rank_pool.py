@@ -32,9 +32,9 @@ from fedgen.parameters import canonical
 from fedgen.rows import chunk_gram, columns_of
 from fedgen.server.pools.pool import Interrupt, Item, Kept, Placed, Result, Shared, StopRequested
 from fedgen.server.pools.rank_link import Link
-from fedgen.server.pools.rank_output import RECORDER
 from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
 from fedgen.server.pools.transport import Chunks, NodeSums, Transport
+from fedgen.server.pools.worker_output import RECORDER
 
 Record = TypeVar("Record")
 

@@ -21,12 +21,12 @@ from fedgen.server.pools.group_failures import Failure, group_error
 from fedgen.server.pools.pool import BlockFailure, Item, Node, Result, Shared, WorkLost
 from fedgen.server.pools.process_groups import Membership
 from fedgen.server.pools.rank import Command, Rank, Reply
-from fedgen.server.pools.rank_output import Warned, show_output
 from fedgen.server.pools.ray_broadcast import Ref
 from fedgen.server.pools.ray_cluster import is_reachable
 from fedgen.server.pools.ray_pool import POLL_S, RayPool
 from fedgen.server.pools.ray_supervisor import PATIENCE_S, SUPERVISE_S, WorkerSlot
 from fedgen.server.pools.ray_workers import in_short
+from fedgen.server.pools.worker_output import Warned, show_output
 
 LEAVE_S = 5.0
 """The time that workers get to leave the group when the run ends. Those that take longer are not used again."""

@@ -23,8 +23,8 @@ from fedgen.server.pools.group_failures import Failure, group_error
 from fedgen.server.pools.pool import Usage
 from fedgen.server.pools.process_groups import Membership
 from fedgen.server.pools.rank import Command, Rank, Reply
-from fedgen.server.pools.rank_output import show_output
 from fedgen.server.pools.ray_group import confirm_connection
+from fedgen.server.pools.worker_output import show_output
 from fedgen.server.run.runner import Runner
 
 
