@@ -31,8 +31,8 @@ from benchmarks.loop import LR
 from benchmarks.own_task import plain_fedavg
 from fedgen import Experiment
 from fedgen.basics.reading import ReadingReport
+from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.readers import add_readers
-from fedgen.clients.worker import OwnModules
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.loop import Session
@@ -106,7 +106,7 @@ def session_of(
         runtime={"loader_workers": readers},
     )
     federation = Federation(experiment)
-    add_readers(federation, 0, OwnModules)
+    add_readers(federation, 0, ProjectSnapshot)
     stack.callback(federation.readers.close)
     journal = stack.enter_context(closing(Journal(Path(stack.enter_context(tempfile.TemporaryDirectory())))))
     state = RunState(0, federation.method.initial_state(0))

@@ -27,6 +27,7 @@ from fedgen.basics.lazy_samples import SampleReader, fetch
 from fedgen.basics.reading import Request, Uncollated
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
+from fedgen.errors import FedgenError
 from fedgen.federation.custom_training import function_of
 from fedgen.machine.device import VISIBLE_GPUS
 from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, is_linux, memory_file, reopen_files
@@ -42,7 +43,10 @@ ALIGNMENT = 64
 class Modules(Protocol):
     """The user's code and objects, for a process that is no fork."""
 
-    def install(self) -> None: ...
+    @property
+    def is_remote(self) -> bool: ...
+
+    def install(self) -> list[str]: ...
 
 
 @dataclass(frozen=True)
@@ -195,7 +199,9 @@ class RequestedSamples(Dataset[Any]):
     def __setstate__(self, state: tuple[Modules, bytes]) -> None:
         modules, contents = state
         _detach()
-        modules.install()
+        notes = modules.install()
+        if notes and not modules.is_remote:  # else its worker has the same differences, and reports them
+            raise FedgenError(f"a reader would not read what the training process reads: {notes[0]}")
         self._experiment, self._sources = pickle.loads(contents)
         self._collates, self._is_fork = True, False
 

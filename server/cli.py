@@ -24,6 +24,7 @@ from fedgen.server.study_commands import add_cost_options, add_json_option, add_
 from fedgen.sites.commands import add_site_commands
 
 if TYPE_CHECKING:
+    from fedgen.federation import Federation
     from fedgen.server.run.guard import LostRun
     from fedgen.settings.experiment import Experiment
     from fedgen.tracking.observer import Observer
@@ -245,7 +246,7 @@ def _run(parsed: argparse.Namespace) -> int:
     from fedgen.server.run.start import run
 
     if parsed.check:
-        return _check(experiment)
+        return _check(experiment, search_path)
     start = partial(run, experiment, parsed.out, text=read_text(path), search_path=search_path, debug=parsed.debug)
     # A panel that redraws itself would overwrite a debugger's prompt, and what a Flower app prints.
     plain = parsed.debug or declared_class("method", experiment.training.method.name).traits.own_server
@@ -273,8 +274,8 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
     return experiment
 
 
-def _check(experiment: Experiment) -> int:
-    """Print what the run would be: its settings, with every "auto" replaced, its memory plan, and notes."""
+def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
+    """Print what the run would be: its settings, with every "auto" replaced, its memory plan, its nodes, and notes."""
     from fedgen.data.hub import planning
     from fedgen.federation import Federation
     from fedgen.federation.learning import is_pretrained
@@ -282,13 +283,17 @@ def _check(experiment: Experiment) -> int:
     from fedgen.machine.device import device_of, has_gpu
     from fedgen.machine.process import process_kept
     from fedgen.server.experiment_file import dump
+    from fedgen.server.pools.project.snapshot import project_of_run
+    from fedgen.server.run.backend import uses_cluster
     from fedgen.server.run.loops import check_federation, deployment_of
     from fedgen.server.run.memory_report import plan_lines
     from fedgen.server.screen.run_view import view_for
     from fedgen.server.screen.view_base import show_progress
 
     tries_engines = experiment.training.engine not in ("auto", "sequential") or experiment.privacy.per_sample
-    with process_kept(), nullcontext() if tries_engines else planning():
+    has_cluster, exit_code = uses_cluster(experiment), 0
+    project = project_of_run(experiment, search_path, has_cluster)
+    with process_kept(), nullcontext() if tries_engines else planning(), project:
         make: Callable[[Experiment], Federation] = Federation
         # The plan is of use on a machine without a GPU, too.
         if is_pretrained(experiment.model) or (experiment.training.on_gpu and not has_gpu(experiment.training.device)):
@@ -302,11 +307,22 @@ def _check(experiment: Experiment) -> int:
             print("", *(f"# {line}" for line in lines), sep="\n", flush=True)
         remarks = [federation.engine_reason, *deployment.notes(federation)]
         remarks += deployment.loop(experiment).dry_run(federation)
+        if has_cluster:
+            exit_code = _check_nodes(federation, search_path)
     for note in filter(None, remarks):
         print(f"note: {note}", file=sys.stderr)
     if not coordinates_on_host(federation.experiment):
         device_of(federation.experiment.training.device)
-    return 0
+    return exit_code
+
+
+def _check_nodes(federation: Federation, search_path: tuple[str, ...]) -> int:
+    """Print what travels to the cluster and what its nodes lack, and return the exit code."""
+    from fedgen.server.cluster_check import check_nodes
+
+    check = check_nodes(federation, search_path)
+    print("", *(f"# {line}" for line in check.lines), sep="\n", flush=True)
+    return int(not check.has_passed)
 
 
 def _search_path_beside(path: Path) -> tuple[str, ...]:

@@ -46,7 +46,7 @@ def variables_read_by(
     The code may import `user_modules` inside its functions. Paths within the folder moved[0] count as within moved[1].
     Of a global with options, only the fields that are read count, unless its name is in `whole`.
     """
-    return _Reader(roots, frozenset(user_modules), moved, whole).read()
+    return VariableReader(roots, frozenset(user_modules), moved, whole).read()
 
 
 def is_user_module(module: object) -> bool:
@@ -56,7 +56,7 @@ def is_user_module(module: object) -> bool:
     return module.__name__ == "__main__" or any(place and is_user_code(place) for place in places)
 
 
-class _Reader(Hasher):
+class VariableReader(Hasher):
     """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name."""
 
     def __init__(

@@ -21,6 +21,7 @@ from fedgen.basics.amounts import note_unused
 from fedgen.basics.scaling import single
 from fedgen.errors import SettingError, suggest
 from fedgen.files.atomic import Unwritable, atomic_path, is_read_only
+from fedgen.files.folders import RECEIVED
 from fedgen.parameters import Array, Tensors
 
 Arrays = dict[str, Array]
@@ -135,6 +136,8 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 
 def weights_file(name: str) -> Path:
     """Locate a weights file, an adapter's file or the model of a run folder, also relative to the experiment file."""
+    if received := RECEIVED.get(("model.weights", name)):
+        return received
     places = [Path(name), *(Path(folder, name) for folder in registry.search_folders())]
     for place in places:
         if place.is_file():

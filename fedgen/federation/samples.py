@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.lazy_samples import (
     on_device,
+    reads_on_demand,
     stored_bytes,
     subset,
     with_padding,
@@ -81,20 +82,22 @@ def reusing_data() -> Iterator[None]:
         _KEPT = None
 
 
+_OWNER = ""
+
+
+def keep_data_for(owner: str) -> None:
+    """Keep a loaded data set for as long as the same run or study, the `owner`, uses this worker."""
+    global _KEPT, _OWNER
+    if owner != _OWNER or not owner:
+        _KEPT = {}
+    _OWNER = owner
+
+
 def load_dataset(experiment: Experiment) -> Loaded:
     data = experiment.data
-    folder = data_folder(experiment.runtime.data_dir)
-    column = str(data.partition.params.get("by", ""))
-    device = experiment.training.device, experiment.training.precision
-    scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
     _source(experiment).check_partition(data.partition.name, data.partition.params)
-    task = experiment.training.compute_loss and (True, data.label)
-    key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
-    key += str(data.seed_loading)
-    key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     own = _own_model(experiment)
-    key += own.settings if own else ""
-    of_module = key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
+    key, of_module = _keys_of(experiment, own)
     if _KEPT and (kept := _KEPT.get(key) or _KEPT.get(of_module)):
         return kept
     if _KEPT is not None:
@@ -104,6 +107,33 @@ def load_dataset(experiment: Experiment) -> Loaded:
     if _KEPT is not None:
         _KEPT[of_module if own and own.was_tried else key] = samples
     return samples
+
+
+def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
+    """Keep the data set that another process has loaded, or return the kept one if that has the user's files open."""
+    if _KEPT is None or experiment.data.feature_skew.name != "none":
+        return received
+    keys = _keys_of(experiment, _own_model(experiment))
+    key = next(filter(_KEPT.__contains__, keys), keys[-1])
+    if key not in _KEPT or not (reads_on_demand(received.x) or received.dataset.kind == "custom"):
+        _KEPT.clear()
+        _KEPT[key] = received
+    return _KEPT[key]
+
+
+def _keys_of(experiment: Experiment, own: OwnModel | None) -> tuple[str, str]:
+    """Return the settings that determine a loaded data set, and those with the user's module, which may be asked."""
+    data = experiment.data
+    folder = data_folder(experiment.runtime.data_dir)
+    column = str(data.partition.params.get("by", ""))
+    device = experiment.training.device, experiment.training.precision
+    scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
+    task = experiment.training.compute_loss and (True, data.label)
+    key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
+    key += str(data.seed_loading)
+    key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
+    key += own.settings if own else ""
+    return key, key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
 
 
 def _source(experiment: Experiment) -> Source:

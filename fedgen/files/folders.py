@@ -42,8 +42,14 @@ def data_folder(setting: str | None) -> Path:
     return Path(setting or os.environ.get("FEDGEN_DATA_DIR") or "~/.cache/fedgen").expanduser().resolve()
 
 
+RECEIVED: dict[tuple[str, str], Path] = {}
+"""On a worker, the coordinator's file for the (key, value) of a setting."""
+
+
 def locate(folder: Path, name: str, key: str) -> Path:
     """Find the value of the setting `key` in the data directory, beside the experiment file, or in the working one."""
+    if (key, name) in RECEIVED:
+        return RECEIVED[key, name]
     own = Path(name).expanduser()
     places = [*dict.fromkeys(each / own for each in (folder, *map(Path, registry.search_folders()), Path.cwd()))]
     for place in places:

@@ -21,19 +21,19 @@ class RuntimeSection(Section):
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         NoEffect(
-            ("workers", "workers_per_gpu", "address", "data", "transport"),
+            ("workers", "workers_per_gpu", "address", "data", "send", "transport"),
             ", as {backend}: no worker is used",
             "leave runtime.backend out",
             lambda values: values["backend"] == "serial" and not _has_sites(values),
         ),
         NoEffect(
-            ("workers_per_gpu", "address", "data", "transport"),
+            ("workers_per_gpu", "address", "data", "send", "transport"),
             ", as {backend}: workers are processes of this machine",
             "leave runtime.backend out",
             lambda values: values["backend"] == "processes" and not _has_sites(values),
         ),
         NoEffect(
-            ("workers", "workers_per_gpu", "loader_workers", "address", "data", "transport"),
+            ("workers", "workers_per_gpu", "loader_workers", "address", "data", "send", "transport"),
             " with --sites: participants train on their own machines",
             when=_has_sites,
         ),
@@ -99,6 +99,11 @@ class RuntimeSection(Section):
     )
     data: Literal["path", "ship"] = Field(
         "path", description="whether cluster nodes read the data set from data_dir or receive it from this machine"
+    )
+    send: list[str] = Field(
+        [],
+        description="further files, folders, environment variables and module variables that a cluster gets, such as "
+        "credentials; wildcards are allowed",
     )
     checkpoint_every: Literal["auto"] | Count = Field(
         10,

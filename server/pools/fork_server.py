@@ -22,10 +22,10 @@ from pkgutil import resolve_name
 from threading import RLock
 from typing import IO
 
-from fedgen.clients.worker import user_module_files
 from fedgen.custom.objects import Held
 from fedgen.machine.linux import message_sockets
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, sees_gpu
+from fedgen.server.pools.project.files import user_module_files
 
 
 @dataclass(frozen=True)

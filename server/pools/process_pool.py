@@ -129,6 +129,7 @@ class ProcessPool:
         self._costs: defaultdict[object, BlockCosts] | None = defaultdict(BlockCosts) if sparing else None
         self._forgone_s = 0.0
         self._calls = 0
+        self._notes: set[str] = set()
         self._allowed = sys.maxsize
         self._apart: dict[int, tuple[Tensor, SharedMessage]] = {}
         self._slots: list[ProcessSlot] = []
@@ -311,6 +312,9 @@ class ProcessPool:
         if isinstance(answer, Greeting):
             if answer.failure:
                 raise FedgenError(f"a worker process did not start: {answer.failure}")
+            for note in sorted(set(answer.notes) - self._notes):
+                self._notes.add(note)
+                self._on_event("note", note)
             return
         job_of_block, number = slot.blocks.popleft()
         if answer.error is None:

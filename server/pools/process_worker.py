@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from time import monotonic
 from typing import Any
@@ -14,6 +15,7 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.worker import Worker
 from fedgen.custom.tracebacks import sendable
+from fedgen.errors import FedgenError
 from fedgen.machine.linux import end_with_parent
 from fedgen.server.pools.pool import (
     SHARE,
@@ -57,9 +59,10 @@ def serve_spawned(descriptor: int) -> None:
     worker = Worker()
     setup, shared_data = receive(link)
     if shared_data is not None:
-        setup.modules.install()
-        data, client_split = shared_data.opened()
-        setup = replace(setup, data=data, client_split=client_split)
+        with suppress(FedgenError):  # `start` reports it
+            setup.install()
+            data, client_split = shared_data.opened()
+            setup = replace(setup, data=data, client_split=client_split)
     greeting = worker.start(setup)
     send(link, greeting)
     if not greeting.failure:

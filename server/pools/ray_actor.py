@@ -14,11 +14,12 @@ import ray
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
+from fedgen.clients.project.snapshot import provide_working_directory
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
 from fedgen.custom.tracebacks import sendable
 from fedgen.errors import FedgenError
 from fedgen.federation.client_split import ClientSplit
-from fedgen.federation.samples import Loaded
+from fedgen.federation.samples import Loaded, keep_data_for, keep_received
 from fedgen.files import progress
 from fedgen.machine.device import gpu_errors
 from fedgen.machine.faults import blame_machine_for_files, check_machine
@@ -57,6 +58,8 @@ class RayWorker(Worker, Receiver):
         self._absent_files: set[str] = set()
         self._rank: Rank | None = None
         blame_machine_for_files(self._absent_files)
+        if ray.get_runtime_context().runtime_env.get("working_dir"):
+            provide_working_directory()
 
     def locate(self) -> str:
         """Forget what an earlier run has shared and noted, and return the id of this worker's node."""
@@ -65,18 +68,25 @@ class RayWorker(Worker, Receiver):
         self._rank = None
         return str(ray.get_runtime_context().get_node_id())
 
+    def compare_variables(self, setup: WorkerSetup) -> bool:
+        """Return whether importing the user's modules gives other variables than the coordinator has."""
+        try:
+            return _for_this_job(setup).project.has_differing_variables()
+        except Exception:  # `greet` reports it
+            return False
+
     def load(self, setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
         """Load the data for all workers of this node, which map it from the object store."""
-        return divided_data(setup)
+        return divided_data(_for_this_job(setup))
 
     def greet(self, setup: WorkerSetup, shared_data: Sequence[Ref] = (), spare_cores: int = 0) -> Greeting:
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
-        setup = replace(setup, spare_cores=spare_cores)
+        setup = replace(_for_this_job(setup), spare_cores=spare_cores)
         for handle in shared_data:
             with suppress(Exception):  # then this worker reads the data itself, or says why it cannot
                 setup.install()
                 data, client_split = ray.get(handle)
-                setup = replace(setup, data=data, client_split=client_split)
+                setup = replace(setup, data=keep_received(setup.experiment, data), client_split=client_split)
         return replace(self.start(setup), node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
@@ -169,6 +179,15 @@ class RayWorker(Worker, Receiver):
 
     def leave_group(self) -> Failure:
         return self._rank.leave() if self._rank else Failure()
+
+
+def _for_this_job(setup: WorkerSetup) -> WorkerSetup:
+    """Keep the data of the setup's run or study, and the environment variables of the user's own `runtime_env`."""
+    project = setup.project
+    keep_data_for(project.id)
+    own = ray.get_runtime_context().runtime_env.get("env_vars") or {}
+    environment = {name: value for name, value in project.environment.items() if name not in own}
+    return replace(setup, project=replace(project, environment=environment))
 
 
 def _tensor_bytes(record: object) -> int:

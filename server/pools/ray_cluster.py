@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
 from types import ModuleType
@@ -76,13 +77,46 @@ def connect(
             note = "" if address or named == OWN else (
                 f"joined the Ray cluster at RAY_ADDRESS = {named}; --address local starts one for this run"
             )  # fmt: skip
-        connection = RayConnection(ray, _home is not None and _home.own, note, _home)
+        connection = RayConnection(ray, is_own_ray(), note, _home)
         if not _USERS:
             _settle(ray)
         _USERS.append(connection)
         return connection
     finally:
         _LOCK.release()
+
+
+def is_own_ray() -> bool:
+    """Return whether this process has started Ray for its runs."""
+    return _home is not None and _home.own
+
+
+@dataclass(frozen=True)
+class JoinedCluster:
+    """The cluster that a program has joined, with the settings by which another process joins it in the same way."""
+
+    address: str
+    runtime_env: Mapping[str, object] = field(repr=False)
+
+    @classmethod
+    def of_this_process(cls) -> JoinedCluster | None:
+        ray = sys.modules.get("ray")
+        if ray is None or not ray.is_initialized() or is_own_ray():
+            return None
+        context = ray.get_runtime_context()
+        client = ray.util.client.ray
+        address = (
+            CLIENT + client.get_context().client_worker._conn_str if client.is_connected() else context.gcs_address
+        )
+        return cls(address, dict(context.runtime_env))
+
+    def adopt(self) -> None:
+        """Let the runs of this process use the cluster."""
+        os.environ["RAY_ADDRESS"] = self.address
+        _RUNTIME_ENV.update(self.runtime_env)
+
+
+_RUNTIME_ENV: dict[str, object] = {}
 
 
 def cluster_gpus(address: str | None) -> int:
@@ -217,7 +251,7 @@ QUIET = {
 def _note_of_present(ray: ModuleType, address: str | None) -> str:
     """Describe an existing connection, unless it was made for runs of this process."""
     present = ray.get_runtime_context().gcs_address
-    if address == OWN and not (_home is not None and _home.own):
+    if address == OWN and not is_own_ray():
         raise FedgenError(
             f"runtime.address = 'local': this process is already connected to the Ray at {present}, and only one "
             "connection is possible; leave the address out to use it, or call ray.shutdown() first"
@@ -246,7 +280,7 @@ def _open_ray(
             }
         else:
             environment = cluster_credentials(_running_cluster(ray) if address == "auto" else address)
-            settings = {}
+            settings = {"runtime_env": dict(_RUNTIME_ENV)} if _RUNTIME_ENV else {}
         return _Home(ray, address, environment, settings, interrupt)
     except Exception as error:
         interrupt.check()

@@ -69,11 +69,11 @@ class RayPool(RaySupervisor):
         search_path: tuple[str, ...] = (),
         on_event: OnEvent = lambda event, reason, **details: None,
         usage: Usage | None = None,
+        is_trial: bool = False,
     ) -> None:
         super().__init__(federation, workers, interrupt, on_event)
         self._usage = usage or Usage()
-        self._interrupt = interrupt
-        self._notes: set[str] = set()
+        self._is_trial = is_trial
         self._broadcasts = Broadcasts(self._ray)
         self._wave = list[Readers]()  # of the results since the last request to prefetch
         try:
@@ -237,9 +237,7 @@ class RayPool(RaySupervisor):
         self._usage.record_compute(computed.seconds, self._running())
         self._usage.record_worker(slot.name, computed.seconds, computed.size_bytes)
         for note in computed.notes:
-            if note not in self._notes:
-                self._notes.add(note)
-                self._on_event("note", note)
+            self._note_once(note)
         for ref, handle in zip(computed.refs, flight.kept, strict=False):
             vars(ref).update(value=handle, node=slot.node)
         flight.job.results[flight.number] = computed.result

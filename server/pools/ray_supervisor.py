@@ -26,6 +26,8 @@ from fedgen.server.pools.pool import (
     OnEvent,
     default_workers,
 )
+from fedgen.server.pools.project.baseline import with_baseline
+from fedgen.server.pools.project.snapshot import size_limit_note
 from fedgen.server.pools.ray_broadcast import Ref, SharedInput, Token
 from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.pools.ray_workers import (
@@ -39,6 +41,7 @@ from fedgen.server.pools.ray_workers import (
     in_short,
     keep_worker,
     take_idle_worker,
+    workers_per_gpu,
 )
 from fedgen.server.pools.worker_records import DEATHS, SHARED_DATA_BYTES, MapJob, setup_of
 from fedgen.server.words import format_count
@@ -104,14 +107,17 @@ IDLE = 0.05
 class RaySupervisor:
     """The connection to Ray and the workers on it. `RayPool` adds the dispatch of blocks."""
 
+    _is_trial = False  # whether the workers that were kept from an earlier run wait for this run's rounds
+
     def __init__(
         self, federation: Federation, workers: int | Literal["auto"], interrupt: Interrupt, on_event: OnEvent
     ) -> None:
         runtime = federation.experiment.runtime
-        self._on_event = on_event
+        self._on_event, self._interrupt = on_event, interrupt
+        self._notes: set[str] = set()
         self._block_timeout_s, self._worker_timeout_s = runtime.block_timeout_s, runtime.worker_timeout_s
         on_gpu = federation.experiment.training.on_gpu
-        self._per_gpu = 0 if not on_gpu else 1 if runtime.workers_per_gpu == "auto" else int(runtime.workers_per_gpu)
+        self._per_gpu = workers_per_gpu(federation.experiment)
         gpu = chosen_gpu(federation.experiment.training.device)
         if workers != "auto":
             self._local_workers = workers
@@ -142,15 +148,21 @@ class RaySupervisor:
                 f'training.device = "{experiment.training.device}": Ray assigns the GPUs of a cluster; set '
                 'training.device = "cuda", and limit those of a node with CUDA_VISIBLE_DEVICES when you start it'
             )
-        self._room = WorkerPlaces(self._ray, 0 if is_local else experiment.training.threads, self._per_gpu)
+        self._room = WorkerPlaces.of(self._ray, experiment, is_local)
         self._threads, self._reads = experiment.training.threads, bool(sources_of(federation))
         if self._reads and (readers := experiment.runtime.loader_workers) != "auto":
             self._room = self._room.with_readers(readers, None if self._grows else self._local_workers)
         self._machines = Machines(introduction(federation), self._on_event)  # the setup includes this hash of the data
         self._setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)
+        self._note_once(size_limit_note(self._setup.project))
         as_shipped = self._setup.data is not None and experiment.data.feature_skew.name == "none"
         is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
         self._shares_data = is_large and not as_shipped
+
+    def _note_once(self, note: str) -> None:
+        if note and note not in self._notes:
+            self._notes.add(note)
+            self._on_event("note", note)
 
     def _places(self) -> int:
         """Return the number of workers that fit into this run's share of the cluster."""
@@ -163,7 +175,7 @@ class RaySupervisor:
         self._actor = self._ray.remote(**limits)(RayWorker)
         self._sent_setup = self._ray.put(self._setup)
         self._slots = [self._start_worker() for _ in range(workers)]
-        end_idle_workers(self._ray)
+        end_idle_workers(self._ray, but=self._room.taken if self._is_trial else None)
 
     def _expect_workers(self, workers: int) -> None:
         """Start workers. Only another number than this is reported, and the time limit for an answer begins."""
@@ -203,23 +215,28 @@ class RaySupervisor:
         return sum(slot.greeted for slot in self._slots)
 
     def _greet(self, slot: WorkerSlot) -> None:
-        """Handle a worker's first answer, which names its node, or its second, after which it gets items."""
+        """Handle a worker's answers while it starts: its node, whether its variables differ, and its greeting."""
         try:
-            greeting: Greeting | str = self._ray.get(slot.greeting)
+            greeting: Greeting | str | bool = self._ray.get(slot.greeting)
         except self._ray.exceptions.RayError as error:
             self._retry_start(slot, error)
             return
         if isinstance(greeting, str):
             slot.node = greeting
+            slot.since = monotonic()
             if slot.node in self._room.avoided:
                 self._dismiss(slot)
-                return
-            slot.since = monotonic()
-            if self._shares_data and slot.node not in self._data_of_nodes:
-                self._data_of_nodes[slot.node] = slot.actor.load.remote(self._sent_setup)
-            data = [self._data_of_nodes[slot.node]] if self._shares_data else []
-            cores = self._room.cores_of_worker(slot.node, len(self._slots)) if self._reads else 0
-            slot.greeting = slot.actor.greet.remote(self._sent_setup, data, cores - self._threads)
+            elif self._setup.project.variables and not self._setup.project.has_baseline:
+                slot.greeting = slot.actor.compare_variables.remote(self._sent_setup)
+            else:
+                self._send_setup(slot)
+            return
+        if isinstance(greeting, bool):
+            if greeting and not self._setup.project.has_baseline:
+                self._setup = replace(self._setup, project=with_baseline(self._setup.project, self._interrupt))
+                self._sent_setup = self._ray.put(self._setup)
+                self._last_answer_at = monotonic()
+            self._send_setup(slot)
             return
         where = "this machine" if self._connection.own else f"node {greeting.node}"
         if greeting.crowded and self._room.per_gpu > 1:
@@ -229,11 +246,21 @@ class RaySupervisor:
         if fault := failure or self._machines.compare(greeting.introduction, where):
             self._avoid(slot.node, fault)
             return
+        for note in greeting.notes:
+            self._note_once(note)
         slot.greeting = None
         slot.since = monotonic()
         slot.failed = 0
         slot.address = greeting.node
         slot.name = f"process {greeting.pid} on {where}"
+
+    def _send_setup(self, slot: WorkerSlot) -> None:
+        slot.since = monotonic()
+        if self._shares_data and slot.node not in self._data_of_nodes:
+            self._data_of_nodes[slot.node] = slot.actor.load.remote(self._sent_setup)
+        data = [self._data_of_nodes[slot.node]] if self._shares_data else []
+        cores = self._room.cores_of_worker(slot.node, len(self._slots)) if self._reads else 0
+        slot.greeting = slot.actor.greet.remote(self._sent_setup, data, cores - self._threads)
 
     def _handle_fault(self, slot: WorkerSlot, fault: MachineFault) -> None:
         """Avoid the node of a worker that lacks something, unless that is a file which this machine lacks too."""
@@ -246,6 +273,7 @@ class RaySupervisor:
         """Move the blocks and workers of a node to the others. Raises FedgenError if there are none."""
         if self._connection.own:
             raise FedgenError(fault)
+        fault = self._setup.project.explain(fault)
         self._faults.append(fault)
         self._room = replace(self._room, avoided=self._room.avoided | {node})
         if not self._room.places(0):

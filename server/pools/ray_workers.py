@@ -18,6 +18,7 @@ from fedgen.server.pools.pool import SHARE, WorkLost, default_workers
 from fedgen.server.pools.ray_broadcast import Ref
 from fedgen.server.pools.ray_cluster import RayConnection
 from fedgen.server.words import format_count
+from fedgen.settings.experiment import Experiment
 
 
 @dataclass(frozen=True)
@@ -90,6 +91,14 @@ def lost(error: Exception) -> WorkLost:
 SLOW_START = "they are slow to start, or hang"
 
 
+def workers_per_gpu(experiment: Experiment) -> int:
+    """Return the number of workers that share a GPU at first, or 0 on CPUs."""
+    wanted = experiment.runtime.workers_per_gpu
+    if not experiment.training.on_gpu:
+        return 0
+    return 1 if wanted == "auto" else wanted
+
+
 @dataclass(frozen=True)
 class WorkerPlaces:
     """The resources that a worker takes, and the nodes that can provide them.
@@ -102,6 +111,11 @@ class WorkerPlaces:
     cpus: int
     per_gpu: int = 0
     avoided: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, ray: ModuleType, experiment: Experiment, is_own_ray: bool = False) -> WorkerPlaces:
+        """Return the places of an experiment's workers, before readers or a trial change them."""
+        return cls(ray, 0 if is_own_ray else experiment.training.threads, workers_per_gpu(experiment))
 
     @property
     def taken(self) -> Mapping[str, float]:
@@ -188,6 +202,11 @@ class Machines:
                 f"{where} has different data than this machine (its hash differs); set runtime.data_dir to a folder "
                 "with the same files on every machine, or runtime.data = 'ship'"
             )
+        if differing - {"GPU"} == {"frozen weights"}:  # another processor may round random weights otherwise
+            return (
+                f"model.name has other frozen weights on {where} than on this machine; if your code loads them, put "
+                "the same file on every node, or name it in runtime.send or model.weights"
+            )
         if differing - self._differing:
             self._differing |= differing
             values = "; ".join(f"{key} {there[key]!r}, here {self._here[key]!r}" for key in sorted(differing))
@@ -259,10 +278,13 @@ def take_idle_worker(taken: Mapping[str, float]) -> Ref | None:
     return None
 
 
-def end_idle_workers(ray: ModuleType) -> None:
-    """End the workers that wait for a run, so that others get their CPUs."""
-    while _kept and _kept.idle and ray.is_initialized():
-        ray.kill(_kept.idle.pop()[1])
+def end_idle_workers(ray: ModuleType, but: Mapping[str, float] | None = None) -> None:
+    """End the workers that wait for a run, so that others get their CPUs, except those with the resources `but`."""
+    if _kept and ray.is_initialized():
+        for reserved, actor in _kept.idle:
+            if reserved != but:
+                ray.kill(actor)
+        _kept.idle = [(reserved, actor) for reserved, actor in _kept.idle if reserved == but]
 
 
 def keep_worker(taken: Mapping[str, float], actor: Ref) -> bool:

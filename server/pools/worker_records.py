@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from fedgen.basics.lazy_samples import reads_on_demand
-from fedgen.clients.worker import OwnModules, WorkerSetup, pack_user_modules
+from fedgen.clients.worker import WorkerSetup
 from fedgen.errors import SettingError
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN
 from fedgen.server.pools.pool import BlockFailure, Placed
-from fedgen.server.store.own_sources import by_value, named_in_main, named_modules
-from fedgen.server.store.pickled_objects import pickle_objects
+from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.words import human_bytes
 from fedgen.settings.experiment import Experiment
 
@@ -38,17 +35,13 @@ def setup_of(
     synthetic: SyntheticPool | None = None,
     known: Collection[str] = (),
 ) -> WorkerSetup:
-    """Build the setup of workers. Those that are not `local` get the user's modules, and the data if it is shipped.
+    """Build the setup of workers. Those that are not `local` get the project's files, and the data if it is shipped.
 
     `known` are the references of the Python objects that they have already.
     """
-    if local:
-        modules = OwnModules(search_path, import_path=tuple(map(os.path.abspath, sys.path)))
-    else:
-        modules = pack_user_modules(search_path, named_modules(experiment))
-    modules = replace(modules, main=by_value(named_in_main(experiment)), objects=pickle_objects([experiment], known))
+    project = snapshot_for(experiment, search_path, is_remote=not local, known=known)
     data = None if local else _data_to_ship(experiment)
-    return WorkerSetup(experiment, modules, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
+    return WorkerSetup(experiment, project, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 
 
 def _data_to_ship(experiment: Experiment) -> Loaded | None:

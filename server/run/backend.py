@@ -128,6 +128,18 @@ def _has_joined_ray() -> bool:
     return "ray" in sys.modules and bool(sys.modules["ray"].is_initialized())
 
 
+def uses_cluster(experiment: Experiment) -> bool:
+    """Return whether the run may train on a Ray that it does not start: one that is named, or that was joined."""
+    runtime = experiment.runtime
+    if runtime.backend not in ("auto", "ray") or runtime.sites is not None or _confining_task(experiment):
+        return False
+    if _has_joined_ray():
+        from fedgen.server.pools.ray_cluster import is_own_ray
+
+        return not is_own_ray()
+    return (runtime.address or os.environ.get("RAY_ADDRESS") or "local") != "local"
+
+
 def coordinator_of(experiment: Experiment) -> Federation:
     """Build the coordinator's federation. With Ray it stays on the host, and device "auto" follows the cluster."""
     runtime = experiment.runtime
@@ -163,7 +175,7 @@ def _tried_on_worker(experiment: Experiment) -> Federation:
         return Federation(experiment, on_host=True)
     alone = experiment.replace(runtime={"workers_per_gpu": 1})
     untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
-    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders())) as pool:
+    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), is_trial=True)) as pool:
         (probe,) = results_of(pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU")
     return Federation(experiment, untried.data, untried.client_split, probe=probe, on_host=True)
 

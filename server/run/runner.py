@@ -25,8 +25,8 @@ from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, WorkLost, default_workers
+from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.pools.shared_memory import Spare
-from fedgen.server.pools.worker_records import setup_of
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.spending import draws_noise, overspent
@@ -385,7 +385,7 @@ class Runner:
         """Give readers to this process and to its forks, until the run ends."""
         federation = self.federation
         cores = spare_cores(federation, backend)
-        add_readers(federation, cores, lambda: setup_of(federation.experiment, self.search_path, local=True).modules)
+        add_readers(federation, cores, partial(snapshot_for, federation.experiment, self.search_path, is_remote=False))
         self._pools.callback(federation.readers.close)
 
     def _note_idle(self, journal: Journal, workers: int) -> None:

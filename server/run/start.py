@@ -22,10 +22,12 @@ from fedgen.old_names import with_old_names
 from fedgen.server import experiment_file
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.project.snapshot import project_of_run
 from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
+from fedgen.server.run.backend import uses_cluster
 from fedgen.server.run.changes import Present, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
@@ -79,31 +81,34 @@ def run(
         RunFailed: The run could not continue.
         RunStopped: Ctrl-C or SIGTERM stopped the run. It is a `KeyboardInterrupt`.
     """
+    began = monotonic()
     with debugging(debug):
-        return _run(experiment, out, text, observers, search_path)
+        if not isinstance(experiment, Experiment):
+            file = Path(experiment)
+            registry.search_in(search_path)
+            text = experiment_file.read_text(file)
+            experiment = experiment_file.load_experiment(file)
+        search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
+        use_objects(experiment)
+        keep_fork_server(experiment.objects)
+        folder = run_folder.choose(out, experiment.experiment.name)
+        registry.search_in(search_path)
+        if is_debugging():
+            experiment = for_debugging(experiment)
+        with project_of_run(experiment, search_path, uses_cluster(experiment)):
+            return _run(experiment, folder, out is not None, text, observers, search_path, began)
 
 
 def _run(
-    experiment: Experiment | str | Path,
-    out: str | Path | None,
+    experiment: Experiment,
+    folder: Path,
+    is_named: bool,
     text: str | None,
     observers: Sequence[Observer],
     search_path: Sequence[str],
+    began: float,
 ) -> Result:
-    began = monotonic()
     interrupt = Interrupt()
-    if not isinstance(experiment, Experiment):
-        file = Path(experiment)
-        registry.search_in(search_path)
-        text = experiment_file.read_text(file)
-        experiment = experiment_file.load_experiment(file)
-    search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
-    use_objects(experiment)
-    keep_fork_server(experiment.objects)
-    folder = run_folder.choose(out, experiment.experiment.name)
-    registry.search_in(search_path)
-    if is_debugging():
-        experiment = for_debugging(experiment)
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
     asked, present = experiment, Present()
@@ -112,7 +117,7 @@ def _run(
         deployment = deployment_of(experiment, begins=True)
         experiment, make = deployment.begin(experiment, lambda asked, make: check_federation(asked, True, make))
         federation = check_federation(experiment, begins=True, make=make)
-    folder = run_folder.make(folder, named=out is not None)
+    folder = run_folder.make(folder, named=is_named)
     with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, watchers.interrupted):
         code = code_record(own_sources.sources(experiment), present.hashes(experiment, folder))
         environment = describe(folder, federation, tuple(search_path), code)
@@ -176,7 +181,7 @@ def resume(
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
     code, found = recorded.accept_code(experiment, accept_code)
-    with run_folder.lock_folder(folder):
+    with run_folder.lock_folder(folder), project_of_run(experiment, recorded.search_path, uses_cluster(experiment)):
         with show_progress(observers):
             deployment = deployment_of(experiment)
             federation = check_federation(experiment, make=deployment.resume(folder, experiment))

@@ -47,7 +47,7 @@ def main_code(names: Iterable[str]) -> str:
 
 
 def by_value(names: Collection[str]) -> bytes:
-    """{name: value} of `__main__`, with their source, pickled for `install_main`; empty without names."""
+    """{name: value} of `__main__`, with their source, pickled for a snapshot of the project; empty without names."""
     if not names:
         return b""
     main = vars(sys.modules["__main__"])
@@ -116,11 +116,11 @@ _PARSING = Lock()
 def sources(experiment: Experiment) -> Sources:
     """Hash the user's modules that an experiment names, with their imports, its start weights and its partition."""
     files = modules_of(named_modules(experiment))
-    hashes: Sources = {name: {"file": str(file), "sha256": _digest(file)} for name, file in files.items()}
+    hashes: Sources = {name: {"file": str(file), "sha256": _digest_in_use(file)} for name, file in files.items()}
     if names := named_in_main(experiment):
         code = main_code(names)
         hashes["__main__"] = {"file": MAIN, "sha256": sha256(code.encode()).hexdigest(), "names": " ".join(names)}
-    hashes |= {key: {"file": str(file), "sha256": _digest(file)} for key, file in _files(experiment)}
+    hashes |= {key: {"file": str(file), "sha256": _digest(file)} for key, file in input_files(experiment)}
     return dict(sorted(hashes.items()))
 
 
@@ -145,17 +145,27 @@ def modules_of(names: Iterable[str]) -> dict[str, Path]:
     return files_by_module
 
 
-def _files(experiment: Experiment) -> Iterator[tuple[str, Path]]:
-    """Yield (key, file) of the files other than code and data that affect the result."""
-    if experiment.model.weights is not None:
-        yield WEIGHTS, weights_file(experiment.model.weights)
-    if (generator := experiment.data.synthetic.generator) is not None:
-        yield GENERATOR, generator_file(generator)
+def input_settings(experiment: Experiment) -> dict[str, str]:
+    """Return {key: value} of the settings that name files other than code and data, and affect the result."""
     partition = experiment.data.partition
-    if partition.name == "file":
-        yield KEY, locate(data_folder(experiment.runtime.data_dir), partition.params["path"], KEY)
-    if (trace := experiment.virtual_time.trace) is not None:
-        yield TRACE, locate(data_folder(experiment.runtime.data_dir), trace, TRACE)
+    values = {
+        WEIGHTS: experiment.model.weights,
+        GENERATOR: experiment.data.synthetic.generator,
+        KEY: partition.params["path"] if partition.name == "file" else None,
+        TRACE: experiment.virtual_time.trace,
+    }
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def input_files(experiment: Experiment) -> Iterator[tuple[str, Path]]:
+    """Yield (key, file) for `input_settings`."""
+    for key, value in input_settings(experiment).items():
+        if key == WEIGHTS:
+            yield key, weights_file(value)
+        elif key == GENERATOR:
+            yield key, generator_file(value)
+        else:
+            yield key, locate(data_folder(experiment.runtime.data_dir), value, key)
 
 
 def generator_file(name: str) -> Path:
@@ -193,6 +203,19 @@ def changed_files(before: Mapping[str, Any], now: Sources) -> list[str]:
         if (now[name]["sha256"] if name in now else _digest(Path(source["file"]))) != source["sha256"]
     ]
     return differing or [source["file"] for name, source in now.items() if name not in before]
+
+
+OF_STUDY: dict[Path, str] = {}
+"""In the process of a study's run, the hashes that the files of modules had when the study took its snapshot."""
+
+
+def hash_modules(experiments: Iterable[Experiment]) -> dict[Path, str]:
+    names = {name for experiment in experiments for name in named_modules(experiment)}
+    return {file: _digest(file) for file in modules_of(names).values()}
+
+
+def _digest_in_use(file: Path) -> str:
+    return OF_STUDY.get(file) or _digest(file)
 
 
 def _digest(file: Path) -> str:

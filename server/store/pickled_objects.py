@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import sys
 from collections.abc import Collection, Iterable
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from fedgen.custom import objects
@@ -40,13 +42,29 @@ def _cached(function: Any, options: dict[str, Any]) -> Any:
     return lru_cache(**options)(function)
 
 
-def dumps(value: object) -> bytes:
-    """Pickle a value, with the code that another process cannot import."""
+def _path_here(name: str) -> Path:
+    from fedgen.clients.project.files import relocate
+
+    return Path(relocate(name))
+
+
+class TooLarge(Exception):
+    """A pickle would exceed its limit."""
+
+
+def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
+    """Pickle a value, with the code that another process cannot import. Raises TooLarge beyond `most_bytes`."""
+    import numpy as np
     import torch
     from ray.cloudpickle import CloudPickler  # only that sends lambdas, and classes of `__main__`, by value
 
     class Pickler(CloudPickler):
         def reducer_override(self, each: Any) -> Any:
+            is_dense = type(each) is np.ndarray or (isinstance(each, torch.Tensor) and each.layout == torch.strided)
+            if buffer.tell() > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
+                raise TooLarge
+            if type(each) is type(Path()):
+                return _path_here, (str(each),)
             is_cached = is_function(each) and hasattr(each, "cache_parameters")  # which would be sent by its name
             if is_cached and (each.__module__ == "__main__" or not is_importable(each)):
                 return _cached, (each.__wrapped__, each.cache_parameters())
@@ -63,4 +81,6 @@ def dumps(value: object) -> bytes:
 
     buffer = io.BytesIO()
     Pickler(buffer).dump(value)  # type: ignore[no-untyped-call]
+    if buffer.tell() > most_bytes:
+        raise TooLarge
     return buffer.getvalue()

@@ -12,15 +12,14 @@ import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Self
 
-from fedgen.clients.worker import install_main
-from fedgen.custom import objects
+from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
@@ -29,7 +28,10 @@ from fedgen.machine.device import showing_only
 from fedgen.server.pools.fork_server import fork_server, spawn
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
+from fedgen.server.pools.project.snapshot import use_in_next_run
+from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
 from fedgen.server.words import format_metric, leading_metric, measures
 from fedgen.tracking.observer import Observer, Plan
@@ -47,22 +49,31 @@ PROGRESS_INTERVAL_S = 0.5
 class RunJob:
     """One run for a process to execute.
 
-    `main` and `objects` hold pickled components. If `drawn` is set, the run's report is written when it ends.
-    `hides_test` keeps test metrics out of the progress messages. `variables` are the hashes for the run to record,
-    and `gpus` is the number of this machine's GPUs from which it may get one.
+    `project` is the study's snapshot with this run's objects, and `cluster` the one that the study's program has
+    joined. If `drawn` is set, the run's report is written when it ends. `hides_test` keeps test metrics out of the
+    progress messages. `variables` and `sources` are the hashes for the run to record, and `gpus` is the number of this
+    machine's GPUs from which it may get one.
     """
 
     name: str
     folder: Path
     experiment: Experiment
     search_path: tuple[str, ...]
-    main: bytes = b""
+    project: ProjectSnapshot | None = None
+    cluster: JoinedCluster | None = None
     accept_code: bool = False
     drawn: bool = False
     hides_test: bool = False
-    objects: Mapping[str, bytes] = field(default_factory=dict)
+    sources: Mapping[Path, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
     gpus: int = 0
+
+
+@dataclass(frozen=True)
+class CapacityQuestion:
+    """Asks a process how many runs like this `job` fit on their cluster at once."""
+
+    job: RunJob
 
 
 @dataclass(frozen=True)
@@ -129,6 +140,27 @@ def leading(metrics: object, hides_test: bool = False) -> str:
     return "" if name is None else format_metric(name, known[name])
 
 
+def _prepare(job: RunJob) -> list[str]:
+    """Give this process the study's project and cluster, and return notes on what stays different."""
+    if job.cluster is not None:
+        job.cluster.adopt()
+    own_sources.OF_STUDY.update(job.sources)
+    if job.project is None:
+        return []
+    use_in_next_run(job.project)
+    return replace(job.project, has_baseline=False).install()  # this is the driver's machine
+
+
+def _count_fitting_runs(job: RunJob) -> int:
+    from fedgen.server.study.capacity import count_fitting_runs
+
+    try:
+        _prepare(job)
+    except FedgenError:  # each run reports it
+        return 1
+    return count_fitting_runs(job.experiment)
+
+
 def run_job(job: RunJob, connection: Connection) -> Ended:
     """Execute a run to its end, from its checkpoint if it has one."""
     from fedgen.server.report.page import write_report
@@ -137,10 +169,10 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     from fedgen.server.run.result import RunFailed, RunStopped
     from fedgen.server.run.start import resume, run
 
-    install_main(job.main)
-    objects.receive(job.objects)
     reporter = Reporter(job.name, connection, job.hides_test)
     try:
+        for note in _prepare(job):
+            connection.send(Happened(job.name, note))
         with compared_by_study(job.variables):
             if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
                 own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
@@ -172,18 +204,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
 def main(descriptor: int) -> None:
     """Execute the runs that arrive over the connection, until None arrives."""
     connection = Connection(descriptor)
-    jobs: SimpleQueue[RunJob | None] = SimpleQueue()
+    jobs: SimpleQueue[RunJob | CapacityQuestion | None] = SimpleQueue()
     Thread(target=_receive, args=(connection, jobs), daemon=True).start()
     with reusing_data(), workers_kept():
         while (job := jobs.get()) is not None:
-            connection.send(run_job(job, connection))
+            connection.send(run_job(job, connection) if isinstance(job, RunJob) else _count_fitting_runs(job.job))
 
 
-def _receive(connection: Connection, jobs: SimpleQueue[RunJob | None]) -> None:
+def _receive(connection: Connection, jobs: SimpleQueue[RunJob | CapacityQuestion | None]) -> None:
     """Forward what arrives; end this process at once if the study has ended, as nobody waits for the run."""
     while True:
         try:
-            message: RunJob | Share | None = connection.recv()
+            message: RunJob | CapacityQuestion | Share | None = connection.recv()
         except (EOFError, OSError):
             os.kill(os.getpid(), signal.SIGKILL)
         if isinstance(message, Share):
@@ -236,7 +268,7 @@ class PoolProcess:
         with theirs:
             self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu))
 
-    def send(self, message: RunJob | Share | None) -> None:
+    def send(self, message: RunJob | CapacityQuestion | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
@@ -247,6 +279,16 @@ class PoolProcess:
         except (EOFError, OSError):
             return None
         return report
+
+    def count_fitting_runs(self, job: RunJob, interrupt: Interrupt) -> int:
+        """Return the number of runs like `job` that fit on their cluster at once, or 1 if there is no answer."""
+        self.send(CapacityQuestion(job))
+        while not self.connection.poll(TICK_S):
+            if interrupt.requested:
+                self.process.send_signal(signal.SIGKILL)
+        with suppress(EOFError, OSError):
+            return int(self.connection.recv())
+        return 1
 
     def stop(self) -> None:
         """Ask the run to stop after a checkpoint."""
@@ -275,6 +317,11 @@ class RunPool:
         self.members = [
             PoolProcess(log, self.threads, number % gpus if divides_gpus else None) for number in range(self.at_once)
         ]
+
+    def fill_cluster(self, largest: RunJob, interrupt: Interrupt) -> None:
+        """Add a process for each further run like the `largest` for which the cluster and this machine have room."""
+        self.at_once = min(self.members[0].count_fitting_runs(largest, interrupt), len(self.waiting))
+        self.members += [PoolProcess(self.log, self.threads, None) for _ in range(self.at_once - len(self.members))]
 
     def __enter__(self) -> Self:
         return self

@@ -15,6 +15,8 @@ from typing import Any, Literal
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
+from fedgen.basics.lazy import lazy_property
+from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.naming import by_name
 from fedgen.custom.objects import Held, references_in
 from fedgen.custom.origin import notebook
@@ -30,14 +32,17 @@ from fedgen.server.compare.runs import changed_settings
 from fedgen.server.experiment_file import home_of, read_text
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt, cores
+from fedgen.server.pools.project.baseline import with_baseline
+from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
+from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run import guard as signals
-from fedgen.server.run.backend import idle_gpu_notes, local_workers_backend
+from fedgen.server.run.backend import idle_gpu_notes, local_workers_backend, uses_cluster
 from fedgen.server.run.given_objects import use_objects
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
 from fedgen.server.store.old_formats import study_base
-from fedgen.server.store.own_sources import by_value, named_in_main
+from fedgen.server.store.own_sources import by_value, hash_modules, named_in_main
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
@@ -91,7 +96,8 @@ def sweep(
     Args:
         experiment: An `Experiment`, or the path of a TOML file, which may have a table [sweep].
         out: The folder of the study. Runs that it already holds are kept. Default: runs/NAME.
-        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs.
+        runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs,
+            also on a cluster as far as its memory allows.
         accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
         **varying: The keys of [sweep], such as grid={"training.optimizer.lr": [0.01, 0.1]} and seeds=3.
 
@@ -183,7 +189,7 @@ def study_of(
     pin = partial(pin_revisions, revisions=revisions_of(index, runs, resizings), resizings=resizings)
     drawn = "report" not in tables.get("tracking", {})
     interrupt = Interrupt()
-    runner = StudyRunner(index, options, drawn, view, interrupt, {}, pin)
+    runner = StudyRunner(index, options, drawn, view, interrupt, {}, pin, [run.experiment for run in runs])
     folder.mkdir(parents=True, exist_ok=True)
     with (
         run_folder.lock_folder(folder),
@@ -263,6 +269,16 @@ class StudyRunner:
     interrupt: Interrupt
     refused: dict[str, str]
     pin: Callable[[Experiment], Experiment]
+    experiments: Sequence[Experiment]
+
+    @lazy_property
+    def _project(self) -> tuple[ProjectSnapshot, dict[Path, str]]:
+        """The snapshot for all runs, and the hashes of the modules' files, both from before the first run."""
+        for_cluster = any(map(uses_cluster, self.experiments))
+        snapshot = take_snapshot(self.experiments, self.options.search_path, for_cluster)
+        if for_cluster:  # once, instead of in the process of each run
+            snapshot = with_baseline(snapshot, Interrupt())
+        return snapshot, hash_modules(self.experiments)
 
     def run_study(
         self, name: str, runs: Sequence[Planned], notes: Sequence[str], continued: SelectSection | None
@@ -298,6 +314,9 @@ class StudyRunner:
         jobs = [self._job(run, pickled) for run in pending]
         listener = partial(_on_report, self.view, self.refused)
         with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, listener) as pool:
+            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(typical):
+                pool.fill_cluster(max(jobs, key=_size_of_job), self.interrupt)
+                at_once = pool.at_once
             if self.view is not None:  # after the processes have begun, as it may start a thread
                 self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
                 for note in notes:
@@ -310,21 +329,30 @@ class StudyRunner:
         gpu = chosen_gpu(device_name(experiment.training.device))
         if gpu is not None and not _names_cluster(experiment):  # other processes do not inherit the current GPU
             experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
+        snapshot, sources = self._project
         main = by_value(named_in_main(experiment))
-        folder = self.index.folder / file_names.RUNS / run.name
         objects = {held.reference: pickled[held.reference] for held in experiment.objects}
-        job = RunJob(
+        return RunJob(
             run.name,
-            folder,
+            self.index.folder / file_names.RUNS / run.name,
             experiment,
-            tuple(self.options.search_path),
-            main,
-            self.options.accept_code,
-            self.drawn,
-            self.options.hides_test,
+            search_path=tuple(self.options.search_path),
+            project=replace(for_experiment(snapshot, experiment), main=main, objects=objects),
+            cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
+            accept_code=self.options.accept_code,
+            drawn=self.drawn,
+            hides_test=self.options.hides_test,
+            sources=sources,
+            variables=self.index.variables.get(run.name, {}),
+            gpus=_gpus_to_divide(experiment),
         )
-        variables = self.index.variables.get(run.name, {})
-        return replace(job, objects=objects, variables=variables, gpus=_gpus_to_divide(experiment))
+
+
+def _size_of_job(job: RunJob) -> tuple[bool, int, int]:
+    """Order runs by what they need of a cluster: GPUs, then workers, then clients."""
+    experiment = job.experiment
+    workers = 1 if experiment.runtime.workers == "auto" else experiment.runtime.workers
+    return experiment.training.on_gpu, workers, experiment.data.clients
 
 
 def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection) -> list[Planned]:
@@ -350,10 +378,10 @@ def _on_report(view: StudyView | None, refused: dict[str, str], report: Progress
 
 
 def _names_cluster(experiment: Experiment) -> bool:
-    """Return whether the run uses the Ray of `runtime.address`, or of RAY_ADDRESS, which Ray jobs set."""
+    """Return whether the run uses the Ray of an address, also "local", or one that this program has joined."""
     runtime = experiment.runtime
     inherited = runtime.backend == "auto" and bool(inherited_address(experiment.training.on_gpu))
-    return runtime.address is not None or inherited
+    return runtime.address is not None or inherited or uses_cluster(experiment)
 
 
 def _gpus_to_divide(experiment: Experiment) -> int:
@@ -363,7 +391,7 @@ def _gpus_to_divide(experiment: Experiment) -> int:
 
 
 def _at_once(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
-    """Return the number of concurrent runs. "auto" fills the CPU cores or the GPUs, or is 1 with Ray."""
+    """Return the number of concurrent runs. "auto" fills the CPU cores or the GPUs, or begins with 1 for Ray."""
     runtime = experiment.runtime
     if runtime.sites is not None:  # sites train for one run at a time
         return 1

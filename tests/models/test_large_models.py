@@ -25,7 +25,8 @@ from torch.utils._python_dispatch import _disable_current_modes
 from tracer import Tracer
 
 from fedgen import Experiment, Observer, RoundRecord, run
-from fedgen.clients.worker import OwnModules, Worker, WorkerSetup
+from fedgen.clients.project.snapshot import ProjectSnapshot
+from fedgen.clients.worker import Worker, WorkerSetup
 from fedgen.data.hub import planning
 from fedgen.errors import SettingError
 from fedgen.federation import Federation, learning
@@ -166,7 +167,7 @@ def test_a_worker_takes_the_findings_of_the_coordinator(trained: Any, folder: Pa
     probe = pickle.loads(pickle.dumps(coordinator.probe))
     passes.clear()
     worker = Worker()
-    assert not worker.start(WorkerSetup(coordinator.experiment, OwnModules(), probe=probe)).failure
+    assert not worker.start(WorkerSetup(coordinator.experiment, ProjectSnapshot(), probe=probe)).failure
     assert bool(probe.frozen.calls) == (trained == "head")
     assert len(passes) <= 3 * bool(probe.frozen.calls), "two samples name the file of cached outputs"
     rows = [

@@ -57,7 +57,7 @@ class Net(torch.nn.Sequential):
         super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, WIDTH), torch.nn.ReLU(), torch.nn.Linear(WIDTH, 10))
 
     def forward(self, x):
-        if sys.argv[0].endswith("default_worker.py"):
+        if "default_worker.py" in str(sys.orig_argv):
             time.sleep(0.03)  # leaves the CPU to the nodes that the test waits for
         return super().forward(x)
 """

@@ -309,9 +309,11 @@ def in_first_worker(folder: Path, deed: str, monkeypatch: pytest.MonkeyPatch, **
         f"if os.getpid() != {os.getpid()}:\n"
         "    try:\n"
         f"        Path({str(folder / 'marker')!r}).touch(exist_ok=False)\n"
-        f"        {deed}\n"
+        "        os.environ['IS_FIRST_WORKER'] = '1'\n"  # also when it tries the import again
         "    except FileExistsError:\n"
         "        pass\n"
+        "    if 'IS_FIRST_WORKER' in os.environ:\n"
+        f"        {deed}\n"
         "class Net(torch.nn.Sequential):\n"
         "    def __init__(self):\n"
         "        super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, 10))\n"

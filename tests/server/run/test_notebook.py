@@ -20,7 +20,7 @@ import torch
 from paths import ROOT
 
 from fedgen import Experiment, Result, load_experiment, resume, run, sweep
-from fedgen.clients.worker import OwnModules
+from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.errors import SettingError
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.notebook import NotebookView
@@ -192,7 +192,7 @@ def test_a_definition_of_main_that_cannot_be_pickled_is_named(monkeypatch: pytes
 def test_workers_get_what_main_defines_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     monkeypatch.setitem(sys.modules, "__main__", ModuleType("__main__"))
-    OwnModules(main=pickle.dumps({"WIDTH": 3})).install()
+    ProjectSnapshot(main=pickle.dumps({"WIDTH": 3})).install()
     assert sys.modules["__main__"].WIDTH == 3
 
 

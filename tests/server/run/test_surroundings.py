@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import signal
 import subprocess
 import sys
@@ -18,9 +17,7 @@ import pytest
 import torch
 from threadpoolctl import threadpool_limits
 
-from fedgen import Experiment, registry, run
-from fedgen.clients import worker as own_modules
-from fedgen.clients.worker import pack_user_modules
+from fedgen import Experiment, run
 from fedgen.errors import FedgenError
 from fedgen.machine.process import LIBRARIES, Kernels, prepare_process, process_kept
 from fedgen.server.pools.pool import WorkLost
@@ -271,63 +268,3 @@ def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: py
     losing(REPLAYS + 1, monkeypatch)
     with pytest.raises(RunFailed, match=r"lost.*`fedgen resume "):
         run(small(), tmp_path / "failed")
-
-
-@pytest.mark.extra
-def test_custom_modules_reach_a_process_that_lacks_their_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Modules, packages, what they import later, and before other versions of the same name that lie elsewhere."""
-    here, stale = tmp_path / "here", tmp_path / "stale"
-    (here / "own_package").mkdir(parents=True)
-    stale.mkdir()
-    (here / "own_part.py").write_text("import own_package.inner\nclass Part:\n    value = own_package.inner.VALUE\n")
-    (here / "own_package" / "__init__.py").write_text("")
-    (here / "own_package" / "inner.py").write_text("VALUE = 7\n")
-    (here / "own_package" / "later.py").write_text("from own_folder.deep.last import VALUE\n")
-    (here / "own_beside.py").write_text("VALUE = 9\n")
-    (here / "own_folder" / "deep").mkdir(parents=True)
-    (here / "own_folder" / "deep" / "last.py").write_text("VALUE = 10\n")
-    (stale / "own_part.py").write_text("raise RuntimeError('an old version')\n")
-    monkeypatch.syspath_prepend(str(here))
-    registry.find("loss", "own_part:Part")
-    (tmp_path / "sent").write_bytes(pickle.dumps(pack_user_modules((), {"own_part"})))
-    for path in sorted(here.rglob("*.py")):
-        path.unlink()
-    code = (
-        "import pickle, sys\n"
-        f"pickle.load(open({str(tmp_path / 'sent')!r}, 'rb')).install()\n"
-        "import own_part, own_package.later, own_beside\n"
-        "print(own_part.Part.value, own_package.later.VALUE, own_beside.VALUE)\n"
-    )
-    paths = os.pathsep.join([str(stale), os.environ.get("PYTHONPATH", "")])
-    done = subprocess.run(
-        [sys.executable, "-c", code], env={**os.environ, "PYTHONPATH": paths}, capture_output=True, text=True
-    )
-    assert done.stdout == "7 10 9\n", done.stderr
-
-
-def test_custom_modules_have_a_size_limit_that_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(own_modules, "SIZE_LIMIT_BYTES", 2 << 20)
-    (tmp_path / "own_small.py").write_text("class Part:\n    pass\n")
-    (tmp_path / "own_large.py").write_text("#" * (3 << 20))
-    monkeypatch.syspath_prepend(str(tmp_path))
-    registry.find("loss", "own_small:Part")
-    with pytest.raises(FedgenError, match=r"3.0 MiB.* 2 MiB"):
-        pack_user_modules((str(tmp_path),), {"own_small"})
-
-
-def test_only_what_the_experiment_names_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not what other runs of this process have imported, nor Python's own modules."""
-    for name in ("one_run", "other_run"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / f"own_{name}.py").write_text("class Part:\n    pass\n")
-        monkeypatch.syspath_prepend(str(tmp_path / name))
-        registry.find("loss", f"own_{name}:Part")
-    sent = pack_user_modules((), {"own_one_run", "json"})
-    assert list(sent.imported) == ["own_one_run"]
-
-
-def test_installed_modules_and_fedgen_itself_are_not_sent(tmp_path: Path) -> None:
-    sent = pack_user_modules(
-        (str(Path(torch.__file__).parents[1]), str(Path(own_modules.__file__).resolve().parents[1]))
-    )
-    assert not [name for name in sent.imported if name.partition(".")[0] in ("torch", "fedgen", "numpy")]

@@ -1,0 +1,106 @@
+"""Imports the user's modules from the sources of a snapshot, whatever the files on this machine hold by now."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from importlib import invalidate_caches
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+
+from fedgen.custom.fingerprint import Hasher, code_within
+
+SOURCES: dict[Path, bytes] = {}
+"""The code of the installed snapshot, by its path in this process."""
+
+
+class SnapshotLoader(SourceFileLoader):
+    """Loads a module from the given source, and neither reads nor writes cached bytecode."""
+
+    def __init__(self, name: str, path: Path) -> None:
+        super().__init__(name, str(path))
+        self.source = SOURCES[path]
+
+    def get_data(self, path: str) -> bytes:
+        return self.source if path == self.path else super().get_data(path)
+
+    def get_code(self, fullname: str) -> CodeType:
+        return self.source_to_code(self.source, self.path)
+
+
+class _ModuleFinder(MetaPathFinder):
+    """Finds the modules that the driver has `imported` before any others of their names."""
+
+    def __init__(self) -> None:
+        self.imported: dict[str, Path] = {}
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        file = self.imported.get(name)
+        if file is None and name not in sys.builtin_module_names:
+            found = PathFinder.find_spec(name, path)
+            file = Path(found.origin) if found and found.origin else None
+        if file is None or file not in SOURCES:
+            return None
+        folders = [str(file.parent)] if file.name == "__init__.py" else None
+        loader = SnapshotLoader(name, file)
+        return spec_from_file_location(name, file, loader=loader, submodule_search_locations=folders)
+
+
+class _PackageFinder(MetaPathFinder):
+    """As a last resort, makes up the packages without an `__init__.py` that hold an imported module."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        is_package = any(module.startswith(f"{name}.") for module in _MODULES.imported)
+        return ModuleSpec(name, None, is_package=True) if is_package else None
+
+
+_MODULES, _PACKAGES = _ModuleFinder(), _PackageFinder()
+
+
+def serve_modules(imported: Mapping[str, Path], sources: Mapping[Path, bytes]) -> bool:
+    """Import from these sources from now on. Return whether modules of an earlier snapshot had to be unloaded."""
+    loaders = {name: getattr(module, "__dict__", {}).get("__loader__") for name, module in [*sys.modules.items()]}
+    served = {name: loader for name, loader in loaders.items() if isinstance(loader, SnapshotLoader)}
+    is_outdated = any(
+        sources.get(imported.get(name, Path(loader.path)), loader.source) != loader.source
+        or imported.get(name, Path(loader.path)) != Path(loader.path)
+        for name, loader in served.items()
+    )
+    for name in served if is_outdated else ():
+        del sys.modules[name]
+    SOURCES.clear()
+    SOURCES.update(sources)
+    _MODULES.imported = dict(imported)
+    if sources and _MODULES not in sys.meta_path:
+        sys.meta_path[:] = [_MODULES, *sys.meta_path, _PACKAGES]
+    invalidate_caches()
+    return is_outdated
+
+
+def has_other_code(module: ModuleType, source: bytes) -> bool:
+    """Return whether a loaded module has functions that this source does not define."""
+    loader = vars(module).get("__loader__")
+    if isinstance(loader, SnapshotLoader):
+        return loader.source != source
+    if type(loader) is not SourceFileLoader:  # an import hook, such as pytest's, may rewrite the code
+        return False
+    try:
+        compiled = compile(source, loader.path, "exec", dont_inherit=True)
+    except (SyntaxError, ValueError):
+        return True
+    hasher = Hasher(in_data=False)
+    defined = {hasher.digest(code) for code in code_within(compiled)}
+    return any(hasher.digest(code) not in defined for code in _loaded_code(module) if code.co_filename == loader.path)
+
+
+def _loaded_code(module: ModuleType) -> Iterator[CodeType]:
+    values = [*vars(module).values()]
+    classes = [value for value in values if isinstance(value, type) and value.__module__ == module.__name__]
+    for value in (*values, *(member for each in classes for member in vars(each).values())):
+        while isinstance(value, FunctionType | staticmethod | classmethod) and hasattr(value, "__wrapped__"):
+            value = value.__wrapped__
+        if isinstance(value, FunctionType):
+            yield value.__code__

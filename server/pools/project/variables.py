@@ -1,0 +1,89 @@
+"""Records the module variables that the user's code reads, with their hashes and pickled values."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import dataclass, field, replace
+from types import ModuleType
+from typing import Any
+
+from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, table_of
+from fedgen.custom.reach import Reach
+from fedgen.server.pools.project import credentials
+from fedgen.server.store.pickled_objects import TooLarge, dumps
+
+SIZE_LIMIT_BYTES = 64 << 20
+"""The most that the values of all variables may take, besides those that `runtime.send` names."""
+
+ON_REQUEST = "name it in runtime.send if workers need it"
+
+
+def record_variables(reach: Reach, modules: Sequence[str], send: Sequence[str]) -> list[Variable]:
+    """Return the variables of these modules that the code reaches, each followed by its members."""
+    recorder = _Recorder(send, [*credentials.values_in_environment(send)])
+    variables: list[Variable] = []
+    for module in modules:
+        for name, value in [*vars(sys.modules[module]).items()]:
+            if (module, name) in reach.variables and not name.startswith("__"):
+                variable = Variable(module, (name,), f"{module}.{name}", digest="")
+                variables += recorder.record(variable, value, is_cache=(module, name) in reach.written)
+    return variables
+
+
+def without_credentials(variables: Sequence[Variable]) -> list[Variable]:
+    """Remove the values that may reach processes of this machine, but no other machine."""
+    return [replace(each, pickled=None) if each.why_unsent else each for each in variables]
+
+
+@dataclass
+class _Recorder:
+    send: Sequence[str]
+    secrets: Sequence[bytes]
+    bytes_left: int = field(default_factory=lambda: SIZE_LIMIT_BYTES)
+    known: dict[int, tuple[object, Variable]] = field(default_factory=dict)  # with the object, so that its id is kept
+
+    def record(self, variable: Variable, value: Any, is_cache: bool, is_secret: bool = False) -> Iterator[Variable]:
+        """Yield a variable with its value, and its members unless they were recorded under another name."""
+        if isinstance(value, ModuleType) and len(variable.path) == 1 and value.__name__.endswith(variable.path[0]):
+            return  # an import
+        members = members_of(value)
+        is_requested = credentials.is_requested(variable.name, self.send)
+        is_secret = not is_requested and (is_secret or credentials.is_credential(variable.path[-1], value))
+        is_new = id(value) not in self.known
+        if is_new:
+            self.known[id(value)] = value, self._with_value(variable, value, members, is_requested)
+        recorded = replace(self.known[id(value)][1], module=variable.module, path=variable.path, name=variable.name)
+        has_secret = not is_requested and any(each in (recorded.pickled or b"") for each in self.secrets)
+        if has_secret:
+            recorded = replace(recorded, why_unsent=f"it holds the value of a credential; {ON_REQUEST}")
+        elif is_secret and members is None and not isinstance(value, int | float | None):
+            recorded = replace(recorded, why_unsent=f"{credentials.WHY}; {ON_REQUEST}")
+        elif is_cache:
+            recorded = replace(recorded, why_unsent="")
+        yield recorded
+        for key, member in [*(members or {}).items()] if is_new else ():
+            name = f"{variable.name}[{key!r}]" if type(value) is dict else f"{variable.name}.{key}"
+            inner = replace(variable, path=(*variable.path, key), name=name)
+            yield from self.record(inner, member, is_cache, is_secret)
+
+    def _with_value(self, variable: Variable, value: Any, members: dict[str, Any] | None, whole: bool) -> Variable:
+        names = None if members is None else tuple(members)
+        variable = replace(variable, digest=hash_value(value), members=names, identity=id(value))
+        try:
+            if members is not None and not is_user_definition(value):
+                value = copy(value)
+                table_of(value).clear()
+            if value is None or type(value) in (bool, int, float, str) or is_user_definition(value):
+                pickled = pickle.dumps(value)  # without importing Ray
+            else:
+                pickled = dumps(value, most_bytes=sys.maxsize if whole else self.bytes_left)
+        except TooLarge:
+            limit = f"variables may have {SIZE_LIMIT_BYTES >> 20} MiB in all; name it in runtime.send to lift the limit"
+            return replace(variable, why_unsent=limit)
+        except Exception as error:
+            return replace(variable, why_unsent=f"it cannot be pickled ({type(error).__name__})")
+        self.bytes_left -= 0 if whole else len(pickled)
+        return replace(variable, pickled=pickled)

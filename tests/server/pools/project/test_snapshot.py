@@ -1,0 +1,305 @@
+"""A snapshot that one process takes and another installs, after the project's folder has been moved away."""
+
+import json
+import pickle
+from textwrap import dedent
+
+import forked
+import pytest
+from isolated_cluster import write_files
+
+from fedgen import Experiment
+from fedgen.server.pools.project.snapshot import snapshot_for
+
+TAKE = """
+import os, pickle, sys
+import fedgen
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.project.baseline import with_baseline
+from fedgen.server.pools.project.snapshot import snapshot_for
+tables, baseline = {{}}, False
+{script}
+snapshot = snapshot_for(fedgen.Experiment(training={{"fit": fit}}, **tables), (), is_remote=True)
+with open("../snapshot", "wb") as file:
+    pickle.dump(with_baseline(snapshot, Interrupt()) if baseline else snapshot, file)
+"""
+
+INSTALL = """
+import json, os, pickle, sys
+from fedgen.errors import FedgenError
+os.environ["NODE"] = "1"
+with open("../snapshot", "rb") as file:
+    snapshot = pickle.load(file)
+{before}
+try:
+    notes = snapshot.install()
+    import mine
+    print(json.dumps([{expression}, notes]))
+except FedgenError as error:
+    print(json.dumps(["refused", [str(error)]]))
+"""
+
+
+class Transfer:
+    def __init__(self, folder):
+        self.folder, self.project = folder, folder / "project"
+        (folder / "node").mkdir()
+
+    def take(self, files, script=""):
+        """Take the snapshot in a driver that runs `script`, for the function `fit` of the module `mine`."""
+        write_files(self.project, files)
+        script = dedent(script) + "\nimport mine\nfit = globals().get('fit', mine.fit)"
+        ended = forked.python(TAKE.format(script=script), self.project)
+        assert ended.returncode == 0, ended.stderr
+        return pickle.loads((self.folder / "snapshot").read_bytes())
+
+    def install(self, expression="mine.fit()", on_node=None, before=""):
+        """Return the value of an expression and the notes on a node, which has the files `on_node` in the project."""
+        if self.project.exists():
+            self.project.rename(self.folder / "moved")
+        write_files(self.project, on_node or {})
+        ended = forked.python(INSTALL.format(expression=expression, before=before), self.folder / "node")
+        assert ended.returncode == 0, ended.stderr
+        return json.loads(ended.stdout)
+
+    def names(self, paths):
+        return {str(path).removeprefix(f"{self.project}/") for path in paths}
+
+
+@pytest.fixture
+def transfer(tmp_path):
+    return Transfer(tmp_path)
+
+
+CHANGES = {
+    "number": ("RATE = 1", "RATE", "mine.RATE = 2", 2),
+    "dict": ("O = {'a': 1, 'b': 2, 'd': 0}", "str(O)", "mine.O = {'b': 2, 'a': 4}", "{'b': 2, 'a': 4}"),
+    "nested": ("O = {'a': {'b': [1]}}", "O", "mine.O['a']['b'].append(2)", {"a": {"b": [1, 2]}}),
+    "new namespace": ("A = None", "A.lr", "import argparse; mine.A = argparse.Namespace(lr=3)", 3),
+    "class attribute": ("class C:\n    lr = 1", "C().lr", "mine.C.lr = 2", 2),
+    "frozen dataclass": (
+        "import dataclasses\n@dataclasses.dataclass(frozen=True)\nclass C:\n    lr: int = 1\nc = C()",
+        "c.lr",
+        "mine.c = mine.C(5)",
+        5,
+    ),
+    "tensor": ("import torch\nW = torch.zeros(2)", "W.tolist()", "mine.W += 1", [1, 1]),
+    "function": ("def loss(): return 1", "loss()", "mine.loss = lambda: 2", 2),
+    "method": ("class C:\n    def f(self): return 1", "C().f()", "mine.C.f = lambda self: 2", 2),
+    "default": ("O = [1]\ndef g(o=O): return o", "g()", "mine.O.append(2)", [1, 2]),
+    "attribute of a module": ("import other", "other.RATE", "mine.other.RATE = 2", 2),
+    "derived before the change": ("import other\nD = other.RATE", "[D, other.RATE]", "mine.other.RATE = 2", [1, 2]),
+    "one of two names replaced": ("A = B = {'x': 1}", "[A, B]", "mine.A = {'x': 2}", [{"x": 2}, {"x": 1}]),
+    "two names joined": ("A, B = {'x': 1}, {'x': 2}", "[A is B, B]", "mine.B = mine.A", [True, {"x": 1}]),
+    "lazy import": ("", "__import__('other').RATE and lazy()", "import other; other.RATE = 7", 7),
+}  # fmt: skip
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize("case", CHANGES)
+def test_a_changed_variable_reaches_the_node(transfer, case):
+    definition, result, change, expected = CHANGES[case]
+    lazy = "def lazy():\n    import other\n    return other.RATE"
+    files = {"mine.py": f"{definition}\n{lazy}\ndef fit(*_): return {result}", "other.py": "RATE = 1"}
+    transfer.take(files, f"import mine\n{change}")
+    assert transfer.install() == [expected, []]
+
+
+def test_a_variable_may_be_set_before_a_module_that_needs_it_is_imported(transfer):
+    files = {
+        "other.py": "NAME = None",
+        "mine.py": "import other\nSIZE = len(other.NAME)\ndef fit(*_): return SIZE, other.NAME",
+    }
+    transfer.take(files, "import other; other.NAME = 'abc'")
+    assert transfer.install() == [[3, "abc"], []]
+
+
+@pytest.mark.extra
+def test_a_value_that_differs_at_import_stays_with_a_note(transfer):
+    mine = """
+        import os, pathlib
+        HERE = pathlib.Path(__file__).parent
+        OPTIONS = {"device": os.environ.get("NODE", "head"), "lr": 1}
+        def fit(*_): return OPTIONS, HERE.is_dir()
+    """
+    transfer.take({"mine.py": mine}, "import mine; mine.OPTIONS['lr'] = 2; baseline = True")
+    value, (note,) = transfer.install()
+    assert value == [{"device": "1", "lr": 2}, True]
+    assert "mine.OPTIONS['device']" in note
+
+
+def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
+    mine = """
+        import threading
+        LOCK = LARGE = _HANDLE = None
+        def fit(*_):
+            global _HANDLE
+            _HANDLE = _HANDLE or threading.Lock()
+            return LOCK, LARGE
+    """
+    script = """
+        import mine, numpy, fedgen.server.pools.project.variables
+        fedgen.server.pools.project.variables.SIZE_LIMIT_BYTES = 1 << 20
+        mine.fit()
+        mine.LOCK, mine.LARGE = mine.threading.Lock(), numpy.ones(1 << 18)
+    """
+    transfer.take({"mine.py": mine}, script)
+    value, notes = transfer.install()
+    assert value == [None, None]
+    assert sorted(note.split()[0] for note in notes) == ["mine.LARGE", "mine.LOCK"]
+
+
+def test_a_kept_worker_keeps_what_its_code_has_filled(transfer):
+    transfer.take({"mine.py": "SEEN = []\ndef fit(*_):\n    SEEN.append(1)\n    return len(SEEN)"})
+    assert transfer.install("[mine.fit(), snapshot.install(), mine.fit()]") == [[1, [], 2], []]
+
+
+def test_arguments_and_the_environment_variables_that_the_code_reads_travel(transfer):
+    mine = """
+        import os, sys
+        def fit(*_):
+            names = "RATE", "LAB_" + os.sep.strip("/") + "SIZE", "CUDA_VISIBLE_DEVICES", "HF_TOKEN", "NODE"
+            return sys.argv[1:], [os.environ.get(name) for name in names]
+    """
+    variables = {"RATE": "1", "LAB_SIZE": "2", "CUDA_VISIBLE_DEVICES": "7", "HF_TOKEN": "x", "UNREAD": "3"}
+    snapshot = transfer.take({"mine.py": mine}, f"sys.argv[1:] = ['--lr=2']; os.environ.update({variables})")
+    assert snapshot.environment == {"RATE": "1", "LAB_SIZE": "2"}
+    before = "[os.environ.pop(name, None) for name in ('HF_TOKEN', 'CUDA_VISIBLE_DEVICES')]"
+    assert transfer.install(before=before) == [[["--lr=2"], ["1", "2", None, None, "1"]], []]
+
+
+SECRETS = {
+    "mine.py": """
+        import os, my_secrets
+        API_KEY, HEADER, OPTIONS = None, os.environ.get("HF_TOKEN"), {}
+        def fit(*_): return API_KEY, HEADER, OPTIONS, os.environ.get("HF_TOKEN")
+    """,
+    "my_secrets.py": "VALUE = 'SECRET-in-module'",
+    "server.pem": "SECRET-in-pem",
+    "configs/credentials.json": "SECRET-in-json",
+    ".env": "SECRET-in-env",
+}
+SETS_SECRETS = """
+    os.environ["HF_TOKEN"] = "SECRET-in-environment"
+    import mine
+    mine.API_KEY = "SECRET-in-variable"
+    mine.OPTIONS.update(lr=2, password="SECRET-in-options")
+"""
+
+
+def test_credentials_stay_behind(transfer):
+    snapshot = transfer.take(SECRETS, SETS_SECRETS)
+    assert b"SECRET" not in pickle.dumps(snapshot)
+    explained = snapshot.explain("No module named 'my_secrets'")
+    assert all(fact in explained for fact in ("my_secrets.py", "credential", "runtime.send"))
+
+
+def test_credentials_travel_on_request(transfer):
+    names = ["*.py", ".env", "HF_TOKEN", "mine.API_KEY"]
+    snapshot = transfer.take(SECRETS, dedent(SETS_SECRETS) + f"tables = {{'runtime': {{'send': {names}}}}}")
+    assert transfer.names(snapshot.files) == {"mine.py", "my_secrets.py", ".env"}
+    value, (note,) = transfer.install()
+    assert value == ["SECRET-in-variable", "SECRET-in-environment", {"lr": 2}, "SECRET-in-environment"]
+    assert "mine.OPTIONS['password']" in note
+
+
+def test_only_the_small_files_of_the_project_travel(transfer):
+    files = {
+        "mine.py": "import ignored\ndef fit(*_): pass",
+        "ignored.py": "",
+        "unused_ignored.py": "",
+        ".gitignore": "*ignored*\n*.log\n",
+        "configs/.gitignore": "!kept.log",
+        "configs/kept.log": "",
+        "configs/deep/a.yaml": "",
+        "tokenizer.json": "",
+        "train.log": "",
+        ".hidden/file": "",
+        "runs/first/resolved.toml": "",
+        "env/pyvenv.cfg": "",
+        "large.bin": "0" * (5 << 20),
+        **{f"images/{number}": "" for number in range(1001)},
+    }
+    snapshot = transfer.take(files)
+    sent = {"mine.py", "ignored.py", "configs/kept.log", "configs/deep/a.yaml", "tokenizer.json"}
+    assert transfer.names(snapshot.files) == sent
+    assert transfer.names(name for name, why in snapshot.left_out.items() if "size" in why) == {"large.bin", "images"}
+
+
+def test_modules_that_are_imported_later_travel_and_hide_the_nodes_own(transfer):
+    files = {
+        "mine.py": "import package.inner\ndef fit(*_): pass",
+        "package/__init__.py": "",
+        "package/inner.py": "VALUE = 7",
+        "package/later.py": "from folder.deep.last import VALUE",
+        "beside.py": "VALUE = 9",
+        "folder/deep/last.py": "VALUE = 10",
+    }
+    transfer.take(files)
+    write_files(transfer.folder / "node", {"mine.py": "raise RuntimeError('an old version')"})
+    expression = "[mine.package.inner.VALUE, __import__('package.later').later.VALUE, __import__('beside').VALUE]"
+    assert transfer.install(expression) == [[7, 10, 9], []]
+
+
+READS_FILES = {
+    "mine.py": """
+        from pathlib import Path
+        HERE = Path(__file__).parent
+        def fit(*_): return [(HERE / "config.json").read_text(), Path("config.json").read_text()]
+    """,
+    "config.json": "new",
+}
+
+
+def test_a_node_with_the_drivers_folder_works_in_it(transfer):
+    transfer.take(READS_FILES)
+    value, _ = transfer.install("[mine.fit(), os.getcwd(), str(mine.HERE)]", on_node=READS_FILES)
+    assert value == [["new", "new"], str(transfer.project), str(transfer.project)]
+
+
+@pytest.mark.parametrize("on_node", [{}, {"config.json": "old"}], ids=["empty", "stale"])
+def test_an_older_folder_on_the_node_only_supplies_the_omitted_files(transfer, on_node):
+    transfer.take(READS_FILES)
+    before = "[os.utime(entry, (0, 0)) for entry in list(os.scandir('../project'))]"
+    expression = "[mine.fit(), (mine.HERE / '.big').read_text(), mine.Path('.big').read_text()]"
+    assert transfer.install(expression, {**on_node, ".big": "own"}, before) == [[["new", "new"], "own", "own"], []]
+
+
+@pytest.mark.parametrize("was_run", [False, True])
+def test_an_edited_module_is_named_unless_its_imported_source_is_known(transfer, was_run):
+    script = f"""
+        import mine, pathlib
+        if {was_run}:
+            snapshot_for(fedgen.Experiment(training={{"fit": mine.fit}}), (), is_remote=False)
+        pathlib.Path("mine.py").write_text("def fit(*_): return 'edited'")
+    """
+    transfer.take({"mine.py": "def fit(*_): return 'imported'"}, script)
+    value, notes = transfer.install()
+    assert value == ("imported" if was_run else "refused")
+    assert was_run or "mine.py" in notes[0]
+
+
+def test_a_module_that_exits_is_named(transfer):
+    transfer.take({"mine.py": "import os, sys\n'NODE' in os.environ and sys.exit(2)\ndef fit(*_): pass"})
+    value, (message,) = transfer.install()
+    assert (value, "mine.py" in message) == ("refused", True)
+
+
+def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
+    files = {"mine.py": "def fit(*_): pass", "runs/a/resolved.toml": "", "runs/a/model.safetensors": "new", ".p": "[]"}
+    tables = {"model": {"weights": "runs/a"}, "data": {"partition": {"name": "file", "path": ".p"}}}
+    transfer.take(files, f"tables = {tables}")
+    before = "from fedgen.data.archive import weights_file; from fedgen.files.folders import locate, Path"
+    expression = "[weights_file('runs/a').read_text(), locate(Path(), '.p', 'data.partition.path').read_text()]"
+    assert transfer.install(expression, {"runs/a/model.safetensors": "old"}, before) == [["new", "[]"], []]
+
+
+def test_a_built_in_experiment_sends_no_files(tmp_path):
+    (tmp_path / "notes.txt").touch()
+    snapshot = snapshot_for(Experiment(), (str(tmp_path),), is_remote=True)
+    assert (snapshot.files, snapshot.variables, snapshot.environment) == ({}, (), {})
+
+
+def test_installed_modules_and_fedgen_itself_are_not_sent(transfer):
+    snapshot = transfer.take({"mine.py": "import numpy, torch, fedgen\ndef fit(*_): return numpy, torch, fedgen"})
+    assert [*snapshot.modules] == ["mine"]
