@@ -23,6 +23,7 @@ from threading import RLock
 from typing import IO
 
 from fedgen.custom.objects import Held
+from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import message_sockets
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, sees_gpu
 from fedgen.server.pools.project.files import user_module_files
@@ -130,6 +131,8 @@ def keep_fork_server(objects: Iterable[Held] = ()) -> None:
 
 def fork_server(threads: int) -> ForkServer | None:
     """Return the server from which a process with this many torch threads can be forked, if there is one."""
+    if BROKEN_FORKS.symptom:
+        return None
     return _server if threads == 1 and _server is not None and _server.is_usable else None
 
 

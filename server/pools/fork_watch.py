@@ -9,9 +9,10 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from math import inf
 from time import monotonic, sleep
 
-from fedgen.machine.linux import cpu_time_s, lock_waits
+from fedgen.machine.linux import available_bytes, cpu_time_s, lock_waits, resident_bytes
 from fedgen.server.pools.forks import can_fork, fork
 from fedgen.server.pools.pool import Interrupt
 
@@ -68,6 +69,16 @@ class ForkWatch:
         return self._looked_at - self._idle_since > SUSPECT_S
 
     @property
+    def is_suspect(self) -> bool:
+        """Whether it has been idle for longer than a deadlock takes to show."""
+        return self.is_idle and self.silent_s > 2 * SUSPECT_S
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it has been silent for so long that even a busy fork may only be spinning."""
+        return self.silent_s > 3 * SUSPECT_S
+
+    @property
     def is_deadlocked(self) -> bool:
         """Whether all threads wait for each other. One that sleeps, or waits for input or for a process, does not."""
         others = sum(switches is None for switches in self._waits.values())
@@ -77,7 +88,8 @@ class ForkWatch:
 
 def fails_only_in_fork(work: Callable[[], object], interrupt: Interrupt) -> bool:
     """Return whether a new fork hangs, raises or dies at work that this process completes."""
-    if not can_fork(threads=1):
+    has_memory = (available_bytes() or inf) > 2 * resident_bytes()  # for the work of both
+    if not has_memory or not can_fork(threads=1):
         return False
     try:
         trial = fork(lambda: os._exit(0 if _succeeds(work) else 1))

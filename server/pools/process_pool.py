@@ -12,20 +12,24 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import ceil, inf
 from multiprocessing.connection import wait
-from time import monotonic
+from time import monotonic, process_time
 from typing import Any
 
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
+from fedgen.clients.reader_process import read_afresh
+from fedgen.clients.readers import sources_of
 from fedgen.clients.remote import portable, resolve_remote
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
+from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
 from fedgen.machine.linux import cpu_time_s, message_sockets
 from fedgen.parameters import canonical
 from fedgen.server.pools.fork_server import ForkServer, fork_server, spawn
+from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
 from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, why_no_fork
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import (
@@ -61,6 +65,9 @@ START_S, FORK_SERVER_S, SPAWN_S = 0.05, 0.3, 3.0
 They are started once they would have saved this much time.
 """
 
+QUICK_START_S = 30.0
+"""If this process has used less CPU time before its pool, its data function is cheap enough to try on a busy fork."""
+
 WARM_S = 0.1
 """The first block of a kind may take as much longer than others, as libraries prepare for it."""
 
@@ -89,15 +96,22 @@ class BlockCosts:
 class ProcessSlot:
     """The coordinator's record of a worker process: its (job, block number) pairs, oldest first, and its last call.
 
-    `worked_s` is its CPU time at the moment `since`, when it was last seen to work.
+    `worked_s` is its CPU time at the moment `since`, when it was last seen to work. Only a fork has a `watch`.
     """
 
     process: Process
     link: socket.socket
+    watch: ForkWatch | None = None
+    has_answered: bool = False
     blocks: deque[tuple[MapJob[MapCall], int]] = field(default_factory=deque)
     call: int = 0
     worked_s: float = 0.0
     since: float = field(default_factory=monotonic)
+
+    def restart_clocks(self) -> None:
+        self.since = monotonic()
+        if self.watch is not None:
+            self.watch.restart()
 
 
 class ProcessPool:
@@ -105,6 +119,7 @@ class ProcessPool:
 
     A worker is replaced, and its blocks are computed again, if it dies, or if it has a block and uses no CPU time for
     `runtime.block_timeout_s`. With `sparing`, this process computes blocks until workers are known to save time.
+    If forks turn out to be broken, workers are spawned instead, or else this process computes all blocks.
     """
 
     remote = False
@@ -133,6 +148,9 @@ class ProcessPool:
         self._allowed = sys.maxsize
         self._apart: dict[int, tuple[Tensor, SharedMessage]] = {}
         self._slots: list[ProcessSlot] = []
+        self._has_tried_fork = False
+        self._has_replaced_forks = False
+        self._started_quickly = process_time() < QUICK_START_S
 
     @property
     def nodes(self) -> Sequence[str]:
@@ -142,7 +160,9 @@ class ProcessPool:
         ours, theirs = message_sockets()
         with theirs:
             try:
-                return ProcessSlot(self._start_process(ours, theirs), ours)
+                is_fork = can_fork(self._threads) or self._server is not None
+                process = self._start_process(ours, theirs)
+                return ProcessSlot(process, ours, ForkWatch(process.pid) if is_fork else None)
             except BaseException:
                 ours.close()
                 raise
@@ -152,7 +172,8 @@ class ProcessPool:
             worker = Worker()
             worker.federation = self._federation
             return fork(lambda: serve(worker, theirs), [ours, *(slot.link for slot in self._slots)])
-        if not self._slots and self._server is None and (why := why_no_fork(self._threads)):
+        is_first = not self._slots and not self._has_replaced_forks
+        if is_first and self._server is None and (why := why_no_fork(self._threads)):
             self._on_event(
                 "note", f"workers take some seconds to start, because they cannot be forked from this process: {why}"
             )
@@ -173,12 +194,19 @@ class ProcessPool:
             return True
         if not self._allowed or saved_s <= (SPAWN_S if self._server is None else FORK_SERVER_S):
             return False
+        self._prepare_spawning()
+        return bool(self._allowed)
+
+    def _prepare_spawning(self) -> None:
         try:
             _ = self._setup
         except SettingError as error:
-            self._allowed = 0
-            self._on_event("note", f"the run uses one CPU core, as {error}")
-        return bool(self._allowed)
+            self._use_no_workers(str(error))
+
+    def _use_no_workers(self, reason: str) -> None:
+        self._end_all()
+        self._allowed = 0
+        self._on_event("note", f"the run uses one CPU core, as {reason}")
 
     @lazy_property
     def _setup(self) -> tuple[WorkerSetup, SharedMessage | None]:
@@ -223,9 +251,19 @@ class ProcessPool:
             self._end(self._slots.pop())
         self._start(workers)
         for number in range(first, len(items)):
-            while number not in job.results:
+            while number not in job.results and self._allowed:
                 self._step(job)
-            yield job.results.pop(number)
+            if number in job.results:
+                yield job.results.pop(number)
+            else:
+                yield self._compute_here(task, shared, items[number])
+
+    def _compute_here(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
+        inputs = with_leaves((shared, portable(item)), SharedMessage, SharedMessage.opened)
+        common, item = resolve_remote(inputs, self._federation)
+        (result,) = self._here.map(task, [item], common)
+        assert not isinstance(result, BlockFailure)
+        return result
 
     def _while_cheaper_here(
         self,
@@ -244,10 +282,7 @@ class ProcessPool:
                 return number
             self._forgone_s = max(self._forgone_s, forgone_s + saved_s)
             began = monotonic()
-            inputs = with_leaves((shared, portable(items[number])), SharedMessage, SharedMessage.opened)
-            common, item = resolve_remote(inputs, self._federation)
-            (result,) = self._here.map(task, [item], common)
-            assert not isinstance(result, BlockFailure)
+            result = self._compute_here(task, shared, items[number])
             costs.note(monotonic() - began, tensor_bytes(result))
             yield result
             del result  # while the next one is made
@@ -276,11 +311,13 @@ class ProcessPool:
         self._usage.busy(len(busy) / len(self._slots))
         ready = wait(list(busy), POLL_S)
         for link in ready:
-            self._receive(job, busy[link])  # type: ignore[index]
-        self._usage.busy(sum(bool(slot.blocks) for slot in self._slots) / len(self._slots))
+            if (slot := busy[link]) in self._slots:  # type: ignore[index]
+                self._receive(job, slot)
+        self._usage.busy(sum(bool(slot.blocks) for slot in self._slots) / max(1, len(self._slots)))
         if not ready:
             for slot in busy.values():
-                self._watch(slot)
+                if slot in self._slots and not self._is_stuck_fork(slot):
+                    self._watch(slot)
 
     def _alone(self, job: MapJob[MapCall], slot: ProcessSlot) -> bool:
         """Return whether this worker's blocks or the next one have killed a worker, and must therefore run alone."""
@@ -291,7 +328,7 @@ class ProcessPool:
     def _send(self, job: MapJob[MapCall], slot: ProcessSlot) -> None:
         number = job.waiting.popleft()
         if not slot.blocks:
-            slot.since = monotonic()
+            slot.restart_clocks()
         slot.blocks.append((job, number))
         with suppress(ConnectionError):  # the worker has died, which the next answer shows
             if slot.call != job.shared.number:
@@ -304,18 +341,27 @@ class ProcessPool:
         try:
             answer: Done | Greeting | OSError = receive(slot.link)
         except (EOFError, ConnectionError):
-            self._replace(slot, f"worker process {slot.process.pid} ended with {self._end(slot)}")
+            if slot.watch is not None and not slot.has_answered and self._is_data_broken_in_forks():
+                self._replace_forks("a forked worker died of reading samples that this process can read")
+            else:
+                self._replace(slot, f"worker process {slot.process.pid} ended with {self._end(slot)}")
             return
-        slot.since = monotonic()
+        slot.restart_clocks()
         if isinstance(answer, OSError):
             raise answer
         if isinstance(answer, Greeting):
-            if answer.failure:
+            if answer.failure and self._has_replaced_forks:
+                self._use_no_workers(f"a spawned worker did not start: {answer.failure}")
+            elif answer.failure:
                 raise FedgenError(f"a worker process did not start: {answer.failure}")
             for note in sorted(set(answer.notes) - self._notes):
                 self._notes.add(note)
                 self._on_event("note", note)
             return
+        if answer.has_failed_reads and slot.watch is not None and self._is_data_broken_in_forks():
+            self._replace_forks("a forked worker could not read samples that this process can read")
+            return
+        slot.has_answered = True
         job_of_block, number = slot.blocks.popleft()
         if answer.error is None:
             kept = answer.result
@@ -327,6 +373,52 @@ class ProcessPool:
                 self._costs[job_of_block.shared.task].note(answer.seconds, answer.size_bytes)
         elif job_of_block is job:
             raise answer.error
+
+    def _is_stuck_fork(self, slot: ProcessSlot) -> bool:
+        """Return whether the worker is a fork that will never answer, in which case all forks are replaced."""
+        watch = slot.watch
+        if watch is None:
+            return False
+        watch.look()
+        may_spin = self._started_quickly and not slot.has_answered and watch.is_overdue
+        if watch.is_deadlocked:
+            self._replace_forks(f"a forked worker was deadlocked, probably as {CAUSE}")
+        elif (watch.is_suspect or may_spin) and self._is_data_broken_in_forks():
+            self._replace_forks(f"a forked worker was stuck on samples that this process reads, probably as {CAUSE}")
+        return slot not in self._slots
+
+    def _is_data_broken_in_forks(self) -> bool:
+        """Return whether only this process can read the data. That is tried once."""
+        if self._has_tried_fork or not isinstance(self._federation, Federation):
+            return False
+        self._has_tried_fork = True
+        sources = sources_of(self._federation)
+        if not sources:
+            return False
+        return fails_only_in_fork(lambda: [read_afresh(source) for source in sources], self._interrupt)
+
+    def _replace_forks(self, symptom: str) -> None:
+        """End the forks, and give their blocks to spawned workers if possible."""
+        BROKEN_FORKS.symptom = symptom
+        self._has_replaced_forks = True
+        self._on_event("note", f"{symptom}; the run continues without forks, with the same result")
+        workers = len(self._slots)
+        self._end_all()
+        vars(self).pop("_server", None)
+        vars(self).pop("_setup", None)  # it leaves out the objects that the fork server has
+        if isinstance(self._federation, Federation):
+            self._prepare_spawning()
+        else:  # only a fork has the work of `spread`
+            self._allowed = 0
+        self._start(workers)
+
+    def _end_all(self) -> None:
+        """End the workers, and queue their blocks again."""
+        for slot in self._slots:
+            self._end(slot)
+            for job, number in reversed(slot.blocks):
+                job.waiting.appendleft(number)
+        self._slots = []
 
     def _watch(self, slot: ProcessSlot) -> None:
         """Replace a worker that has a block and uses no CPU time."""
@@ -362,7 +454,5 @@ class ProcessPool:
         return how_ended(slot.process)
 
     def close(self) -> None:
-        for slot in self._slots:
-            self._end(slot)
-        self._slots = []
+        self._end_all()
         self._apart = {}

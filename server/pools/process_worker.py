@@ -16,6 +16,7 @@ from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with
 from fedgen.clients.worker import Worker
 from fedgen.custom.tracebacks import sendable
 from fedgen.errors import FedgenError
+from fedgen.files import progress
 from fedgen.machine.linux import end_with_parent
 from fedgen.server.pools.pool import (
     SHARE,
@@ -42,7 +43,10 @@ class MapCall:
 
 @dataclass(frozen=True)
 class Done:
-    """The result of a block, with what it cost, or the error that its task has raised."""
+    """The result of a block, with what it cost, or the error that its task has raised.
+
+    `has_failed_reads` says that the user's data set has raised an error in this worker.
+    """
 
     call: int
     block: int
@@ -50,6 +54,7 @@ class Done:
     error: Exception | None = None
     seconds: float = 0.0
     size_bytes: int = 0
+    has_failed_reads: bool = False
 
 
 def serve_spawned(descriptor: int) -> None:
@@ -83,6 +88,7 @@ def serve(worker: Worker, link: socket.socket) -> None:
 def _compute_blocks(worker: Worker, link: socket.socket) -> None:
     call = MapCall(0, serve, None, (), keep=False, cores=1)
     shared: Any = None
+    inherited_failures = progress.failed_reads
     while True:
         message = receive(link)
         if isinstance(message, MapCall):
@@ -103,7 +109,7 @@ def _compute_blocks(worker: Worker, link: socket.socket) -> None:
         except Exception as error:
             done = Done(call.number, number, error=sendable(error))
         sys.stdout.flush()
-        send(link, done)
+        send(link, replace(done, has_failed_reads=progress.failed_reads > inherited_failures))
 
 
 def _in_shared_memory(ref: RemoteRef[Any]) -> RemoteRef[Any]:

@@ -8,17 +8,21 @@ import os
 import queue
 import time
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from plain_fedavg import cross_entropy_of, notes_of
-from process_pools import copying  # noqa: F401
+from process_pools import copying, pool_of  # noqa: F401
 from torch import nn
 
 import fedgen
 from fedgen.clients import readers
 from fedgen.machine.broken_forks import BROKEN_FORKS
-from fedgen.server.pools import fork_watch
+from fedgen.server.pools import fork_server, fork_watch, process_pool
+from fedgen.server.pools.pool import SHARE
+from fedgen.server.pools.spread import spread
+from fedgen.server.store.run_folder import read_object
 
 pytestmark = [pytest.mark.usefixtures("copying", "impatient"), pytest.mark.all_cases]
 
@@ -172,3 +176,69 @@ def test_readers_that_cannot_start_in_a_full_dev_shm_name_the_remedy(run_in, mon
 
     monkeypatch.setattr(readers, "RequestLoader", no_room)
     assert "--shm-size" in run_beside_serial(run_in, named(threaded, how=""), READERS)
+
+
+@pytest.mark.parametrize("how", ["waits", "polls", "spins", "raises", "dies"])
+def test_workers_continue_without_forks(how, run_in, monkeypatch):
+    """Spawning would take seconds, and has a test of its own."""
+
+    def refuse(*arguments):
+        raise fedgen.SettingError("the data set cannot be pickled")
+
+    monkeypatch.setattr(process_pool, "setup_of", refuse)
+    monkeypatch.setattr(process_pool, "QUICK_START_S", float("inf"))
+    notes = run_beside_serial(run_in, named(threaded, how=how), WORKERS)
+    assert "continues without forks" in notes
+    assert "uses one CPU core" in notes
+
+
+def threaded_loss(model, batch):
+    query("waits")
+    return cross_entropy_of(model, batch)
+
+
+def test_workers_that_deadlock_in_other_code_are_spawned_instead(run_in):
+    notes = run_beside_serial(run_in, named(threaded, how=""), WORKERS, compute_loss=f"{__name__}:threaded_loss")
+    assert "deadlocked" in notes
+    assert "one CPU core" not in notes
+
+
+@pytest.mark.extra
+def test_the_children_of_the_fork_server_are_watched_too(run_in, monkeypatch):
+    query("waits")
+    server = fork_server.ForkServer(())
+    monkeypatch.setattr(fork_server, "_server", server)
+    monkeypatch.setattr(process_pool, "can_fork", lambda threads: False)
+    with server._link:
+        assert "without forks" in run_beside_serial(run_in, named(threaded), WORKERS)
+    assert server._process.wait() == 0
+
+
+def test_spread_work_continues_in_this_process(monkeypatch):
+    query("waits")
+    monkeypatch.setattr(SHARE, "cores", 2)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    monkeypatch.setattr("fedgen.server.pools.spread.can_fork", process_pool.can_fork)
+    assert list(spread(lambda item: query("waits") or item, range(5), long=True)) == list(range(5))
+    assert "deadlocked" in BROKEN_FORKS.symptom
+
+
+def waits_for_own_thread(federation, shared, item):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(time.sleep, 2).result()
+    return os.getpid()
+
+
+def test_a_fork_that_waits_for_its_own_slow_thread_is_kept():
+    with pool_of(1, experiment(named(threaded, how=""), WORKERS)) as (pool, events):
+        assert list(pool.map(waits_for_own_thread, [0], None)) == [pool._slots[0].process.pid]
+    assert not events
+
+
+@pytest.mark.parametrize("how", ["waits", *(pytest.param(how, marks=pytest.mark.slow) for how in ("polls", "raises"))])
+def test_the_runs_of_a_study_continue_without_forks(how, run_in, tmp_path):
+    chosen = experiment(named(threaded, how=how), SERIAL)
+    alone = run_in(chosen)
+    with pytest.warns(UserWarning, match="continues without forks"):
+        study = fedgen.sweep(chosen, out=tmp_path / "study", seeds=1)
+    assert [read_object(run.folder / "result.json")["sha256"] for run in study.runs] == [alone.sha256]

@@ -1,0 +1,37 @@
+"""Notices that the forked process of a study cannot do what the study's own process can."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from fedgen.federation.samples import load_dataset
+from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
+from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
+from fedgen.server.pools.pool import Interrupt, StopRequested
+from fedgen.settings.experiment import Experiment
+
+
+class ForkExaminer:
+    """Examines the forks of one study. It tries each custom data set in a further fork at most once."""
+
+    def __init__(self) -> None:
+        self._tried: set[str] = set()
+
+    def is_stuck(self, watch: ForkWatch, experiment: Experiment, has_begun: bool, interrupt: Interrupt) -> bool:
+        """Return whether a silent fork will never answer. A run `has_begun` once it has loaded its data."""
+        watch.look()
+        if watch.is_deadlocked:
+            BROKEN_FORKS.symptom = f"a forked process was deadlocked, probably as {CAUSE}"
+            return True
+        return not has_begun and watch.is_suspect and self.cannot_load(experiment, interrupt)
+
+    def cannot_load(self, experiment: Experiment, interrupt: Interrupt) -> bool:
+        """Return whether forks are known to be broken, or fail at loading the data, which this process can do."""
+        name = experiment.data.dataset.name
+        if ":" in name and name not in self._tried:
+            self._tried.add(name)
+            with suppress(StopRequested):
+                if fails_only_in_fork(partial(load_dataset, experiment), interrupt):
+                    BROKEN_FORKS.symptom = f"a forked process could not load the data, probably as {CAUSE}"
+        return bool(BROKEN_FORKS.symptom)
