@@ -359,13 +359,14 @@ def _resume(parsed: argparse.Namespace) -> int:
 
 
 def _report_end(parsed: argparse.Namespace, live: Callable[[list[Observer]], Result], plain: bool = False) -> int:
+    from fedgen.server.pools.worker_output import reserving_stdout
     from fedgen.server.run.chaos import Chaos
     from fedgen.server.run.result import RunFailed, RunStopped
     from fedgen.server.screen.run_view import view_for
 
     chaos = [Chaos.of(parsed.chaos)] if parsed.chaos else []
     try:
-        with view_for(sys.stdout, json=parsed.json, plain=plain) as view:
+        with view_for(sys.stdout, json=parsed.json, plain=plain) as view, reserving_stdout(parsed.json):
             result = live([view, *chaos])
     except (RunFailed, RunStopped) as ended:
         result = ended.result

@@ -114,7 +114,11 @@ class RuntimeSection(Section):
     block_timeout_s: float = Field(
         600.0, gt=0, description="seconds after which a worker that makes no progress on its block is replaced"
     )
-    worker_timeout_s: float = Field(300.0, gt=0, description="seconds after which the run fails if no worker responds")
+    worker_timeout_s: Literal["auto"] | Annotated[float, Field(gt=0)] = Field(
+        "auto",
+        description="seconds after which the run fails if no worker responds; auto: 300, but no limit while other jobs "
+        "hold the cluster's resources",
+    )
 
     @property
     def is_collective(self) -> bool:

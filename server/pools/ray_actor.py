@@ -31,6 +31,7 @@ from fedgen.server.pools.rank import Command, Rank, Reply
 from fedgen.server.pools.ray_broadcast import RELAY_S, Receiver, Ref, Token
 from fedgen.server.pools.ray_cluster import OnGpu, on_own_gpu, register_serializer, use_assigned_gpu
 from fedgen.server.pools.ray_workers import CpuProgress, TaskResult
+from fedgen.server.pools.worker_output import RECORDER, Output
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 
@@ -65,29 +66,34 @@ class RayWorker(Worker, Receiver):
         """Forget what an earlier run has shared and noted, and return the id of this worker's node."""
         self.share({}, ())
         take_gpu_notes()
+        RECORDER.take_output()
         self._rank = None
         return str(ray.get_runtime_context().get_node_id())
 
     def compare_variables(self, setup: WorkerSetup) -> bool:
         """Return whether importing the user's modules gives other variables than the coordinator has."""
         try:
-            return _for_this_job(setup).project.has_differing_variables()
+            with RECORDER.recording():
+                return _for_this_job(setup).project.has_differing_variables()
         except Exception:  # `greet` reports it
             return False
 
     def load(self, setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
         """Load the data for all workers of this node, which map it from the object store."""
-        return divided_data(_for_this_job(setup))
+        with RECORDER.recording():
+            return divided_data(_for_this_job(setup))
 
     def greet(self, setup: WorkerSetup, shared_data: Sequence[Ref] = (), spare_cores: int = 0) -> Greeting:
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
         setup = replace(_for_this_job(setup), spare_cores=spare_cores)
         for handle in shared_data:
-            with suppress(Exception):  # then this worker reads the data itself, or says why it cannot
+            with RECORDER.recording(), suppress(Exception):  # then it reads the data itself, or says why it cannot
                 setup.install()
                 data, client_split = ray.get(handle)
                 setup = replace(setup, data=keep_received(setup.experiment, data), client_split=client_split)
-        return replace(self.start(setup), node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+        with RECORDER.recording():
+            greeting = self.start(setup)
+        return replace(greeting, node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
         """Run a pickled (task, shared input) on an item, and return `TaskResult`, followed by `keep` remote values."""
@@ -98,17 +104,19 @@ class RayWorker(Worker, Receiver):
             shared, item = on_own_gpu((with_leaves(shared, Token, self.shared), item))
         began = monotonic()
         try:
-            result = self.run(task, shared, item)
+            with RECORDER.recording():
+                result = self.run(task, shared, item)
         except Exception as error:
             check_machine(error)
             raise sendable(error) from None
         seconds = monotonic() - began
         size_bytes += _tensor_bytes(result) + self.take_shared_bytes()
+        computed = TaskResult(result, seconds, size_bytes, take_gpu_notes(), output=RECORDER.take_output())
         if not keep:
-            return TaskResult(result, seconds, size_bytes, take_gpu_notes())
+            return computed
         outline, refs = extract_leaves(result, RemoteRef)
         empty = [RemoteRef(None) for _ in refs]
-        computed = TaskResult(restore_leaves(outline, empty), seconds, size_bytes, take_gpu_notes(), empty)
+        computed = replace(computed, result=restore_leaves(outline, empty), refs=empty)
         return (computed, *(leaf.value for leaf in refs), *[None] * (keep - len(refs)))
 
     @ray.method(concurrency_group=PULSE)
@@ -116,6 +124,11 @@ class RayWorker(Worker, Receiver):
         """Fetch these objects to this node while the worker computes, after those that were asked for earlier."""
         for handle in handles:  # Ray fetches none of a list before all exist
             self._fetcher.submit(ray.wait, [handle], timeout=RELAY_S)
+
+    @ray.method(concurrency_group=PULSE)
+    def take_output(self) -> Output:
+        """Return what was printed and warned since the last answer, for a task that takes long or has failed."""
+        return RECORDER.take_output()
 
     def end_readers(self) -> None:
         """End the readers of a run, as this worker is kept for the next."""

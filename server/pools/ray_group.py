@@ -10,7 +10,6 @@ from itertools import count
 from time import monotonic
 from typing import Any
 
-from fedgen.basics.lazy import lazy_property
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
@@ -26,7 +25,7 @@ from fedgen.server.pools.ray_cluster import is_reachable
 from fedgen.server.pools.ray_pool import POLL_S, RayPool
 from fedgen.server.pools.ray_supervisor import PATIENCE_S, SUPERVISE_S, WorkerSlot
 from fedgen.server.pools.ray_workers import in_short
-from fedgen.server.pools.worker_output import Warned, show_output
+from fedgen.server.pools.worker_output import show_output
 
 LEAVE_S = 5.0
 """The time that workers get to leave the group when the run ends. Those that take longer are not used again."""
@@ -64,10 +63,6 @@ class RayGroup(RayPool):
     _is_connecting = False
     _groups = 0  # that have begun to connect
     _has_connected = False
-
-    @lazy_property
-    def _warnings(self) -> set[Warned]:
-        return set()
 
     @property
     def is_intact(self) -> bool:

@@ -29,13 +29,14 @@ from fedgen.server.pools.pool import (
     WorkLost,
 )
 from fedgen.server.pools.ray_broadcast import Broadcasts, Ref, SharedInput
-from fedgen.server.pools.ray_supervisor import RaySupervisor, SentBlock, WorkerSlot
+from fedgen.server.pools.ray_supervisor import OUTPUT_S, RaySupervisor, SentBlock, WorkerSlot
 from fedgen.server.pools.ray_workers import (
     TaskResult,
     cause_of,
     fitting_workers,
     lost,
 )
+from fedgen.server.pools.worker_output import show_output
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, MapJob
 
 POLL_S = 0.25
@@ -236,6 +237,8 @@ class RayPool(RaySupervisor):
         slot.since = monotonic()
         self._usage.record_compute(computed.seconds, self._running())
         self._usage.record_worker(slot.name, computed.seconds, computed.size_bytes)
+        self._receive_output(slot, OUTPUT_S)
+        show_output(computed.output, self._warnings)
         for note in computed.notes:
             self._note_once(note)
         for ref, handle in zip(computed.refs, flight.kept, strict=False):
@@ -246,6 +249,7 @@ class RayPool(RaySupervisor):
     def _handle_task_error(self, job: MapJob[SharedInput], slot: WorkerSlot, flight: SentBlock, error: Any) -> None:
         """Send the item again if its machine was at fault. Otherwise raise the cause of this `RayTaskError`."""
         self._read_errors(flight)
+        self._fetch_output(slot)
         if isinstance(error.cause, GpuLost):
             self._replace_dead(slot, error.cause)
             return

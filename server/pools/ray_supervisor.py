@@ -18,6 +18,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, chosen_gpu, device_of, gpus
 from fedgen.machine.faults import MachineFault
+from fedgen.machine.ray_task import task_resources
 from fedgen.server.pools.pool import (
     SHARE,
     BlockFailure,
@@ -43,6 +44,7 @@ from fedgen.server.pools.ray_workers import (
     take_idle_worker,
     workers_per_gpu,
 )
+from fedgen.server.pools.worker_output import Warned, show_output
 from fedgen.server.pools.worker_records import DEATHS, SHARED_DATA_BYTES, MapJob, setup_of
 from fedgen.server.words import format_count
 
@@ -65,6 +67,7 @@ class WorkerSlot:
         failed: The number of earlier workers in this slot that did not start.
         since: The time of its start, of its last answer, or when it was last seen to compute.
         pulse: The handle of a pending request for its CPU time.
+        output: The handle of a pending request for what it has printed.
         worked_s, checked: The CPU time that it last reported, and when.
         node: The id of its node, from its first answer.
         address: The IP address of its node, from its second answer.
@@ -79,6 +82,7 @@ class WorkerSlot:
     running: deque[SentBlock] = field(default_factory=deque)
     since: float = field(default_factory=monotonic)
     pulse: Ref = None
+    output: Ref = None
     worked_s: float = 0.0
     checked: float = field(default_factory=monotonic)
     node: str = ""
@@ -96,6 +100,18 @@ SUPERVISE_S = 1.0
 
 PATIENCE_S = 20.0
 """Time after which missing workers are reported."""
+
+WORKER_TIMEOUT_S = 300.0
+"""The limit that `runtime.worker_timeout_s = "auto"` sets, unless the cluster is busy."""
+
+BUSY_S = 5.0
+"""Time after which a run says that it waits for a cluster that was busy at its start."""
+
+WAITING = "waiting for the cluster"
+"""The beginning of that message."""
+
+OUTPUT_S = 2.0
+"""A worker is asked for its output once its block has taken this long, and has as long to answer."""
 
 PULSES = 4
 """The number of times that a worker's progress is checked within its time limit."""
@@ -115,9 +131,14 @@ class RaySupervisor:
         runtime = federation.experiment.runtime
         self._on_event, self._interrupt = on_event, interrupt
         self._notes: set[str] = set()
-        self._block_timeout_s, self._worker_timeout_s = runtime.block_timeout_s, runtime.worker_timeout_s
+        self._warnings: set[Warned] = set()
+        self._block_timeout_s = runtime.block_timeout_s
+        self._worker_timeout_s = WORKER_TIMEOUT_S if runtime.worker_timeout_s == "auto" else runtime.worker_timeout_s
         on_gpu = federation.experiment.training.on_gpu
         self._per_gpu = workers_per_gpu(federation.experiment)
+        # Tasks that wait while they hold resources could block each other for ever.
+        self._may_queue = runtime.worker_timeout_s == "auto" and task_resources(on_gpu) is None
+        self._report_wait_at = inf
         gpu = chosen_gpu(federation.experiment.training.device)
         if workers != "auto":
             self._local_workers = workers
@@ -179,6 +200,7 @@ class RaySupervisor:
 
     def _expect_workers(self, workers: int) -> None:
         """Start workers. Only another number than this is reported, and the time limit for an answer begins."""
+        self._report_wait_at = monotonic() + (BUSY_S if self._room.are_taken() else PATIENCE_S)
         self._start_workers(workers)
         self._reported_workers = workers
         self._last_answer_at = monotonic()
@@ -244,6 +266,7 @@ class RaySupervisor:
             return
         failure = greeting.failure and f"a Ray worker on {where} did not start: {greeting.failure}"
         if fault := failure or self._machines.compare(greeting.introduction, where):
+            self._fetch_output(slot)
             self._avoid(slot.node, fault)
             return
         for note in greeting.notes:
@@ -360,21 +383,52 @@ class RaySupervisor:
     def _supervise(self) -> None:
         """Give up workers that have timed out, and report a change in the number of running workers."""
         now = monotonic()
+        is_queued = self._is_queued(now)
         for slot in tuple(self._slots):
             if slot.running or (slot.node and not slot.greeted):
                 self._check_progress(slot, now)
+            self._receive_output(slot, 0)
+            if slot.running and slot.output is None and now - slot.since > OUTPUT_S:
+                slot.output = slot.actor.take_output.remote()
             if slot.running and now - slot.since > self._block_timeout_s:
                 self._give_up(slot)
             elif not slot.greeted and now - slot.since > self._worker_timeout_s:
                 self._dismiss(slot, slot.failed + bool(slot.node))
         running = self._running()
-        if running or self._waits_for_other_runs():
+        if running or is_queued or self._waits_for_other_runs():
             self._last_answer_at = now
         elif now - self._last_answer_at > self._worker_timeout_s:
             limit = f"runtime.worker_timeout_s = {self._worker_timeout_s:g}"
             raise FedgenError(f"no Ray worker answered within {limit}: {self._why_missing()}")
-        if running < len(self._slots) or running != self._reported_workers or self._grows:
+        if not is_queued and (running < len(self._slots) or running != self._reported_workers or self._grows):
             self._report_count(running, now)
+
+    def _is_queued(self, now: float) -> bool:
+        """Return whether the run waits without a limit, as other jobs hold the resources of all its workers."""
+        if not self._may_queue or any(slot.node for slot in self._slots) or not self._room.are_taken():
+            return False
+        for slot in self._slots:
+            slot.since = now
+        if now > self._report_wait_at:
+            self._report_wait_at = inf
+            self._reported_workers = 0
+            reason = f"{WAITING}, whose resources are in use: {self._room.describe_resources()}"
+            advice = "runtime.worker_timeout_s limits the wait"
+            self._on_event("workers", f"{reason}; {advice}", running=0, wanted=len(self._slots))
+        return True
+
+    def _receive_output(self, slot: WorkerSlot, timeout_s: float) -> None:
+        """Show the answer to a pending request for a worker's output, if it arrives in time."""
+        if slot.output is not None and self._ray.wait([slot.output], timeout=timeout_s)[0]:
+            asked, slot.output = slot.output, None
+            with suppress(self._ray.exceptions.RayError):  # it has died, which its block reports
+                show_output(self._ray.get(asked), self._warnings)
+
+    def _fetch_output(self, slot: WorkerSlot) -> None:
+        """Show what a worker has printed whose block gives no result."""
+        self._receive_output(slot, OUTPUT_S)
+        slot.output = slot.actor.take_output.remote()
+        self._receive_output(slot, OUTPUT_S)
 
     def _why_missing(self) -> str:
         return SLOW_START if all(slot.node for slot in self._slots) else self._room.shortage()
@@ -386,6 +440,7 @@ class RaySupervisor:
 
     def _give_up(self, slot: WorkerSlot) -> None:
         """Fail the oldest block of a worker, and send its other blocks to other workers."""
+        self._fetch_output(slot)
         stuck, *others = self._dismiss(slot)
         reason = f"no answer within runtime.block_timeout_s = {self._block_timeout_s:g}"
         stuck.job.results[stuck.number] = BlockFailure(reason)

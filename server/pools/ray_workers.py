@@ -17,6 +17,7 @@ from fedgen.machine.device import OutOfMemory, gpu_bytes, gpu_errors, gpu_marker
 from fedgen.server.pools.pool import SHARE, WorkLost, default_workers
 from fedgen.server.pools.ray_broadcast import Ref
 from fedgen.server.pools.ray_cluster import RayConnection
+from fedgen.server.pools.worker_output import Output
 from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 
@@ -25,7 +26,8 @@ from fedgen.settings.experiment import Experiment
 class TaskResult:
     """A task's result, its time without fetching inputs, the bytes of its inputs and outputs, and notes about its GPU.
 
-    `refs` lists the empty `RemoteRef` records inside the result, which the coordinator fills with handles.
+    `refs` lists the empty `RemoteRef` records inside the result, which the coordinator fills with handles. `output` is
+    what the worker has printed and warned.
     """
 
     result: Any
@@ -33,6 +35,7 @@ class TaskResult:
     size_bytes: int = 0
     notes: Sequence[str] = ()
     refs: Sequence[RemoteRef[Any]] = ()
+    output: Output = field(default_factory=list)
 
 
 @dataclass
@@ -165,13 +168,29 @@ class WorkerPlaces:
             return max(1, default_workers() // max(1, gpus()))
         return max([1, *(cpus // self.cpus // cards for cpus, cards in self._resources() if cards)])
 
+    def are_taken(self) -> bool:
+        """Return whether usable nodes have the resources of a worker, but none of those nodes has them free."""
+        if not self.cpus or not self.places(0):
+            return False
+        wanted = {"CPU": self.cpus, "GPU": 1 / self.per_gpu if self.per_gpu else 0}
+        if self.ray.util.client.ray.is_connected():  # the Ray client knows only the sum
+            free = {"": self.ray.available_resources()}
+        else:
+            free = self.ray._private.state.available_resources_per_node()
+        usable = (has for node, has in free.items() if node not in self.avoided)
+        return not any(all(has.get(name, 0) >= amount for name, amount in wanted.items()) for has in usable)
+
     def shortage(self) -> str:
         """Explain why workers may be missing."""
+        if not self.cpus and not self.per_gpu:
+            return SLOW_START
+        return f"{self.describe_resources()}; others join as they start"
+
+    def describe_resources(self) -> str:
+        """Say what the cluster has, what is free, and what a worker takes."""
         wanted = [("CPU", format_count(self.cpus, "CPU"))] if self.cpus else []
         if self.per_gpu:
             wanted += [("GPU", "a GPU" if self.per_gpu == 1 else f"1/{self.per_gpu} of a GPU")]
-        if not wanted:
-            return SLOW_START
         has = self.ray.cluster_resources()
         free = self.ray.available_resources()
         phrases = [
@@ -179,9 +198,7 @@ class WorkerPlaces:
         ]
         takes = " and ".join(share for _, share in wanted)
         unusable = f", but {format_count(len(self.avoided), 'node')} cannot be used" if self.avoided else ""
-        return (
-            f"the cluster has {' and '.join(phrases)}{unusable}, and a worker takes {takes}; others join as they start"
-        )
+        return f"the cluster has {' and '.join(phrases)}{unusable}, and a worker takes {takes}"
 
 
 class Machines:

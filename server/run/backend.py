@@ -16,6 +16,7 @@ from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import coordinates_on_host, on_device
+from fedgen.files.progress import say
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
 from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
@@ -175,9 +176,15 @@ def _tried_on_worker(experiment: Experiment) -> Federation:
         return Federation(experiment, on_host=True)
     alone = experiment.replace(runtime={"workers_per_gpu": 1})
     untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
-    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), is_trial=True)) as pool:
+    with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), _show_wait, is_trial=True)) as pool:
         (probe,) = results_of(pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU")
     return Federation(experiment, untried.data, untried.client_split, probe=probe, on_host=True)
+
+
+def _show_wait(event: str, reason: str, **details: object) -> None:
+    """Say why the trial's worker is missing. The run's own workers repeat all other events."""
+    if event == "workers":
+        say(reason)
 
 
 def _probe_on_worker(untried: Federation, _: None, experiment: Experiment) -> ProbeResult:

@@ -27,6 +27,7 @@ from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, StopRequested, WorkLost, default_workers
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.pools.shared_memory import Spare
+from fedgen.server.pools.worker_output import append_output, copying_output
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.spending import draws_noise, overspent
@@ -122,6 +123,7 @@ class Runner:
         with closing(Journal(self.folder, self.observers.event, self.federation.owners)) as journal, self._pools:
             rounds, earlier_s = self._rounds_left(run_state), self.recovery.seconds()
             self.opening.announce(journal, self.observers, backend, run_state.round, rounds, earlier_s, self._usage)
+            self._pools.enter_context(copying_output(partial(append_output, self.folder / file_names.WORKER_OUTPUT)))
             self._usage.record_time("preparation", monotonic() - self._began)
             try:
                 with gpu_errors(), stop_on_quit(StopRequested):

@@ -24,15 +24,21 @@ from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import reusing_data
+from fedgen.files.progress import reporting_to
+from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.device import showing_only
 from fedgen.server.pools.fork_server import fork_server, spawn
+from fedgen.server.pools.fork_watch import ForkWatch
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
 from fedgen.server.pools.project.snapshot import use_in_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
+from fedgen.server.pools.ray_supervisor import WAITING
 from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
+from fedgen.server.study.broken_forks import ForkExaminer
 from fedgen.server.words import format_metric, leading_metric, measures
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import RoundRecord
@@ -95,6 +101,15 @@ class Happened:
 
 
 @dataclass(frozen=True)
+class Message:
+    """Lines for the terminal: what a run's Ray workers have printed, or else a note that every view must show."""
+
+    name: str
+    text: str
+    is_note: bool = False
+
+
+@dataclass(frozen=True)
 class Ended:
     """The end of a run, with the state of its result, or "refused" if it could not begin."""
 
@@ -102,6 +117,9 @@ class Ended:
     state: str
     message: str = ""
     metric: str = ""
+
+
+Report = Progress | Happened | Message | Ended
 
 
 class Reporter(Observer):
@@ -123,8 +141,17 @@ class Reporter(Observer):
         self._busy = True
 
     def note(self, message: str) -> None:
-        if self._busy:
+        if message.startswith(WAITING):
+            self.connection.send(Message(self.name, message, is_note=True))
+        elif self._busy:
             self.connection.send(Happened(self.name, message))
+
+    def on_preparation(self, activity: str) -> None:
+        if activity.startswith(WAITING):
+            self.note(activity)
+
+    def on_output(self, text: str) -> None:
+        self.connection.send(Message(self.name, text))
 
     def round(self, record: RoundRecord) -> None:
         if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
@@ -173,7 +200,11 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     try:
         for note in _prepare(job):
             connection.send(Happened(job.name, note))
-        with compared_by_study(job.variables):
+        with (
+            compared_by_study(job.variables),
+            copying_output(reporter.on_output),
+            reporting_to(reporter.on_preparation),
+        ):
             if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
                 own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
                 changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
@@ -225,13 +256,17 @@ def _receive(connection: Connection, jobs: SimpleQueue[RunJob | CapacityQuestion
 
 
 def start_process(
-    connection: socket.socket, log: Path, threads: int, variables: Mapping[str, str] | None = None
+    connection: socket.socket,
+    log: Path,
+    threads: int,
+    variables: Mapping[str, str] | None = None,
+    may_fork: bool = True,
 ) -> Process:
     """Start a process that receives runs over the connection, prints to `log`, and uses `threads` torch threads.
 
     `variables` are added to its environment.
     """
-    if can_fork(threads):
+    if may_fork and can_fork(threads):
         return fork(lambda: _serve(connection.fileno(), log, variables or {}))
     with log.open("ab") as output:
         return spawn("fedgen.server.study.processes:main", connection, output, fork_server(threads), variables)
@@ -253,39 +288,57 @@ MAX_ATTEMPTS = 2
 
 TICK_S = 0.5
 
-Listener = Callable[[Progress | Happened | Ended], None]
+Listener = Callable[[Report], None]
+
+
+def _may_use_ray(job: RunJob) -> bool:
+    runtime = job.experiment.runtime
+    if runtime.backend != "auto":
+        return runtime.backend == "ray"
+    has_address = bool(runtime.address or os.environ.get("RAY_ADDRESS"))
+    return has_address or runtime.is_collective or job.experiment.training.device != "cpu"
+
+
+def _may_be_data_fault(report: Report | None) -> bool:
+    """Return whether a process has died, or its run has ended with an error that names the data set."""
+    return report is None or (isinstance(report, Ended) and "data.dataset" in report.message)
 
 
 class PoolProcess:
-    """One process of the pool, with the run that it executes. It sees only the GPU number `gpu`, if given."""
+    """One process of the pool, with the run that it executes. It sees only the GPU number `gpu`, if given.
 
-    def __init__(self, log: Path, threads: int, gpu: int | None) -> None:
+    Only a fork has a `watch`. Its run `has_begun` once it has loaded its data.
+    """
+
+    def __init__(self, log: Path, threads: int, gpu: int | None, may_fork: bool = True) -> None:
         self.gpu = gpu
         ours, theirs = socket.socketpair()
         self.connection = Connection(ours.detach())
         self.job: RunJob | None = None
         self.share = Share()
+        self.has_begun = False
+        is_fork = (may_fork and can_fork(threads)) or fork_server(threads) is not None
         with theirs:
-            self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu))
+            self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu), may_fork)
+        self.watch = ForkWatch(self.process.pid, listeners=1) if is_fork else None  # the thread of `_receive`
 
     def send(self, message: RunJob | CapacityQuestion | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
-    def receive(self) -> Progress | Happened | Ended | None:
+    def receive(self) -> Report | None:
         """Return the next report, or None if the process has died."""
         try:
-            report: Progress | Happened | Ended = self.connection.recv()
+            report: Report = self.connection.recv()
         except (EOFError, OSError):
             return None
+        self.has_begun = self.has_begun or isinstance(report, Progress)
+        if self.watch is not None:
+            self.watch.restart()
         return report
 
-    def count_fitting_runs(self, job: RunJob, interrupt: Interrupt) -> int:
-        """Return the number of runs like `job` that fit on their cluster at once, or 1 if there is no answer."""
-        self.send(CapacityQuestion(job))
-        while not self.connection.poll(TICK_S):
-            if interrupt.requested:
-                self.process.send_signal(signal.SIGKILL)
+    def receive_count(self) -> int:
+        """Return the answer to a `CapacityQuestion`, or 1 if there is none."""
         with suppress(EOFError, OSError):
             return int(self.connection.recv())
         return 1
@@ -312,16 +365,29 @@ class RunPool:
         self.log = log
         self.listener = listener
         self.tries: Counter[str] = Counter()
+        self._examiner = ForkExaminer()
+        self._has_noted_forks = False
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
         divides_gpus = gpus and self.at_once > 1
-        self.members = [
-            PoolProcess(log, self.threads, number % gpus if divides_gpus else None) for number in range(self.at_once)
-        ]
+        # A fork of a process that has once been connected to Ray cannot connect again.
+        self._may_fork = "ray" not in sys.modules or not any(map(_may_use_ray, jobs))
+        self.members = [self._start(number % gpus if divides_gpus else None) for number in range(self.at_once)]
+
+    def _start(self, gpu: int | None) -> PoolProcess:
+        return PoolProcess(self.log, self.threads, gpu, self._may_fork)
 
     def fill_cluster(self, largest: RunJob, interrupt: Interrupt) -> None:
         """Add a process for each further run like the `largest` for which the cluster and this machine have room."""
-        self.at_once = min(self.members[0].count_fitting_runs(largest, interrupt), len(self.waiting))
-        self.members += [PoolProcess(self.log, self.threads, None) for _ in range(self.at_once - len(self.members))]
+        member = self.members[0]
+        member.send(CapacityQuestion(largest))
+        while not member.connection.poll(TICK_S):
+            if interrupt.requested:
+                member.process.send_signal(signal.SIGKILL)
+            elif self._is_stuck(member, largest, interrupt):
+                member = self._replace_fork(member, largest)
+                member.send(CapacityQuestion(largest))
+        self.at_once = min(member.receive_count(), len(self.waiting))
+        self.members += [self._start(None) for _ in range(self.at_once - len(self.members))]
 
     def __enter__(self) -> Self:
         return self
@@ -346,14 +412,43 @@ class RunPool:
                     member.stop()
             ready = wait([member.connection for member in busy], TICK_S)
             for member in busy:
+                job = member.job
+                assert job is not None
                 if member.connection in ready:
-                    self._handle_report(member, stopped)
+                    self._handle_report(member, job, interrupt, stopped)
+                elif self._is_stuck(member, job, interrupt):
+                    self._restart(member, job, stopped)
 
-    def _handle_report(self, member: PoolProcess, stopped: bool) -> None:
+    def _is_stuck(self, member: PoolProcess, job: RunJob, interrupt: Interrupt) -> bool:
+        watch = member.watch
+        return watch is not None and self._examiner.is_stuck(watch, job.experiment, member.has_begun, interrupt)
+
+    def _replace_fork(self, member: PoolProcess, job: RunJob) -> PoolProcess:
+        """End a broken fork, and return the spawned process that takes its place."""
+        with suppress(ProcessLookupError):
+            member.process.send_signal(signal.SIGKILL)
+        member.end()
+        if not self._has_noted_forks:
+            self._has_noted_forks = True
+            note = f"{BROKEN_FORKS.symptom}; the study continues without forks, with the same results"
+            self.listener(Message(job.name, note, is_note=True))
+        return self._replace(member)
+
+    def _restart(self, member: PoolProcess, job: RunJob, stopped: bool) -> None:
+        """Give the run of a broken fork to a spawned process."""
+        member = self._replace_fork(member, job)
+        if stopped:
+            self.listener(Ended(job.name, "stopped"))
+        else:
+            self._assign(member, job)
+
+    def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
-        job = member.job
-        assert job is not None
         report = member.receive()
+        may_blame_fork = member.watch is not None and not member.has_begun and not stopped
+        if may_blame_fork and _may_be_data_fault(report) and self._examiner.cannot_load(job.experiment, interrupt):
+            self._restart(member, job, stopped)
+            return
         if report is None:
             how = member.end()
             member = self._replace(member)
@@ -374,6 +469,7 @@ class RunPool:
 
     def _assign(self, member: PoolProcess, job: RunJob) -> None:
         member.job = job
+        member.has_begun = False
         self._share_cores()
         member.send(job)
 
@@ -387,6 +483,6 @@ class RunPool:
                 member.send(share)
 
     def _replace(self, member: PoolProcess) -> PoolProcess:
-        new = PoolProcess(self.log, self.threads, member.gpu)
+        new = self._start(member.gpu)
         self.members[self.members.index(member)] = new
         return new

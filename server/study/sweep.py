@@ -58,7 +58,7 @@ from fedgen.server.study.earlier_runs import (
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
-from fedgen.server.study.processes import Ended, Happened, Progress, RunJob, RunPool
+from fedgen.server.study.processes import Ended, Happened, Message, Report, RunJob, RunPool
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
 from fedgen.settings.experiment import Experiment, tables_of
@@ -363,10 +363,13 @@ def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection
     return [with_rounds(run, rounds) for run in runs if run.name in chosen]
 
 
-def _on_report(view: StudyView | None, refused: dict[str, str], report: Progress | Happened | Ended) -> None:
+def _on_report(view: StudyView | None, refused: dict[str, str], report: Report) -> None:
     """Show a process's report, and add a run that could not begin to `refused`."""
     if isinstance(report, Ended) and report.state == "refused":
         refused[report.name] = report.message
+    if isinstance(report, Message):
+        _show_message(view, report)
+        return
     if view is None:
         return
     if isinstance(report, Ended):
@@ -375,6 +378,17 @@ def _on_report(view: StudyView | None, refused: dict[str, str], report: Progress
         view.on_run_event(report.name, report.what)
     else:
         view.progress(report.name, report.done, report.rounds, report.metric)
+
+
+def _show_message(view: StudyView | None, message: Message) -> None:
+    """Show the lines after the name of their run. Without a view, a note is a warning."""
+    for line in message.text.splitlines():
+        if view is not None:
+            view.note(f"{message.name}: {line}")
+        elif message.is_note:
+            warnings.warn(f"{message.name}: {line}", stacklevel=2)
+        else:
+            print(f"{message.name}: {line}", flush=True)
 
 
 def _names_cluster(experiment: Experiment) -> bool:
