@@ -4,104 +4,27 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Real
 from typing import Any, Protocol, runtime_checkable
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen import conformity, registry
 from fedgen.aggregation.base import BaseRule
+from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
+from fedgen.aggregation.update_forms import Updates, state_of, updates_of
+from fedgen.aggregation.whole_models import WARNING, needs_differences
 from fedgen.contracts import Aggregation, Context, Rows
 from fedgen.custom.arguments import CONVENTIONS, takes_keyword
+from fedgen.custom.origin import is_custom
 from fedgen.errors import SettingError
 from fedgen.old_names import with_old_names
-from fedgen.parameters import Layout, Tensors
+from fedgen.parameters import Tensors
 from fedgen.settings.explain import validate_params
-
-
-@dataclass(frozen=True)
-class Updates:
-    """Floating-point rows[n, d], and the function that converts a row back to the form of an update."""
-
-    rows: Any
-    restored: Callable[[Tensor], Any]
-    layout: Layout | None = None
-
-    def row(self, update: object, what: str) -> Any:
-        """Flatten one more update of this form, such as the root update."""
-        if isinstance(update, str | torch.nn.Module) or (self.layout is None and isinstance(update, Mapping)):
-            form = "a flat vector" if self.layout is None else "tensors, such as a state dict"
-            raise ValueError(f"{what} must have the form of one update, {form}; got a {type(update).__name__}")
-        return update if self.layout is None or update is None else _flat(self.layout, _named_tensors(update), what)
-
-
-def updates_of(raw_updates: object) -> Updates:
-    """Flatten a matrix [n, d], or one state dict, list of arrays or array per participant."""
-    first = raw_updates[0] if isinstance(raw_updates, Sequence) and len(raw_updates) else None
-    if not _is_structured(first) or not isinstance(raw_updates, Sequence):
-        return Updates(raw_updates, lambda row: row)
-    updates = [_named_tensors(update) for update in raw_updates]
-    layout = _layout(updates[0])
-    for place, update in enumerate(updates):
-        if more := sorted(update.keys() - updates[0].keys()):
-            raise ValueError(f"update {place}: {more[0]!r} is not in the first update")
-    rows = torch.stack([_flat(layout, update, f"update {place}") for place, update in enumerate(updates)])
-    for place, update in enumerate(updates):
-        if fewer := sorted(updates[0].keys() - update.keys()):
-            raise ValueError(f"update {place}: {fewer[0]!r} of the first update is missing")
-    whole = {
-        name: torch.stack([update[name] for update in updates]).median(0).values
-        for name in updates[0]
-        if name not in layout.shapes
-    }
-
-    def restore_form(row: Tensor) -> Any:
-        tensors = {**layout.view(row), **whole}
-        in_order = {name: tensors[name] for name in updates[0]}
-        if isinstance(first, Mapping):
-            return in_order
-        return list(in_order.values()) if isinstance(first, Sequence) else in_order["0"]
-
-    return Updates(rows, restore_form, layout)
-
-
-def _is_structured(update: object) -> bool:
-    if isinstance(update, Mapping):
-        return True
-    if isinstance(update, np.ndarray | Tensor):
-        return update.ndim != 1
-    return isinstance(update, Sequence) and any(isinstance(each, np.ndarray | Tensor) and each.ndim for each in update)
-
-
-def _named_tensors(update: object) -> Tensors:
-    if not isinstance(update, Mapping):
-        parts = update if isinstance(update, Sequence) else [update]
-        update = {str(place): part for place, part in enumerate(parts)}
-    return {name: _tensor(value) for name, value in update.items()}
-
-
-def _tensor(value: object) -> Tensor:
-    return value.detach() if isinstance(value, Tensor) else torch.from_numpy(np.array(value))
-
-
-def _layout(tensors: Tensors) -> Layout:
-    floating = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
-    if not floating:
-        raise ValueError(f"updates hold no floating-point numbers: {', '.join(tensors) or 'they are empty'}")
-    dtype = torch.float64 if any(tensor.dtype == torch.float64 for tensor in floating.values()) else torch.float32
-    return Layout.of_state({name: tuple(tensor.shape) for name, tensor in floating.items()}, dtype)
-
-
-def _flat(layout: Layout, tensors: Tensors, what: str) -> Tensor:
-    for name, shape in layout.shapes.items():
-        if name not in tensors or tuple(tensors[name].shape) != shape:
-            got = list(tensors[name].shape) if name in tensors else f"only {', '.join(tensors)}"
-            raise ValueError(f"{what}: {name!r} must be {list(shape)}, as in the first update; got {got}")
-    return torch.cat([tensors[name].to(layout.dtype).flatten() for name in layout.shapes])
 
 
 @runtime_checkable
@@ -129,14 +52,15 @@ def aggregate(
     memory: Tensors | None = None,
     root: Any = None,
     model: Any = None,
+    start: Any = None,
     **parameters: Any,
 ) -> Aggregated:
     """Aggregate updates with a (robust) aggregation rule, outside a run.
 
     Args:
-        updates: A floating-point numpy array or tensor [n, d], or a list with one state dict, list of
-            arrays or array per participant. Integer tensors get their middle value, and the running_... tensors of a
-            state dict do not influence the rule.
+        updates: A floating-point numpy array or tensor [n, d], or a list with one vector, module, state dict, list of
+            arrays or array per participant, on any device. Integer tensors get their middle value, a gradient of None
+            counts as zeros, and the running_... tensors of a state dict do not influence the rule.
         rule: A registered name, "module:Class", a table of name and parameters as in the experiment file, a rule
             object, or a function (updates[n, d], f) -> [d].
         f: The number of Byzantine updates to tolerate.
@@ -146,6 +70,10 @@ def aggregate(
         root: A trusted update, for rules that use one.
         model: The global model from which the updates are differences, in the form of one update. AlignIns, FLAME and
             FLDetector warn without it. A custom function or class with a parameter `model` gets it as it is.
+        start: The global model, if the updates are whole models: in their form, or as a module. It is subtracted from
+            them and from `root`, added to the aggregate, and is the default of `model`. A rule that depends on the
+            origin, such as Flag, warns if it seems to get whole models without it; 0 says that they are differences.
+            A rule with a parameter `start` of its own gets it as that, a built-in rule only if it is a number.
         **parameters: The parameters of a function, or of a rule that is given by name.
 
     Returns:
@@ -160,18 +88,63 @@ def aggregate(
     >>> import numpy as np
     >>> aggregate([{"w": np.ones((2, 2))}, {"w": np.zeros((2, 2))}], {"name": "mean"}).aggregate["w"].tolist()
     [[0.5, 0.5], [0.5, 0.5]]
+    >>> aggregate([[5.0, 5.1], [5.0, 5.1], [5.0, 4.0]], "normalised_mean", start=[5.0, 5.0]).aggregate.round(decimals=2)
+    tensor([5.0000, 5.0300], dtype=torch.float64)
     """
-    if model is not None and _has_model_parameter(rule):
+    if model is not None and _has_parameter(rule, "model"):
         parameters, model = {**parameters, "model": model}, None
+    if start is not None and _is_own_start(rule, start):
+        parameters, start = {**parameters, "start": start}, None
     part = rule_of(rule, wrappers, parameters)
     flat = updates_of(updates)
     if any(_table("wrapper", each)[0] == "rare_inputs" for each in wrappers) and (why := _why_filter_is_idle(flat)):
         warnings.warn(f"rare_inputs {why}", stacklevel=2)
-    rows = {"root": flat.row(root, "root"), "model": flat.row(model, "model")}
+    rows, root, model = flat.rows, flat.row(root, "root"), flat.row(model, "model")
+    origin = _origin_of(flat, start)
+    if origin is not None:
+        rows = rows - origin
+        root = None if root is None else _like_row(root, origin, "root") - origin
+        model = origin if model is None else model
     result: Aggregation = BaseRule.__call__(
-        part, flat.rows, f=f, weights=weights, memory=memory, layout=flat.layout, **rows
+        part, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )
-    return Aggregated(**{**vars(result), "aggregate": flat.restored(result.aggregate)})
+    if start is None and model is None and _lacks_start(part, rows, f, root):
+        warnings.warn(WARNING, stacklevel=2)
+    row = result.aggregate if origin is None else result.aggregate + origin
+    return Aggregated(**{**vars(result), "aggregate": flat.restored(row)})
+
+
+def _origin_of(flat: Updates, start: object) -> Tensor | None:
+    """Convert `start` to a row [d]; None if the updates are differences already."""
+    if start is None or (isinstance(start, Real) and start == 0):
+        return None
+    if flat.rows.dim() != 2 or not flat.rows.is_floating_point():
+        return None  # the rule refuses such rows
+    origin = _like_row(flat.row(state_of(start), "start"), flat.rows[0], "start")
+    if not origin.isfinite().all():
+        raise ValueError("start must be finite")
+    return origin
+
+
+def _like_row(values: Any, row: Tensor, what: str) -> Tensor:
+    converted = torch.as_tensor(values, dtype=row.dtype, device=row.device).detach()
+    if converted.shape != row.shape:
+        raise ValueError(f"{what} must be [{len(row)}] numbers, as an update; got {[*converted.shape]}")
+    return converted
+
+
+def _lacks_start(part: Any, rows: Tensor, f: int, root: object) -> bool:
+    """Return whether a built-in rule gets whole models, and needs differences. Custom code is not called again."""
+    inner = part
+    while not is_custom(inner) and hasattr(inner, "inner"):
+        inner = inner.inner
+    if is_custom(inner) or isinstance(inner, FunctionRule) or part.linear or part.uses_model:
+        return False
+
+    def apply(sample: Tensor) -> Tensor:
+        return BaseRule.__call__(part, sample, f=f, root=None if root is None else sample[0]).aggregate
+
+    return needs_differences(apply, rows)
 
 
 def _why_filter_is_idle(flat: Updates) -> str:
@@ -180,15 +153,21 @@ def _why_filter_is_idle(flat: Updates) -> str:
     return f"needs {FEWEST_CLIENTS} updates to compare, got {len(flat.rows)}" if len(flat.rows) < FEWEST_CLIENTS else ""
 
 
-def _has_model_parameter(rule: Any) -> bool:
-    """Return whether a function, a class or the call of its objects has a parameter `model`."""
+def _is_own_start(rule: Any, start: object) -> bool:
+    """Return whether `start` is a parameter of the rule. That of a built-in one, such as FLDetector's, is a number."""
+    name = _table("rule", rule)[0] if isinstance(rule, str | Mapping) else ":"
+    return _has_parameter(rule, "start") and (":" in name or isinstance(start, Real))
+
+
+def _has_parameter(rule: Any, name: str) -> bool:
+    """Return whether a function, a class or the call of its objects has this parameter."""
     member = registry.find("rule", _table("rule", rule)[0]) if isinstance(rule, str | Mapping) else rule
     if inspect.isclass(member):
         call = vars(member).get("call_signature")
-        return "model" in inspect.signature(member).parameters or (call is not None and "model" in call.parameters)
+        return name in inspect.signature(member).parameters or (call is not None and name in call.parameters)
     if isinstance(member, Aggregates) or not callable(member):
         return False
-    return takes_keyword(CONVENTIONS["rule"], member, "model")
+    return takes_keyword(CONVENTIONS["rule"], member, name)
 
 
 def rule_of(rule: object, wrappers: Sequence[str | Mapping[str, object]], parameters: Mapping[str, object]) -> Any:

@@ -129,6 +129,10 @@ class VarianceCorrection(RuleWrapper):
 
     classification = Classification("robust", free=("policy", "tolerance", "limit"))
 
+    @property
+    def uses_model(self) -> bool:
+        return self.policy == "auto" or self.inner.uses_model
+
     def batched(self) -> BatchedMerge | None:
         inner = self.inner.batched()
         if inner is None:
