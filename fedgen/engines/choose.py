@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
@@ -18,7 +19,7 @@ from fedgen.engines.lockstep import StepGradients
 from fedgen.engines.trial import draws_randomly, hooked_parameter, length_matters, lockstep_fails
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, computing_in
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import evaluating, own_generator
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
 from fedgen.models.saved import SavedModel
@@ -133,11 +134,22 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
     if isinstance(model, SavedModel):  # which the engine's cache would keep in memory
         return "it does not know the layers of transformers"
     try:
+        if not model.has_gradients:
+            return _stacked_losses_differ(model, x[:TRIED], y[:TRIED])
         return _fails(model, x, y, stacked.gradients_of, tries_length=isinstance(model.skeleton, AlternatingModel))
     except KeyError:
         return "some parameters of its layers are not trained"
     except Exception as error:
         return _line(error)
+
+
+def _stacked_losses_differ(model: Model, x: Tensor, y: Tensor) -> str:
+    """Compare the loss of the stacked layers with the module's, for a method that computes only losses."""
+    row = model.row_of(model.module).detach()
+    found = stacked.network_of(model).losses(row[None], x.numpy()[None], y.numpy()[None], np.ones((1, len(y)), bool))
+    with torch.no_grad(), own_generator(), evaluating(model.module):
+        expected = float(model.batch_loss(partial(model.forward, model.layout.view(row)), x, y))
+    return "" if np.isclose(found[0], expected, rtol=1e-4, atol=1e-6) else "its layers compute another loss"
 
 
 def _fails(
@@ -175,6 +187,8 @@ def _draws(model: Model, x: Tensor, y: Tensor) -> bool:
 
 
 def _vmap_fails(draws: bool, precision: str, model: Model, x: Tensor, y: Tensor) -> str:
+    if not model.has_gradients:
+        return "it computes gradients, and the method needs none"
     if draws:
         return "it draws random numbers, which torch.func would draw for the whole block"
     try:

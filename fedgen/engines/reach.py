@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.machine.generator import own_generator
 from fedgen.models.attributes import OF_EVERY_MODULE
+from fedgen.models.graphs import graph_leaves
 from fedgen.models.model import GradientReach, Model
 
 DEPTH = 8
@@ -29,10 +30,10 @@ def gradient_reach(model: Model, x: Tensor, y: Tensor) -> GradientReach:
 
     A tensor that two passes do not share, such as the input of a gradient penalty, is no parameter.
     """
-    if not model.copies_inputs or model.alternates:
+    if not model.copies_inputs or model.alternates or not model.has_gradients:
         return GradientReach()
     with model.trial_module() as module, own_generator(), torch.enable_grad():
-        first, second = (_leaves(model.batch_loss(module, x, y)) for _ in range(2))
+        first, second = (graph_leaves(model.batch_loss(module, x, y)) for _ in range(2))
     trained = {id(module.get_parameter(name)): name for name in model.parameters.shapes}
     outside = [leaf for key, leaf in first.items() if key in second and key not in trained]
     names: dict[int, str] = {}
@@ -51,20 +52,6 @@ def parameters_named_by(function: object) -> list[str]:
         found = _named_tensors("", function, DEPTH, set())
         return sorted({name for name, tensor in found if isinstance(tensor, nn.Parameter) and tensor.requires_grad})
     return []
-
-
-def graph_nodes(tensor: Tensor) -> set[Any]:
-    """Return the nodes of a tensor's autograd graph."""
-    nodes, level = set[Any](), {tensor.grad_fn}
-    while level := level - nodes - {None}:
-        nodes |= level
-        level = {before for node in level if node is not None for before, _ in node.next_functions}
-    return nodes
-
-
-def _leaves(loss: Tensor) -> dict[int, Tensor]:
-    """Return the tensors in which the gradient of a loss would accumulate, by id."""
-    return {id(node.variable): node.variable for node in graph_nodes(loss) if hasattr(node, "variable")}
 
 
 def _named_tensors(name: str, value: Any, depth: int, seen: set[int]) -> Iterator[tuple[str, Tensor]]:

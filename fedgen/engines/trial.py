@@ -251,7 +251,8 @@ def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Ten
 
 
 def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-    with torch.set_grad_enabled(model.policy.is_checked):  # custom code may differentiate, or test for this mode
+    may_differentiate = model.policy.is_checked and model.has_gradients  # custom code may also test for this mode
+    with torch.set_grad_enabled(may_differentiate):
         losses = [
             objective.losses(
                 module, model.own(model.arrange(x)), model.own(y), _fixed_draws(objective, len(x), x.device)

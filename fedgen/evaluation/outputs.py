@@ -43,17 +43,22 @@ def _ends_in_sigmoid(outputs: Tensor) -> bool:
 
 
 def find_outputs(
-    outputs: Tensor, y: Tensor, kinds: Collection[TargetKind] = ORDINARY, scale: Scale | None = None
+    outputs: Tensor,
+    y: Tensor,
+    kinds: Collection[TargetKind] = ORDINARY,
+    scale: Scale | None = None,
+    is_bounded: bool | None = None,
 ) -> OutputForm:
     """Interpret example outputs[b, ...] and targets y[b, ...] as the first fitting task among `kinds`.
 
     Without `scale`, values in [0, 1] are probabilities if they sum to 1, if their autograd graph ends in a sigmoid, or
-    if they have no graph. Raises SettingError if no task fits.
+    if they have no graph. `is_bounded` replaces the test of the graph. Raises SettingError if no task fits.
 
     >>> import torch
     >>> find_outputs(torch.tensor([[-1.0], [2.0]]), torch.tensor([0.0, 1.0])).describe()
     "one logit per sample, that of class '1'"
     """
+    is_bounded = seems_bounded(outputs) if is_bounded is None else is_bounded
     shape, target = outputs.shape[1:], y.shape[1:]
     is_integer = bool((y == y.long()).all())
     is_binary = is_integer and bool(((y == 0) | (y == 1)).all())
@@ -72,7 +77,7 @@ def find_outputs(
             continue
         targets = Targets(kind, count, () if kind == "numbers" else tuple(map(str, range(count))))
         if form := form_of(targets, shape, target):
-            found = scale or scale_by_values(form, outputs) or ("probabilities" if seems_bounded(outputs) else "logits")
+            found = scale or scale_by_values(form, outputs) or ("probabilities" if is_bounded else "logits")
             return form_of(targets, shape, target, found) or form
     raise SettingError(
         f"outputs {list(outputs.shape)} and targets {str(y.dtype).removeprefix('torch.')}{list(y.shape)} are not "

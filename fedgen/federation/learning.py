@@ -141,6 +141,7 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
     return model.but(
         policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
+        has_gradients=traits.gradients,
     )
 
 

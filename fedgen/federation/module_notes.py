@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from torch import nn
+
 from fedgen.basics.debugging import is_debugging
 from fedgen.engines.reach import parameters_named_by
 from fedgen.federation import Federation
@@ -11,6 +13,7 @@ from fedgen.federation.custom_training import fit_of
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.functional import spectral_vectors
+from fedgen.models.saved import SavedModel
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.settings.sections import ModelSection
 from fedgen.training.torch_optimizers import TorchOptimizer
@@ -21,7 +24,7 @@ NAMED = 3
 
 def module_notes(federation: Federation) -> list[str]:
     of_trials = [_aggregated_note, _teacher_note, _kept_note, _attribute_note, _outside_note, _decay_note]
-    checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note]
+    checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note, _statistics_note]
     checks = checks if is_debugging() else of_trials + checks
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
@@ -84,6 +87,27 @@ def _kept_note(federation: Federation) -> str:
         f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; evaluation and the saved "
         "model have their initial values"
     )
+
+
+def _statistics_note(federation: Federation) -> str:
+    """Name the BatchNorm layers that have measured nothing, and never will under a method without gradients."""
+    model, traits = federation.learner.model, federation.declared.traits
+    if traits.gradients or not traits.predicts or isinstance(model, SavedModel):
+        return ""
+    names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
+    if not names:
+        return ""
+    return (
+        f"the BatchNorm layers {_listed(names)} have their initial statistics and normalise nothing, as "
+        f"training.method {federation.experiment.training.method.name!r} runs the model in evaluation mode; start from "
+        "trained weights, or use GroupNorm or track_running_stats=False"
+    )
+
+
+def _has_initial_statistics(layer: nn.Module) -> bool:
+    if not isinstance(layer, nn.modules.batchnorm._BatchNorm) or layer.running_var is None:
+        return False
+    return bool((layer.running_var == 1).all())
 
 
 def _attribute_note(federation: Federation) -> str:

@@ -12,18 +12,21 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts.targets import IGNORED, GivenLabels
-from fedgen.engines.reach import graph_nodes
+from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.models.custom_task import PREDICTIONS, TaskFindings
+from fedgen.models.graphs import graph_nodes
 from fedgen.settings.sections import ModelSection
 
 
-def with_padding(findings: TaskFindings, section: ModelSection, result: Mapping[str, Any]) -> TaskFindings:
-    """Add `model.ignored_target` to the findings, given the `result` of a batch in training mode."""
+def with_padding(
+    findings: TaskFindings, section: ModelSection, result: Mapping[str, Any], calls: WatchedCalls
+) -> TaskFindings:
+    """Add `model.ignored_target` to the findings, given the `result` and the `calls` of a batch in training mode."""
     outputs, targets = (result.get(key) for key in PREDICTIONS)
     form, setting = findings.form, section.ignored_target
     if form is None or setting == "none":
         return findings
-    padding = setting if isinstance(setting, int) else _ignore_index(result["loss"], targets)
+    padding = setting if isinstance(setting, int) else _ignore_index(result["loss"], targets, calls)
     notes = []
     if setting == "auto" and padding not in (None, IGNORED):
         notes.append(
@@ -40,12 +43,14 @@ def with_padding(findings: TaskFindings, section: ModelSection, result: Mapping[
     return replace(findings, form=form, padding=padding, notes=tuple(notes))
 
 
-def _ignore_index(loss: Tensor, targets: object) -> int | None:
+def _ignore_index(loss: Tensor, targets: object, calls: WatchedCalls) -> int | None:
     """Return the `ignore_index` with which torch's cross-entropy got these targets, if it did."""
-    found = set[int]()
-    for node in graph_nodes(loss) if isinstance(targets, Tensor) else ():
+    if not isinstance(targets, Tensor):
+        return None
+    found = calls.ignore_indices(targets)
+    for node in graph_nodes(loss):
         with suppress(AttributeError, RuntimeError):  # another operation, or targets that were changed in place
-            if torch.equal(node._saved_target.flatten(), torch.as_tensor(targets).flatten()):
+            if torch.equal(node._saved_target.flatten(), targets.flatten()):
                 found.add(ctypes.c_int64(node._saved_ignore_index).value)  # torch returns it unsigned
     return found.pop() if len(found) == 1 else None
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import saved_tensors_hooks
 
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
@@ -24,6 +23,7 @@ from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
 from fedgen.models.frozen import FrozenLayers
+from fedgen.models.graphs import without_activations
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.model import GradientReach, Model
 from fedgen.models.saved import SavedModel
@@ -152,13 +152,12 @@ def _probe_pretrained(
 ) -> tuple[Model, FrozenLayers]:
     """Probe in one pass and without a copy: modules of transformers are deterministic and stateless."""
     assert isinstance(model, SavedModel)
-    without_activations = saved_tensors_hooks(lambda tensor: None, lambda nothing: torch.empty(0))
     say(f"checking {section.name} on a few samples")
     few_x, few_y = x[:2], y[:2]
     if isinstance(model.skeleton, LanguageModel):
         few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
     try:
-        with model.trial_module() as module, own_generator(), free_layers(module) as free, without_activations:
+        with model.trial_module() as module, own_generator(), free_layers(module) as free, without_activations():
             outputs = module(few_x)
         caches = is_worth_caching(module, free) and not (model.weightless or model.answers)
         paths = tuple(path for path, part in module.named_modules() if part in free and not model.weightless)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
@@ -28,6 +29,7 @@ from fedgen.federation.custom_training import function_of
 from fedgen.federation.measures import build_measure
 from fedgen.federation.model_checks import first_samples
 from fedgen.federation.padding import with_padding
+from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.custom_task import (
     PREDICTIONS,
@@ -76,7 +78,10 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
     reads_whole_batches = task.collate and isinstance(store, CustomSamples) and store.returns_batch(x.tolist())
     if task.samples is not None and not reads_whole_batches:
         task = replace(task, samples=_ReadOnce(dict(zip(x.tolist(), task.samples.read(x.tolist(), 0), strict=True))))
-    trained, evaluated = (_try_batch(model, task, x.clone(), y, training) for training in (True, False))
+    calls = WatchedCalls()  # which takes the place of the autograd graph
+    with nullcontext() if model.has_gradients else calls:
+        trained = _try_batch(model, task, x.clone(), y, training=True)
+    evaluated = _try_batch(model, task, x.clone(), y, training=False)
     for name in (*scalar_names(trained), *scalar_names(evaluated)):
         if not name or MetricName.of(str(name)).measure != name:
             raise SettingError(
@@ -89,7 +94,8 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
             f"training.batch_weight = {task.batch_weight!r}: training.compute_loss returns no such scalar in "
             f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
         )
-    tried = with_findings(model.but(task=task), section, _with_metrics(findings, section, trained, evaluated, len(y)))
+    findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
+    tried = with_findings(model.but(task=task), section, findings)
     return measure_model(tried, x[:TRIED], y[:TRIED]).but(task=model.task, channels_last=False)
 
 
@@ -107,7 +113,12 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
 
 
 def _with_metrics(
-    findings: TaskFindings, section: ModelSection, trained: Mapping[str, Any], evaluated: Mapping[str, Any], size: int
+    findings: TaskFindings,
+    section: ModelSection,
+    trained: Mapping[str, Any],
+    evaluated: Mapping[str, Any],
+    size: int,
+    calls: WatchedCalls,
 ) -> TaskFindings:
     """Add the `model.metrics` that are no scalars already. The default, accuracy, is added only if it applies."""
     metrics = {name: metric for name, metric in section.named_metrics.items() if name not in findings.evaluated}
@@ -121,10 +132,11 @@ def _with_metrics(
         kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
         scale = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
         interprets = any(each.target_types != KINDS for each in traits)
-        form = find_outputs(outputs, targets, kinds, scale) if interprets else None
+        is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
+        form = find_outputs(outputs, targets, kinds, scale, is_bounded) if interprets else None
         found = replace(findings, metrics=tuple(metrics), form=form)
         if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
-            found = with_padding(found, section, trained)
+            found = with_padding(found, section, trained, calls)
         for name, chosen in metrics.items():
             metric = _metric_of_outputs(chosen, found)
             values = metric(outputs.detach().clone(), targets.clone()).double()
@@ -180,7 +192,8 @@ class _WeightedMean(Measure):
 
 def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:
     """Return the result of `compute_loss` in training or evaluation mode. Raises SettingError if it fails."""
-    with model.trial_module() as module, own_generator(), torch.set_grad_enabled(training):
+    differentiates = training and model.has_gradients
+    with model.trial_module() as module, own_generator(), torch.set_grad_enabled(differentiates):
         seed_generator(model.seed)
         try:
             task.batch(x, y)
@@ -192,14 +205,15 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
         except FedgenError as error:
             raise SettingError(str(error)) from error
         except Exception as error:
-            mode = "training mode" if training else "evaluation mode, where gradients are off"
+            mode = "training mode" if training else "evaluation mode"
+            mode += "" if differentiates else ", where gradients are off"
             raise SettingError(
                 f"training.compute_loss failed on a batch of {len(y)} samples in {mode} ({format_exception(error)})"
             ) from error
-    if training and not result["loss"].requires_grad:
+    if differentiates and not result["loss"].requires_grad:
         raise SettingError(
             "training.compute_loss returns a loss without a gradient; compute it with the model that it is given, and "
-            "do not detach it"
+            'do not detach it, or set training.method = "spsa", which needs none'
         )
     return result
 

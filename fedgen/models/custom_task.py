@@ -79,12 +79,17 @@ class CustomTask:
         with _seeded_by_torch():
             result = self.compute_loss(module, self.batch(x, y))
         named = result if isinstance(result, Mapping) else {"loss": result}
-        if not isinstance(loss := named.get("loss"), Tensor) or loss.numel() != 1:
+        loss = named.get("loss")
+        if isinstance(loss, Real):  # which only a method without gradients accepts
+            loss = torch.tensor(float(loss), dtype=torch.float64, device=y.device)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
             got = f"a tensor {[*loss.shape]}; reduce it with .mean()" if isinstance(loss, Tensor) else repr(loss)[:60]
             raise FedgenError(
                 f'training.compute_loss must return a scalar tensor, or a dictionary with one under "loss"; its loss '
                 f"is {got}"
             )
+        if not loss.requires_grad:  # such as a reward that was computed on the host
+            loss = loss.to(y.device)
         return {**named, "loss": loss.reshape(())}
 
 

@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.frozen import Compute, FrozenLayers, LayerCall
+from fedgen.models.graphs import graph_leaves, without_activations
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.tensor_kinds import measured_by
 
@@ -30,7 +31,7 @@ def frozen_in(module: nn.Module, x: Tensor, still: bool = False) -> FrozenLayers
     if len(x) < 2 or is_parametrized(module) or (sum(weights.values()) < FEWEST and not still):
         return FrozenLayers()
     try:
-        with own_generator():
+        with own_generator(), without_activations():
             frozen = _trace_frozen(module, x, paths, still)
             frozen.still = still
             return frozen if _agrees(frozen, module, x, still) else FrozenLayers()
@@ -115,9 +116,7 @@ def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: b
 
     with watching.with_handler(cut):
         outputs = tried(x[:2].clone())
-    tensors = [leaf for leaves in cut_off.values() for leaf in leaves if _is_float_tensor(leaf)]
-    gradients: Sequence[Tensor | None] = torch.autograd.grad(outputs.sum(), tensors, allow_unused=True)
-    reached = {id(tensor) for tensor, slope in zip(tensors, gradients, strict=True) if slope is not None}
+    reached = graph_leaves(outputs.sum())
     read = {
         call: any(not _is_float_tensor(leaf) or id(leaf) in reached for leaf in leaves)
         for call, leaves in cut_off.items()

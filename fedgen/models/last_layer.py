@@ -14,6 +14,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.moving import cuda_as_host
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
+from fedgen.models.graphs import without_activations
 from fedgen.models.stand_ins import fake_copy
 from fedgen.models.task_modules import LanguageModel
 
@@ -82,7 +83,8 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
         for path, layer in tried.named_modules():
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
-        with own_generator(), torch.enable_grad(), cuda_as_host(device == HOST and copy is not fake_copy):
+        on_host = cuda_as_host(device == HOST and copy is not fake_copy)
+        with own_generator(), torch.enable_grad(), without_activations(), on_host:
             outputs = tried(x.to(device, copy=True))
     except Exception:  # other checks say what is wrong with it
         return set()

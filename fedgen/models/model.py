@@ -79,6 +79,7 @@ class Model:
         remembers: An attribute other than a buffer that training changes, so that each client needs its own module.
         settled: Whether training changes only parameters and statistics.
         copies_inputs: Whether the module, the loss or a metric is custom code, which may change its arguments in place.
+        has_gradients: Whether the method differentiates the model. If not, neither do the trials.
         reach: Which parameters the gradient of the loss reached in a trial.
         checkpoints: Whether modules checkpoint their activations.
         form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
@@ -106,6 +107,7 @@ class Model:
     policy: StatePolicy = field(default_factory=StatePolicy)
     copies_inputs: bool = False
     reach: GradientReach = field(default_factory=GradientReach)
+    has_gradients: bool = True
 
     @lazy_property
     def skeleton(self) -> nn.Module:
