@@ -77,9 +77,11 @@ def augment(
     if x.shape[1] != features:
         raise ValueError(f"x has {x.shape[1]} features, the geometry {features}")
     x = x.float()
+    y = y.to(x.device)
+    geometry = Geometry(*(tensor.to(x.device) for tensor in vars(geometry).values()))
     counts = torch.bincount(y, minlength=classes).tolist()
     fill = to_draw(counts, geometry, target, centre)
-    around = prototypes if prototypes is not None and per_prototype else x.new_empty(0, classes, features)
+    around = prototypes.to(x.device) if prototypes is not None and per_prototype else x.new_empty(0, classes, features)
     known = on_host(~around[..., 0].isnan() & (geometry.counts > 0))
     total = len(y) + sum(fill) + int(known.sum()) * per_prototype
     out_x, out_y = x.new_empty(total, features), x.new_empty(total, dtype=torch.int64)

@@ -97,12 +97,13 @@ class ImageEmbeddings(nn.Module):
         super().__init__()
         self.model, self.form, self.unpooled = model, form, unpooled
         other_sizes = "interpolate_pos_encoding"  # which some models take only if they are configured to
-        self.settings = {other_sizes: True} if other_sizes in signature(model.forward).parameters else {}
+        parameters = signature(getattr(model, "get_image_features", model.forward)).parameters
+        self.settings = {other_sizes: True} if other_sizes in parameters else {}
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.form.apply_to(x)
         if hasattr(self.model, "get_image_features"):  # one for images and texts, such as CLIP
-            features = self.model.get_image_features(pixel_values=x)
+            features = self.model.get_image_features(pixel_values=x, **self.settings)
             return features if isinstance(features, Tensor) else features.pooler_output
         outputs = self.model(pixel_values=x, **self.settings)
         pooled: Tensor | None = None if self.unpooled else getattr(outputs, "pooler_output", None)
