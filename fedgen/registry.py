@@ -84,6 +84,7 @@ FUNCTIONS = {
 ADAPTED = {
     "dataset": "fedgen.data.imported:source_of",
     "model": "fedgen.custom.model_factory:factory_of",
+    "encoder": "fedgen.custom.model_factory:factory_of",
     "loss": "fedgen.evaluation.torch_losses:loss_of",
     "metric": "fedgen.evaluation.torch_losses:loss_of",
     "optimizer": "fedgen.training.torch_optimizers:optimizer_of",
@@ -97,6 +98,8 @@ PLUGINS = {
     "flower_app": "fedgen.flower.server.folder:tables_of_app",
     "cross_silo": "fedgen.sites.server.deployment:CrossSilo",
     "synthetic": "fedgen.server.samples.synthetic:draw_pool",
+    "gan_notes": "fedgen.generative.notes:network_notes",
+    "trained_generator": "fedgen.server.samples.module:trained_generator",
     "tables": "fedgen.tables.interface:INTERFACE",
     "audit": "fedgen.tables.audit.audit:audit",
     "table_intake": "fedgen.tables.table_intake:TableInputReader",
@@ -349,7 +352,7 @@ def import_object(kind: str, path: str) -> Any:
 
 def _import_custom(kind: str, path: str) -> Maker:
     member, held = import_object(kind, path), objects.lookup(path)
-    if held and kind in ("dataset", "model") and not _is_source(member):
+    if held and kind in ("dataset", "model", "encoder") and not _is_source(member):
         member = held.maker
     if kind in ADAPTED:
         member = resolve_name(ADAPTED[kind])(member)
@@ -438,7 +441,7 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
     supplied = {key: value for key, value in injected.items() if key in wanted}
     make = partial(member, **params, **with_facts(member, supplied, injected.get("run_info")))
     try:
-        part = plugin("unshared_module")(make) if kind == "model" and ":" in name else make()
+        part = plugin("unshared_module")(make) if kind in ("model", "encoder") and ":" in name else make()
     except SettingError:
         raise
     except Exception as error:

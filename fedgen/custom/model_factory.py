@@ -1,4 +1,4 @@
-"""Functions that build a module, as models."""
+"""Functions that build a module, as models and encoders."""
 
 from __future__ import annotations
 

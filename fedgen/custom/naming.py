@@ -1,8 +1,9 @@
-"""Replaces the Python objects in the tables of an experiment by import paths and references."""
+"""Replaces the Python objects in the tables of an experiment by import paths and references, and paths by text."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Mapping
 from functools import partial
@@ -13,7 +14,10 @@ from fedgen.custom.objects import Held, is_data, is_module
 from fedgen.custom.origin import is_function, is_importable
 from fedgen.errors import SettingError
 
-DATA_KEYS = ("data.dataset", "data.dataset.name")
+DATA_KEYS = ("data.dataset", "data.dataset.name", "data.dataset.dataset", "data.dataset.dataset.name")
+NAME_KEYS = ("model", "name", "dataset", "encoder", "tokenizer")
+"""The last parts of the keys in which only a slash tells a folder from the name of a component."""
+
 SPLITS = ("train", "validation", "test")
 
 
@@ -25,6 +29,8 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     >>> by_name({"model": partial}, [])
     {'model': {'name': 'functools:partial'}}
     """
+    if isinstance(value, os.PathLike):
+        return _path_text(key, value)
     value = _expand_short_form(key, value)
     if key in DATA_KEYS and _is_data_object(value):
         return _hold(_copy_containers(value), held, of_data=True)
@@ -42,6 +48,19 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     if is_module(value) or (callable(value) and not is_component):
         return _hold(value, held)
     return value
+
+
+def objects_of_results(value: object) -> tuple[Held, ...]:
+    """Return the objects of the results in nested tables, without which their generators could not be loaded."""
+    if type(value) is dict:
+        return tuple(held for item in value.values() for held in objects_of_results(item))
+    return tuple(getattr(value, "objects", ())) if isinstance(value, os.PathLike) else ()
+
+
+def _path_text(key: str, path: os.PathLike[str]) -> str:
+    text = os.fspath(path)
+    is_ambiguous = key.rpartition(".")[2] in NAME_KEYS and key != "experiment.name" and "/" not in text
+    return f"./{text}" if is_ambiguous else text
 
 
 def _expand_short_form(key: str, value: Any) -> Any:

@@ -6,9 +6,12 @@ import base64
 import hashlib
 import inspect
 import json
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Protocol
 
@@ -20,12 +23,16 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
+from fedgen.custom.moving import cuda_as_host, made_anywhere
+from fedgen.custom.origin import is_custom, is_user_code
+from fedgen.custom.variables import is_user_module, variables_read_by
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
 from fedgen.data.encoder_device import device_label
 from fedgen.data.intake import TOGETHER
+from fedgen.data.own_encoder import embed
 from fedgen.data.preparation import read_intake
 from fedgen.errors import SettingError
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Array
 from fedgen.settings.explain import validate_params
 
@@ -81,11 +88,12 @@ class ScaledEmbeddings(NamedTuple):
 
 @dataclass(frozen=True)
 class Encoding:
-    """An encoder's name and parameters, and the mean L2 norm to which its embeddings are scaled, if any."""
+    """An encoder's name and parameters, and the mean L2 norm to which its embeddings are scaled. `key` names it."""
 
     name: str
     parameters: Mapping[str, object]
     norm: Norm
+    key: str = "data.dataset.encoder"
 
     def embeddings(
         self,
@@ -99,42 +107,57 @@ class Encoding:
 
         `content` identifies the samples, and `module` builds the encoder whose learned tensors are cached too.
         """
-        path = folder / "encoded" / f"{self._hash(encoder, content)}.npz"
+        key = self._hash(encoder, content)
+        path = folder / "encoded" / f"{key}.npz"
         names = encoder.learned if isinstance(encoder, LearnedEncoder) and module is not None else ()
-        stored = load_embeddings(path, names)
+        stored = load_embeddings(path, names) if key else None
         if stored is None:
             parts = encode()
             state = module().state_dict() if names and module is not None else {}
-            stored = store_embeddings(path, StoredEmbeddings(*parts, {name: state[name].cpu() for name in names}))
+            stored = StoredEmbeddings(*parts, {name: state[name].cpu() for name in names})
+            stored = store_embeddings(path, stored) if key else stored
         x, test_x, learned = stored
         factor = 1.0 if self.norm is None or self.norm == "none" else self.norm / float(x.norm(dim=1).mean())
         return ScaledEmbeddings((factor * x, factor * test_x), factor, learned)
 
     def _hash(self, encoder: object, content: str) -> str:
-        """Hash everything that the embeddings depend on: samples, encoder, code, device and weights."""
+        """Hash everything that the embeddings depend on: samples, encoder, code, device and weights.
+
+        Return "" for custom code that reads what cannot be hashed, whose embeddings are then not cached.
+        """
         named = [content, self.name, dict(self.parameters), torch.__version__]
         digest = hashlib.sha256(json.dumps(named, sort_keys=True).encode() + device_label().encode())
-        source = inspect.getsourcefile(type(encoder))
-        digest.update(Path(source).read_bytes() if source else b"")
-        for name, tensor in encoder.state_dict().items() if isinstance(encoder, nn.Module) else ():
-            digest.update(name.encode() + tensor.detach().cpu().contiguous().numpy().tobytes())
+        parts = encoder.modules() if isinstance(encoder, nn.Module) else [encoder]
+        for kind in dict.fromkeys(map(type, parts)):  # the code of libraries counts by its files
+            with suppress(TypeError, OSError):  # it has none, as in a notebook
+                source = inspect.getfile(kind)
+                digest.update(b"" if is_user_code(source) else Path(source).read_bytes())
+        if isinstance(encoder, nn.Module) or is_custom(encoder):
+            variables = variables_read_by({"encoder": encoder}, _user_modules())
+            if variables.unknown:
+                return ""
+            digest.update(json.dumps(variables.hashes, sort_keys=True).encode())
         return digest.hexdigest()[:32]
 
     def checked(self, rows: Tensor, count: int, samples: str) -> Tensor:
         """Validate the encoder's output and return it as float32[count, features]."""
         if rows.dim() != 2 or len(rows) != count or not rows.is_floating_point():
             raise SettingError(
-                f"data.dataset.encoder {self.name!r} gives {tuple(rows.shape)} of {rows.dtype} for {count} {samples}s; "
+                f"{self.key} {self.name!r} gives {tuple(rows.shape)} of {rows.dtype} for {count} {samples}s; "
                 f"expected one row of numbers a {samples}, [{samples}s, features]"
             )
         return rows.float()
 
 
-def encoder_of(name: str, parameters: Mapping[str, object]) -> Any:
+def _user_modules() -> list[str]:
+    return [name for name, module in [*sys.modules.items()] if is_user_module(module)]
+
+
+def encoder_of(name: str, parameters: Mapping[str, object], key: str = "data.dataset.encoder") -> Any:
     """Build an encoder with a fixed seed, so that random weights are the same in every process."""
-    with own_generator():
-        seed_generator(0)
-        return build_component("encoder", "data.dataset.encoder", name, parameters)
+    with own_global_generators():
+        seed_global_generators(0)
+        return made_anywhere(partial(build_component, "encoder", key, name, parameters))
 
 
 def is_fitted(name: str, parameters: Mapping[str, object]) -> bool:
@@ -199,19 +222,21 @@ class EncodedInputReader(InputReader):
     learned: Mapping[str, Any] = field(default_factory=dict)
 
     def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:
-        module = self._module(folder)
+        module = self.module(folder)
         for raw in self.inner.read(path, skip, folder):
             yield self._encode_samples(module, raw)
 
     def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
-        module = self._module(folder)
+        module = self.module(folder)
         for raw in self.inner.read_labelled(path, folder):
             yield self._encode_samples(module, raw)
 
     def take(self, data: Any, skip: bool, folder: Path) -> RawSamples:
-        return self._encode_samples(self._module(folder), self.inner.take(data, skip, folder))
+        return self._encode_samples(self.module(folder), self.inner.take(data, skip, folder))
 
-    def _module(self, folder: Path) -> nn.Module:
+    def module(self, folder: Path) -> nn.Module:
+        """Build the encoder, on the host and in evaluation mode."""
+
         def training() -> Tensor:
             named = {key: value for key, value in self.dataset.items() if key != "name"}
             x: Tensor = (
@@ -222,13 +247,13 @@ class EncodedInputReader(InputReader):
         encoder = encoder_of(self.encoder, self.parameters)
         if isinstance(encoder, LearnedEncoder) and (self.learned or not encoder.learned):
             return encoder.restored(read(self.learned)).eval()
-        return module_of(encoder, training)
+        return module_of(encoder, training).cpu()
 
     def _encode_samples(self, module: nn.Module, raw: RawSamples) -> RawSamples:
         x = torch.from_numpy(np.array(raw.x))
         x = x.float() if x.is_floating_point() else x
-        with torch.no_grad():
-            embeddings = torch.cat([module(batch) for batch in x.split(TOGETHER)]).float()
+        with torch.no_grad(), cuda_as_host(":" in self.encoder):
+            embeddings = torch.cat([embed(module, batch) for batch in x.split(TOGETHER)]).float()
         return replace(raw, x=(self.factor * embeddings).numpy())
 
     def record(self) -> dict[str, Json]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -13,7 +13,10 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen.basics.lazy_samples import is_random
-from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.dataset import Dataset, RawTest
+from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.seeding import seeded
+from fedgen.custom.tracebacks import format_exception
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import (
     EncodedInputReader,
@@ -27,12 +30,15 @@ from fedgen.data.embeddings import (
     pin_revision,
     tensors_to_base64,
 )
-from fedgen.data.encoder_device import encoded_batches, encoder_device
+from fedgen.data.encoder_device import device_label, encoded_batches, encoder_device
 from fedgen.data.hub import Revision
 from fedgen.data.intake import TOGETHER
+from fedgen.data.own_encoder import embed
 from fedgen.data.preparation import intake_of
 from fedgen.data.targets import reading_of
+from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import say
+from fedgen.machine.device import HOST
 from fedgen.registry import find, is_pretrained, parameters, register
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
@@ -42,7 +48,7 @@ SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus":
 @register("dataset", "encoded")
 @dataclass(frozen=True, kw_only=True)
 class Encoded(Source):
-    """Another data set as embeddings of a frozen encoder: a registered one, or any torch.nn.Module as 'module:Class'.
+    """Another data set as embeddings of a frozen encoder: a registered one, or any torch.nn.Module or factory.
 
     x <- encoder(x), scaled to the mean length `norm`.  An encoder may learn from the training samples, never from
     labels.  Embeddings are kept in encoded/HASH.npz of the data directory, HASH being that of samples, encoder, weights
@@ -71,19 +77,8 @@ class Encoded(Source):
         return int(self._inner().count_clients(folder))
 
     def load(self, folder: Path) -> Dataset:
-        inner = self._samples(folder)
-        parameters = pin_revision(self.parameters, self.revision)
-        encoder = encoder_of(self.encoder, parameters)
-        encoding = Encoding(self.encoder, parameters, self.norm)
-        module = cache(lambda: module_of(encoder, lambda: inner.x))
-        together = encoder.together if isinstance(encoder, LearnedEncoder) else TOGETHER
-        encode = partial(self._encode_samples, module, inner, encoding, together)
-        (x, test_x), factor, learned = encoding.embeddings(folder, encoder, inner.sha256, encode, module)
-        name = f"{inner.name} by {self.encoder}"
-        intake = EncodedInputReader(
-            intake_of(inner), self.encoder, parameters, factor, self._table(), tensors_to_base64(learned)
-        )
-        return replace(inner, name=name, x=x, test_x=test_x, scaling=None, schema=None, intake=intake)
+        encoding = Encoding(self.encoder, pin_revision(self.parameters, self.revision), self.norm)
+        return encode_dataset(self._samples(folder), encoding, self._table(), folder)
 
     def _table(self) -> dict[str, object]:
         """The data set that is encoded, by its name and parameters."""
@@ -123,21 +118,66 @@ class Encoded(Source):
             table = {"reading": 4} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
-    @staticmethod
-    def _encode_samples(
-        make_module: Callable[[], nn.Module], inner: Dataset, encoding: Encoding, together: int
-    ) -> Parts:
-        device = encoder_device()
-        module = make_module().to(device)
 
-        def rows(samples: Tensor) -> Tensor:
-            encoded = []
-            batches = [slice(first, first + together) for first in range(0, len(samples), together)]
-            parts = encoded_batches(lambda batch: module(samples[batch].to(device)), batches)
-            for number, part in enumerate(parts, 1):
-                encoded.append(part)
-                say(f"encoding {inner.name}: {min(number * together, len(samples)):,} of {len(samples):,} samples")
-            return encoding.checked(torch.cat(encoded), len(samples), "sample")
+def encode_dataset(inner: Dataset, encoding: Encoding, table: Mapping[str, object], folder: Path) -> Dataset:
+    """Replace the samples of a data set, which `table` names, by their embeddings. `folder` has the cache."""
+    encoder = encoder_of(encoding.name, encoding.parameters, encoding.key)
+    module = cache(lambda: module_of(encoder, lambda: inner.x))
+    together = encoder.together if isinstance(encoder, LearnedEncoder) else TOGETHER
+    encode = partial(_encode_samples, module, inner, encoding, together)
+    (x, test_x), factor, learned = encoding.embeddings(folder, encoder, inner.sha256, encode, module)
+    intake = EncodedInputReader(
+        intake_of(inner), encoding.name, encoding.parameters, factor, table, tensors_to_base64(learned)
+    )
+    return replace(
+        inner,
+        name=f"{inner.name} by {encoding.name}",
+        x=x,
+        test_x=test_x,
+        scaling=None,
+        schema=None,
+        intake=intake,
+        raw_test=_raw_test(inner) if ":" in encoding.name else None,
+    )
 
-        with torch.no_grad():
-            return rows(inner.x), rows(inner.test_x)
+
+def _raw_test(inner: Dataset) -> RawTest | None:
+    """Return a few test samples as the encoder gets them, for the check at the end of a run."""
+    raw = inner.raw_test
+    if is_random(inner.test_x) or (raw is None and inner.is_converted):  # `raw_test` would change their targets
+        return None
+    raw = raw or RawTest(RawTest.spread(inner.test_x))
+    x = inner.test_x[raw.numbers]
+    return replace(raw, x=x if raw.x is None else raw.x.to(x))
+
+
+def _encode_samples(make_module: Callable[[], nn.Module], inner: Dataset, encoding: Encoding, together: int) -> Parts:
+    device = encoder_device()
+    module = make_module().to(device)
+    is_own = ":" in encoding.name
+
+    def encode(samples: Tensor, batch: slice) -> Tensor:
+        if not is_own:
+            return embed(module, samples[batch].to(device))
+        x = samples[batch].to(device, copy=True)  # which custom code may change in place
+        try:
+            with seeded("encoder", batch.start), cuda_as_host(bool(device_label()) and device == HOST):
+                return embed(module, x)
+        except (FedgenError, torch.OutOfMemoryError):
+            raise
+        except Exception as error:
+            raise SettingError(
+                f"{encoding.key} {encoding.name!r} cannot take the samples of the data, which are "
+                f"{str(x.dtype).removeprefix('torch.')}{[*x.shape[1:]]} each ({format_exception(error)})"
+            ) from error
+
+    def rows(samples: Tensor) -> Tensor:
+        encoded = []
+        batches = [slice(first, first + together) for first in range(0, len(samples), together)]
+        for number, part in enumerate(encoded_batches(partial(encode, samples), batches, in_threads=not is_own), 1):
+            encoded.append(part)
+            say(f"encoding {inner.name}: {min(number * together, len(samples)):,} of {len(samples):,} samples")
+        return encoding.checked(torch.cat(encoded), len(samples), "sample")
+
+    with torch.no_grad():
+        return rows(inner.x), rows(inner.test_x)

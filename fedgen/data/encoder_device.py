@@ -55,10 +55,15 @@ def encoder_device() -> torch.device:
     return device_of("cuda") if device_label() and gpus() else HOST
 
 
-def encoded_batches(encode: Callable[[Batch], Tensor], batches: Sequence[Batch]) -> Iterator[Tensor]:
-    """Yield encode(batch) for each batch, in order and on the host, computed on the GPU or on all cores."""
+def encoded_batches(
+    encode: Callable[[Batch], Tensor], batches: Sequence[Batch], in_threads: bool = True
+) -> Iterator[Tensor]:
+    """Yield encode(batch) for each batch, in order and on the host, computed on the GPU or on all cores.
+
+    Custom code is not called `in_threads`, as it may keep its features in an attribute or draw random numbers.
+    """
     if encoder_device() == HOST:
-        yield from on_all_cores(encode, batches)
+        yield from on_all_cores(encode, batches) if in_threads else map(encode, batches)
         return
     for batch in batches:
         with gpu_errors():

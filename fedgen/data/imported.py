@@ -41,6 +41,7 @@ from fedgen.data.splits import (
     with_indexed_sets,
 )
 from fedgen.data.targets import imported_targets, owners, owners_as_read
+from fedgen.data.unlabelled import with_one_class
 from fedgen.errors import SettingError
 from fedgen.files.iterables import limiting_streams
 from fedgen.machine.generator import own_generator, own_global_generators, seed_generator, seed_global_generators
@@ -103,8 +104,11 @@ def source_of(maker: Any) -> Any:
         def load_own(self, folder: Path, column: str, receiver: Receiver) -> Dataset:
             return self._load(folder, receiver if self.reading > 4 else None)
 
-        def _load(self, folder: Path, receiver: Receiver | None) -> Dataset:
-            call = self._call(folder)
+        def load_for_generator(self, folder: Path, column: str) -> Dataset:
+            return self._load(folder, None, needs_labels=False)
+
+        def _load(self, folder: Path, receiver: Receiver | None, needs_labels: bool = True) -> Dataset:
+            call = replace(self._call(folder), needs_labels=needs_labels)
             with call.with_seeds():
                 data = call.result()
                 return data if isinstance(data, Dataset) else _dataset(call, data, receiver)
@@ -136,6 +140,7 @@ class MakerCall:
     """A call of a user's function or class.
 
     `twice` is set if it has an argument `train`, and `is_custom` if its samples are for `training.compute_loss`.
+    Unless it `needs_labels`, samples without any get the class 0.
     """
 
     maker: Any
@@ -144,6 +149,7 @@ class MakerCall:
     reading: int
     is_custom: bool = False
     opened: OpenSplits = field(default_factory=OpenSplits, compare=False, repr=False)
+    needs_labels: bool = field(default=True, compare=False)
 
     @contextmanager
     def with_seeds(self) -> Iterator[None]:
@@ -167,7 +173,11 @@ class MakerCall:
         made = [data for call, data in _MADE if call == self]
         _MADE.clear()
         _COUNTED.clear()
-        return self._make(lambda: made[0]) if made else self._make(self._call_maker)
+        data = self._make(lambda: made[0]) if made else self._make(self._call_maker)
+        return data if isinstance(data, Dataset) else self._labelled(data)
+
+    def _labelled(self, splits: Splits) -> Splits:
+        return splits if self.needs_labels else with_one_class(splits)
 
     def _make(self, function: Callable[[], Splits | Dataset], has_succeeded: bool = False) -> Splits | Dataset:
         call = self.maker, self.arguments, self.reading, self.is_custom
@@ -202,7 +212,7 @@ class MakerCall:
         with self.with_seeds(), limiting_streams(inf):
             data = self._make(self._call_maker, has_succeeded=True)
         assert isinstance(data, Splits)
-        return data.pool(number)
+        return self._labelled(data).pool(number)
 
 
 @dataclass(frozen=True)

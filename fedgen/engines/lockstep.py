@@ -84,6 +84,8 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
         active, width = y.shape[:2]
         step_sizes = sizes[:active, number]
         for place, optimizer_step in enumerate(task.optimizer_steps):
+            if not optimizer_step.is_due(number):
+                continue
             step = LockstepStep(
                 rows=rows[:active],
                 gradients=gradients[place][:active],
@@ -102,7 +104,8 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
             moments = {name: value[:active] for name, value in optimizer_step.own(state).items()}
             optimizer_step.apply(trained, step.gradients, moments, task.without_gradient(task.model.reach.unused))
 
-    losses = total / beside(np.maximum(sizes.sum(1), 1), total)[:, None]
+    seen = np.stack([optimizer_step.samples(sizes) for optimizer_step in task.optimizer_steps], axis=1)
+    losses = total / beside(seen, total)
     if order is None:
         return Trained(rows, losses, state, task.batches.steps)
     back = beside(order.argsort(), rows)

@@ -44,19 +44,20 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
     task.seed(client)
     draws = task.draws([client])
     total = task.start.new_zeros(len(networks))
-    seen = 0
     with task.model.guard_frozen("training", module) if task.model.policy.is_checked else nullcontext():
-        for x, y in client_batches(task.samples, task.batches, client):
+        for number, (x, y) in enumerate(client_batches(task.samples, task.batches, client)):
             size = len(y)
             for place, network in enumerate(networks):
+                if not network.optimizer_step.is_due(number):
+                    continue
                 drawn = draws.take(network.optimizer_step.objective, [size], size)[0].to(x.device)
                 total[place] += network.step(x, y, drawn)
-            seen += size
     task.model.check_buffers("training", module)
 
     state = {name: value for network in networks for name, value in network.state().items()}
     buffers = {name: tensor_of(module, name).detach().clone() for name in task.buffers}
-    return task.model.row_of(module), total / max(seen, 1), state, buffers
+    seen = [int(optimizer_step.samples(task.batches.sizes[client])) for optimizer_step in task.optimizer_steps]
+    return task.model.row_of(module), total / total.new_tensor(seen), state, buffers
 
 
 class _Network:

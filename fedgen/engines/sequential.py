@@ -199,9 +199,11 @@ def _train_one(
     ]
     workspace.train_only(trained_names[0])
     losses: list[list[Tensor]] = [[] for _ in task.optimizer_steps]
-    for x, y in client_batches(task.samples, task.batches, client):
+    for number, (x, y) in enumerate(client_batches(task.samples, task.batches, client)):
         x = arranged(x)
         for place, optimizer_step in enumerate(task.optimizer_steps):
+            if not optimizer_step.is_due(number):
+                continue
             columns = optimizer_step.objective.columns
             if len(trained_names) > 1:
                 workspace.train_only(trained_names[place])
@@ -218,7 +220,8 @@ def _train_one(
     rows[client] = workspace.finish()
     for name, value in buffers.items():
         value[client] = tensor_of(workspace.module, name).detach()  # which the module may have replaced
-    return torch.hstack([_total(of_turn, rows) for of_turn in losses]) / max(int(task.batches.sizes[client].sum()), 1)
+    seen = [int(optimizer_step.samples(task.batches.sizes[client])) for optimizer_step in task.optimizer_steps]
+    return torch.hstack([_total(of_turn, rows) / count for of_turn, count in zip(losses, seen, strict=True)])
 
 
 def _backward(

@@ -9,6 +9,7 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
 from fedgen.models.model import Model
+from fedgen.parameters import Layout
 from fedgen.settings.experiment import Experiment
 from fedgen.training.optimizers import Optimizer
 from fedgen.training.torch_optimizers import TorchOptimizer, for_parameters
@@ -21,16 +22,23 @@ def client_optimizer(experiment: Experiment, model: Model, engine: str) -> Optim
     optimizer: Optimizer = registry.build("optimizer", name, training.optimizer.params)
     if not isinstance(optimizer, TorchOptimizer):
         return optimizer
-    start = f"training.optimizer {name!r}"
-    if model.alternates:
-        raise SettingError(f'{start} cannot train networks in alternation, as a GAN needs; write "adam" or "sgd"')
     if engine == "reference":
         raise SettingError(f"training.engine 'reference' takes only built-in optimisers, not {name!r}; use 'auto'")
     optimizer = replace(optimizer, skips_unused=training.skip_unused)
-    fitted = partial(for_parameters, optimizer, name, model.parameters, device=model.device)
+    fitted = partial(_fit_to_model, optimizer, name, model)
     try:
         return fitted(takes_steps=training.fit is None)
     except SettingError:
         if model.device != HOST or training.device == "cpu":
             raise
     return fitted(takes_steps=False)  # it may need a GPU, as with capturable=True, and is tried on one
+
+
+def _fit_to_model(optimizer: TorchOptimizer, name: str, model: Model, takes_steps: bool) -> TorchOptimizer:
+    if not model.alternates:
+        return for_parameters(optimizer, name, model.parameters, takes_steps, model.device)
+    of_objectives = {}
+    for objective in model.objectives:
+        layout = Layout({key: model.parameters.shapes[key] for key in objective.trained(model.parameters)})
+        of_objectives[objective.name] = for_parameters(optimizer, name, layout, takes_steps, model.device)
+    return replace(of_objectives[model.objectives[0].name], of_objectives=of_objectives)

@@ -39,6 +39,8 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
         return []
     is_own = ":" in section.name or is_custom(registry.find("model", section.name))
     keys = ["model.name"] * is_own + ["training.compute_loss"] * bool(training.compute_loss)
+    if section.name == "gan" and section.params["generator"]:
+        keys.append("model.generator")
     return keys + _custom_criteria(experiment)
 
 

@@ -8,9 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen import registry
 from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.rare_inputs import examined_layers
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.debugging import is_debugging
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy_samples import chunks, is_random
@@ -26,6 +28,7 @@ from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.federation.function_notes import function_notes
 from fedgen.federation.module_notes import module_notes
 from fedgen.federation.output_trial import output_notes
+from fedgen.federation.own_model import has_custom_networks
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array
@@ -61,7 +64,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _idle_filter_note,
         _determinism_note,
     ]
-    first = filter(None, [_scale(federation)] if of_training_samples else [])  # which spoils a run
+    first = [*filter(None, [_scale(federation)] if of_training_samples else [])]  # which spoils a run
     if of_training_samples and not federation.declared.traits.own_data:
         checks += [
             _lists,
@@ -73,6 +76,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
             _large_targets,
             _drawn_once,
         ]
+        first += _gan_notes(federation)
         checks += [_duplicates_note, _repeated_note] if of_data else []
     return [
         *first,
@@ -91,6 +95,16 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *filter(None, (check(federation) for check in checks)),
     ]
+
+
+GAN_SAMPLES = 256
+"""The number of training samples whose range is compared with that of a custom generator."""
+
+
+def _gan_notes(federation: Federation) -> list[str]:
+    if not has_custom_networks(federation.experiment) or is_debugging():
+        return []
+    return [*registry.plugin("gan_notes")(federation.learner.model.fresh(), federation.dataset.x[:GAN_SAMPLES])]
 
 
 def _determinism_note(federation: Federation) -> str:

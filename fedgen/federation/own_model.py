@@ -14,7 +14,9 @@ from fedgen import registry
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import ByteForm
 from fedgen.contracts.targets import IGNORED, Targets
+from fedgen.data.embeddings import encoder_of
 from fedgen.data.images import pixels
+from fedgen.data.own_encoder import EncoderAndHead
 from fedgen.data.receiver import Numbering
 from fedgen.data.targets import MOST_TOKENS, VOID, describe_outputs
 from fedgen.errors import SettingError
@@ -25,6 +27,7 @@ from fedgen.federation.checks import supported_kinds, target_types
 from fedgen.federation.measures import build_measure, find_measure
 from fedgen.machine.generator import own_global_generators
 from fedgen.models.objectives import AlternatingModel
+from fedgen.settings.choice import name_of
 from fedgen.settings.experiment import Experiment
 
 MARKERS = (IGNORED, -1, VOID)
@@ -45,13 +48,29 @@ def has_own_model(experiment: Experiment) -> bool:
     return ":" in name and not hasattr(registry.find("model", name), "module")
 
 
+def has_own_encoder(experiment: Experiment) -> bool:
+    encoder = experiment.data.encoder
+    return encoder is not None and ":" in encoder.name
+
+
+def has_custom_networks(experiment: Experiment) -> bool:
+    """Return whether the model is a GAN of the user's modules."""
+    settings = experiment.model.params
+    return experiment.model.name == "gan" and bool(settings["generator"] or ":" in str(name_of(settings["networks"])))
+
+
 class OwnModel:
-    """The `Receiver` of an experiment. It builds the module only for bytes, or labels that are not 0, 1, 2, ..."""
+    """The `Receiver` of an experiment. It builds the module only for bytes, or labels that are not 0, 1, 2, ...
+
+    With `data.encoder`, the module is that encoder, followed by the model if that is the user's too.
+    """
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
         self._byte_form: ByteForm | None = None
+        encoder = experiment.data.encoder
         self._model = f"model.name {experiment.model.name!r}"
+        self._first = self._model if encoder is None else f"data.encoder {encoder.name!r}"
         self.remarks: tuple[str, ...] = ()
 
     @property
@@ -69,10 +88,15 @@ class OwnModel:
     @lazy_property
     def _module(self) -> nn.Module | None:
         """The module; None if it is of another kind, or cannot be built, which building the model reports."""
-        section = self._experiment.model
+        section, encoder = self._experiment.model, self._experiment.data.encoder
         try:
             with own_global_generators():
-                module = registry.build("model", section.name, section.params)
+                module: object = nn.Identity()
+                if has_own_model(self._experiment):
+                    module = registry.build("model", section.name, section.params)
+                if encoder is not None and isinstance(module, nn.Module):
+                    first = encoder_of(encoder.name, encoder.params)
+                    module = EncoderAndHead.of(first, module) if isinstance(first, nn.Module) else None
         except SettingError:
             return None
         return module.cpu() if isinstance(module, nn.Module) and not isinstance(module, AlternatingModel) else None
@@ -102,7 +126,7 @@ class OwnModel:
         if self._module is None:
             return "pixels", ""
         if self._outputs(x) is None and self._takes_pixels(x):
-            return "pixels", f"{self._model} cannot take the uint8 samples of the data set, {scaled}"
+            return "pixels", f"{self._first} cannot take the uint8 samples of the data set, {scaled}"
         if not (setting := _needs_floats(self._experiment)):
             return "bytes", ""
         x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
@@ -141,6 +165,8 @@ class OwnModel:
         return IGNORED if self._takes_indices else None
 
     def numbering(self, x: Tensor, labels: tuple[int, ...]) -> Numbering | None:
+        if not has_own_model(self._experiment):
+            return None
         of_measures = supported_kinds(self._experiment)
         may_regress = not self._takes_indices and "numbers" in of_measures[0] and not _needs_classes(self._experiment)
         if may_regress and not all("classes" in kinds for kinds in of_measures):
@@ -176,6 +202,8 @@ class OwnModel:
         return Numbering(scored, ignored, remarks=(*remarks, mapping) if len(scored) <= max(2, width) else remarks)
 
     def takes_numbers(self, values: tuple[int, ...]) -> bool:
+        if not has_own_model(self._experiment):
+            return False
         if self._takes_indices or not all("numbers" in kinds for kinds in supported_kinds(self._experiment)):
             return False
         are_no_classes = values == (-1, 1) or sum(value < 0 for value in values) > 1
@@ -261,6 +289,8 @@ def _needs_classes(experiment: Experiment) -> bool:
 def _needs_floats(experiment: Experiment) -> str:
     """Return a setting that computes with the samples, or ""."""
     data = experiment.data
+    if data.encoder is not None:  # they compute with the embeddings
+        return ""
     settings = {
         "data.standardise": data.standardise is True,
         "data.augment": data.augment,

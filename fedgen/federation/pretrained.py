@@ -77,6 +77,9 @@ def pin_revisions(
         revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
         pinned = {**encoder.model_dump(), "revision": revision}
         changes["training"] = {"method": {**method.model_dump(), "encoder": pinned}}
+    if (encoder := _data_encoder(experiment)) and not encoder.params.get("revision"):
+        revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
+        changes.setdefault("data", {})["encoder"] = {**encoder.model_dump(), "revision": revision}
     return experiment.replace(**changes) if changes else experiment
 
 
@@ -104,6 +107,12 @@ def _sample_encoder(experiment: Experiment) -> Choice | None:
     """Return the pretrained encoder with which the method evaluates generated samples, if it has one."""
     encoder = experiment.training.method.params.get("encoder")
     return Choice.model_validate(encoder) if registry.is_pretrained(str(name_of(encoder))) else None
+
+
+def _data_encoder(experiment: Experiment) -> Choice | None:
+    """Return `data.encoder` if it is a pretrained model."""
+    encoder = experiment.data.encoder
+    return encoder if encoder is not None and registry.is_pretrained(encoder.name) else None
 
 
 def _check_is_no_adapter(name: str, folder: str) -> None:
@@ -189,7 +198,7 @@ def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
     dataset = experiment.data.dataset.params
     named = {experiment.model.name: experiment.model.params.get("revision")}
     named |= {str(dataset[key]): dataset["revision"] for key in READERS if key in dataset and "revision" in dataset}
-    if encoder := _sample_encoder(experiment):
+    for encoder in filter(None, [_sample_encoder(experiment), _data_encoder(experiment)]):
         named[encoder.name] = encoder.params["revision"]
     for name, revision in named.items():
         if registry.is_pretrained(name):

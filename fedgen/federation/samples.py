@@ -6,12 +6,14 @@ import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.lazy_samples import (
+    is_random,
     on_device,
     reads_on_demand,
     stored_bytes,
@@ -22,13 +24,15 @@ from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.dataset import Source
+from fedgen.data.embeddings import Encoding
+from fedgen.data.encoded import encode_dataset
 from fedgen.data.encoder_device import encoding_for
 from fedgen.data.targets import as_task, describe_outputs
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.checks import supported_kinds
 from fedgen.federation.custom_training import function_of
-from fedgen.federation.own_model import OwnModel, has_own_model
+from fedgen.federation.own_model import OwnModel, has_custom_networks, has_own_encoder, has_own_model
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
@@ -130,7 +134,7 @@ def _keys_of(experiment: Experiment, own: OwnModel | None) -> tuple[str, str]:
     scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
     task = experiment.training.compute_loss and (True, data.label)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
-    key += str(data.seed_loading)
+    key += str((data.seed_loading, data.encoder, _trains_gan(experiment)))
     key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     key += own.settings if own else ""
     return key, key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
@@ -148,7 +152,11 @@ def read_dataset(experiment: Experiment) -> Dataset:
 
 
 def _own_model(experiment: Experiment) -> OwnModel | None:
-    return OwnModel(experiment) if has_own_model(experiment) else None
+    return OwnModel(experiment) if has_own_model(experiment) or has_own_encoder(experiment) else None
+
+
+def _trains_gan(experiment: Experiment) -> bool:
+    return experiment.model.name == "gan"
 
 
 def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
@@ -162,8 +170,12 @@ def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
         with encoding_for(experiment.training.device, experiment.training.precision), limiting_streams(limit_mb):
             if is_custom:
                 dataset = source.load_custom(folder, label)
+            elif own:
+                dataset = source.load_own(folder, column, own)
+            elif _trains_gan(experiment):
+                dataset = source.load_for_generator(folder, column)
             else:
-                dataset = source.load_own(folder, column, own) if own else source.load_for(folder, column)
+                dataset = source.load_for(folder, column)
     except SettingError:
         raise
     except Exception as error:
@@ -176,7 +188,22 @@ def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
             f"{type(dataset).__name__}"
         )
     dataset = as_task(dataset, *supported_kinds(experiment))
-    return _with_mapping_note(dataset) if own and not own.was_tried else dataset
+    if (has_own_model(experiment) and own and not own.was_tried) or has_custom_networks(experiment):
+        dataset = _with_mapping_note(dataset)
+    return _encoded(experiment, dataset, folder)
+
+
+def _encoded(experiment: Experiment, dataset: Dataset, folder: Path) -> Dataset:
+    """Apply `data.encoder`, whose outputs the model gets unscaled."""
+    encoder = experiment.data.encoder
+    if encoder is None:
+        return dataset
+    if is_random(dataset.x):
+        remark = "data.encoder encodes each sample only once, so its random transforms are drawn once"
+        dataset = replace(dataset, remarks=(*dataset.remarks, remark))
+    encoding = Encoding(encoder.name, encoder.params, "none", "data.encoder")
+    with encoding_for(experiment.training.device, experiment.training.precision):
+        return encode_dataset(dataset.single(), encoding, experiment.data.dataset.model_dump(), folder)
 
 
 def _with_mapping_note(dataset: Dataset) -> Dataset:

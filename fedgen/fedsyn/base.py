@@ -31,7 +31,8 @@ from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
 from fedgen.generative.gan import is_image
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Generators, join_generators
-from fedgen.judging.faults import SEARCHED, CopyCheck, describe_copying, relative_spread
+from fedgen.judging.classifiers import LARGEST_SIDE
+from fedgen.judging.faults import CopyCheck, describe_copying, relative_spread, samples_to_search
 from fedgen.judging.judge import LOWER_IS_BETTER, SampleEvaluator, meaningful_metrics
 from fedgen.methods.personal import KeptRows
 from fedgen.models.objectives import TrainingObjective
@@ -82,15 +83,24 @@ class Generative(Method):
             description="number of synthetic samples that are evaluated; default: as many as real training samples",
         ),
     ] = None
+    judged_size: Annotated[
+        int,
+        Field(
+            ge=0, description="height and width to which larger images shrink for the CNNs that evaluate them; 0: none"
+        ),
+    ] = LARGEST_SIDE
     encoder: Annotated[
         Annotated[Choice, PartKind("encoder")] | None,
         Field(
-            description="pretrained image encoder for the Fréchet distance, precision and recall, such as "
+            description="encoder for the Fréchet distance, precision and recall: a module, or a pretrained one such as "
             "facebook/dinov2-small; default: a small classifier trained on the real data"
         ),
     ] = None
     ignored_settings = (
-        NoEffect(("model.label_smoothing", "model.class_weights"), " with {part}: model.objective defines its losses"),
+        NoEffect(
+            ("model.loss", "model.label_smoothing", "model.class_weights"),
+            " with {part}: model.objective defines its losses",
+        ),
     )
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     traits: ClassVar[Traits] = Traits(
@@ -223,7 +233,13 @@ class Generative(Method):
     def judge(self) -> SampleEvaluator:
         encoder = None if self.encoder is None else Choice.model_validate(self.encoder)
         scaling = self.run_info.scaling
-        return SampleEvaluator(classifiers=self.classifiers, samples=self.judged, encoder=encoder, scaling=scaling)
+        return SampleEvaluator(
+            classifiers=self.classifiers,
+            samples=self.judged,
+            encoder=encoder,
+            scaling=scaling,
+            largest_side=self.judged_size,
+        )
 
     def state_evaluator(self) -> Evaluator:
         needed = frozenset({OWN, HELD}) if self.scattered else frozenset()
@@ -238,7 +254,8 @@ class Generative(Method):
         return generators.draw(self.learner.model, labels, seed), labels
 
     def _copying_notes(self, state: Tensors, eval_data: EvalData) -> list[str]:
-        samples, _ = self._draw(self.trained(state, eval_data.client_state), SEARCHED)
+        count = samples_to_search(self.run_info.input_shape)
+        samples, _ = self._draw(self.trained(state, eval_data.client_state), count)
         check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
         verdict = check if isinstance(check, Verdict) else check.verdict
         return [] if verdict.holds else [describe_copying(verdict)]
@@ -290,7 +307,7 @@ class Generative(Method):
                 exhibits.append(baseline_table(self.classifiers, context))
                 exhibits.append(class_table(self.judge, samples, labels, dataset))
             if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
-                exhibits += copying_items(self._draw(generators, SEARCHED)[0], dataset)
+                exhibits += copying_items(self._draw(generators, samples_to_search(dataset.input_shape))[0], dataset)
         return exhibits
 
     @abstractmethod

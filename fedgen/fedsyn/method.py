@@ -19,7 +19,7 @@ from fedgen.generative.sampling import Generators
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.server_optimizers import apply_server_optimizer, initial_server_state
-from fedgen.training.trainer import Trainer
+from fedgen.training.trainer import Pace, Trainer
 
 
 @register("method", "fedsyn")
@@ -49,6 +49,15 @@ class FedSyn(Generative):
         float, Field(ge=0, description="scale of Laplace noise on what is sent; gives no privacy guarantee")
     ] = 0.0
     ema: Decay = 0.9
+    generator_lr: Annotated[
+        float | None, Field(gt=0, description="learning rate of the generator; default: that of training.optimizer")
+    ] = None
+    discriminator_lr: Annotated[
+        float | None, Field(gt=0, description="learning rate of the discriminator; default: that of training.optimizer")
+    ] = None
+    discriminator_steps: Annotated[
+        int, Field(ge=1, description="discriminator steps per generator step; each takes a batch, and is a local step")
+    ] = 1
 
     display_name = "FedSyn"
 
@@ -78,6 +87,14 @@ class FedSyn(Generative):
     def layout(self) -> Layout:
         return self.with_label_distribution(self.part(self.travels))
 
+    @property
+    def _paces(self) -> dict[str, Pace]:
+        lr = self.learner.trainer.optimizer.lr
+        return {
+            GENERATOR: Pace((self.generator_lr or lr) / lr, every=self.discriminator_steps),
+            DISCRIMINATOR: Pace((self.discriminator_lr or lr) / lr),
+        }
+
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.run_info.streams, replica)
         label_distribution = row.new_full((self.classes,), 1 / self.classes)
@@ -96,6 +113,7 @@ class FedSyn(Generative):
         parts = [(self.travels, begun)]
         if self.sync != "both":
             parts.append((self.stays, self.local_parameters(block, self.stays)))
+        trainer = replace(trainer, paces=self._paces)
         trained = trainer.train(replace(block, start=self.rows_of(parts, len(begun))))
         changed = trained.rows[:, self.travels] - begun
         if self.noise:

@@ -30,6 +30,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.learner import Learner
+from fedgen.training.optimizers import for_objective
 from fedgen.training.trainer import Trainer
 
 JURY = "jury"
@@ -100,7 +101,7 @@ class ServerGen(Generative):
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.run_info.streams, replica)
         model = row[self.objective(GENERATOR).columns].clone()
-        fresh = self.learner.trainer.optimizer.state(model[None])
+        fresh = for_objective(self.learner.trainer.optimizer, GENERATOR).state(model[None])
         kept = {OPTIMIZER + name: value for name, value in fresh.items()}
         label_distribution = row.new_full((self.classes,), 1 / self.classes)
         return {"model": model, EMA: model.clone(), LABEL_DISTRIBUTION: label_distribution, **kept, **self._jury(row)}
@@ -201,7 +202,7 @@ class ServerGen(Generative):
 
     def _step_generator(self, state: Tensors, update: Tensor, round: int, updates: int) -> Tensors:
         trainer = self.learner.trainer
-        optimizer = trainer.optimizer_of(round)
+        optimizer = for_objective(trainer.optimizer_of(round), GENERATOR)
         if self.generator_lr is not None:
             optimizer = optimizer.scaled(self.generator_lr / trainer.optimizer.lr)
         optimizer_state = {name: value.clone() for name, value in state.items() if name.startswith(OPTIMIZER)}

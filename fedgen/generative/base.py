@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import ClassVar, NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -62,6 +63,15 @@ class Objective(ABC):
     def likeness(self, head: nn.Module, judged: Judged, y: Tensor) -> Tensor:
         """Score from 0 to 1 how much each sample resembles real ones of its label y[b]."""
         return judged.realness.sigmoid()
+
+
+@runtime_checkable
+class HasGradientPenalty(Protocol):
+    """An objective that adds a further loss to the discriminator's, for which it calls the discriminator itself."""
+
+    def gradient_penalty(self, score: Callable[[Tensor], Tensor], real: Tensor, fake: Tensor, u: Tensor) -> Tensor:
+        """Return the losses [b] of real[b, ...] and fake[b, ...], given score(x) -> realness[b] and uniform u[b]."""
+        ...
 
 
 class Augmentation(ABC):

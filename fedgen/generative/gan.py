@@ -14,7 +14,7 @@ from torch.nn.functional import conv2d, linear, normalize
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
-from fedgen.generative.base import Augmentation, HasFeatures, Judged, Objective, Shape, one_hot
+from fedgen.generative.base import Augmentation, HasFeatures, HasGradientPenalty, Judged, Objective, Shape, one_hot
 from fedgen.generative.gaussian import GaussianGenerator
 
 Output = Literal["unit", "symmetric", "linear"]
@@ -88,10 +88,20 @@ class Gan(nn.Module):
         self.widths = tuple(each.width(design.form.shape) for each in design.augmentations)
         latent = design.form.latent
         self.normals = 2 * latent if design.diversity else latent
-        self.uniforms = 2 * sum(self.widths)
+        self.uniforms = 2 * sum(self.widths) + isinstance(design.objective, HasGradientPenalty)
         self.generator = generator
         self.discriminator = discriminator
         self.head = design.objective.head(discriminator.features, design.classes)
+
+    @property
+    def conditional(self) -> bool:
+        """Whether training teaches the generator to follow the labels: by the objective, or by both networks."""
+        return self.design.objective.conditional or (_takes_labels(self.generator, True) and self.judges_labels)
+
+    @property
+    def judges_labels(self) -> bool:
+        """Whether the discriminator gets the labels as its second input."""
+        return _takes_labels(self.discriminator, False)
 
     def check_samples(self, x: Tensor) -> None:
         """Raise SettingError if the generator's range of values does not cover the training samples."""
@@ -101,7 +111,7 @@ class Gan(nn.Module):
         """Return the losses [b] of a turn for real x[b, ...] and y[b]; the generator's turn uses only the labels.
 
         drawn[b, normals + uniforms] holds one latent vector (two with `diversity`), then the uniform numbers for the
-        real and for the generated sample.
+        real and for the generated sample, and one for a gradient penalty.
         """
         normals, of_real, of_fake = self.split_draws(drawn)
         objective = self.design.objective
@@ -114,39 +124,49 @@ class Gan(nn.Module):
         else:
             fake, penalty = self.generate(z, y), 0.0
         if turn == "generator":
-            losses = objective.generator_losses(self.head, self.judge(self.augment(fake, of_fake)), y) + penalty
+            losses = objective.generator_losses(self.head, self.judge(self.augment(fake, of_fake), y), y) + penalty
             if not self.design.diversity:
                 return losses
             return losses + self.design.diversity * closeness(z - other, fake - self.generate(other, y))
         assert turn == "discriminator", turn
         batches = [self.augment(x, of_real), self.augment(fake.detach(), of_fake)]
         if self.design.separate:
-            real, fakes = map(self.judge, batches)
+            real, fakes = (self.judge(batch, y) for batch in batches)
         else:
             halves = (each.chunk(2) for each in self.judge(torch.cat(batches)))
             real, fakes = (Judged(*parts) for parts in zip(*halves, strict=True))
-        return objective.discriminator_losses(self.head, real, fakes, y)
+        losses = objective.discriminator_losses(self.head, real, fakes, y)
+        if not isinstance(objective, HasGradientPenalty):
+            return losses
+        return losses + objective.gradient_penalty(
+            lambda mixed: self.judge(mixed, y).realness, batches[0], batches[1], drawn[:, -1]
+        )
 
     def split_draws(self, drawn: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Split `drawn` into normal numbers, and uniform ones for the real and for the generated samples."""
-        half = self.uniforms // 2
-        normal, of_real, of_fake = drawn.split([self.normals, half, half], 1)
+        width = sum(self.widths)
+        normal, of_real, of_fake, _ = drawn.split([self.normals, width, width, self.uniforms - 2 * width], 1)
         return normal, of_real, of_fake
 
     def generate(self, z: Tensor, y: Tensor) -> Tensor:
         return self.design.form.generate(self.generator, z, y)
 
-    def judge(self, x: Tensor) -> Judged:
-        return Judged(*self.discriminator(x))
+    def judge(self, x: Tensor, y: Tensor | None = None) -> Judged:
+        return Judged(*(self.discriminator(x, y) if self.judges_labels else self.discriminator(x)))
 
     def likeness(self, x: Tensor, y: Tensor) -> Tensor:
-        return self.design.objective.likeness(self.head, self.judge(x), y)
+        return self.design.objective.likeness(self.head, self.judge(x, y), y)
 
     def augment(self, x: Tensor, u: Tensor) -> Tensor:
-        """Apply the augmentations in order, with u[b, uniforms / 2]."""
+        """Apply the augmentations in order, with the uniform numbers u[b, sum of widths]."""
         for augmentation, own in zip(self.design.augmentations, u.split(self.widths, 1), strict=True):
             x = augmentation.apply(x, own)
         return x
+
+
+def _takes_labels(network: nn.Module, default: bool) -> bool:
+    """Return what the adapters of ordinary modules declare (fedgen/generative/plain.py)."""
+    return bool(vars(network).get("takes_labels", default))
 
 
 def closeness(dz: Tensor, dx: Tensor) -> Tensor:

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Annotated
+from math import prod
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.basics.idle import NoEffect
+from fedgen.basics.lazy import lazy_property
+from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
 from fedgen.generative.gan import Design, Gan, Output, OutputForm
 from fedgen.generative.objectives.adc import Adc
+from fedgen.generative.plain import PlainNetworks
 from fedgen.generative.sampling import load_into
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.registry import register
-from fedgen.settings.choice import Choice, PartKind, build_nested
+from fedgen.settings.choice import Choice, Count, PartKind, build_nested, name_of
 
 MLP, ADC = Choice(name="mlp"), Choice(name="adc")
 
@@ -28,13 +34,38 @@ MLP, ADC = Choice(name="mlp"), Choice(name="adc")
 class GanModel:
     """A conditional GAN: a generator of labelled samples and its discriminator, trained in alternation."""
 
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        NoEffect(
+            ("networks",),
+            ", as {generator} takes their place",
+            when=lambda values: values["generator"] and name_of(values["networks"]) != MLP.name,
+            refused=True,
+        ),
+        NoEffect(
+            ("output",),
+            ", as {generator} has its own last activation",
+            when=lambda values: values["generator"] and values["output"] != "linear",
+        ),
+    )
+    generator: Annotated[
+        Annotated[Choice, PartKind("model")] | None,
+        Field(description="custom generator G(z) or G(z, y) in place of `networks`: a module, class or factory"),
+    ] = None
+    discriminator: Annotated[
+        Annotated[Choice, PartKind("model")] | None,
+        Field(description="its discriminator D(x) or D(x, y), which gives one logit or probability per sample"),
+    ] = None
     networks: Annotated[
         Choice,
         PartKind("gan_networks"),
         Field(description="generator and discriminator, or a custom pair as 'module:Class'"),
     ] = MLP
     objective: Annotated[
-        Choice, PartKind("objective"), Field(description="GAN objective, including the conditioning on labels")
+        Choice,
+        PartKind("objective"),
+        Field(
+            description="GAN objective, including the conditioning on labels; default with `generator`: non_saturating"
+        ),
     ] = ADC
     augment: Annotated[
         tuple[Annotated[Choice, PartKind("augmentation")], ...],
@@ -47,7 +78,10 @@ class GanModel:
         tuple[Annotated[Choice, PartKind("augmentation")], ...],
         Field(strict=False, description="augmentations applied when sampling, not in training"),
     ] = ()
-    latent: Annotated[int, Field(ge=1, description="dimension of the latent vector")] = 64
+    latent: Annotated[
+        Count | Annotated[tuple[Count, ...], Field(strict=False, min_length=1)],
+        Field(description="dimension of the latent vector, or the shape in which `generator` takes it"),
+    ] = 64
     output: Annotated[
         Output, Field(description="range of the samples: unit is 0 to 1, symmetric is -1 to 1, linear is unbounded")
     ] = "unit"
@@ -63,23 +97,56 @@ class GanModel:
 
     def module(self, input_shape: Shape, outputs: int) -> Gan:
         """Build the GAN for `outputs` classes."""
-        networks: GanNetworks = build_nested("gan_networks", self.networks)
+        is_plain = self.generator is not None or self.discriminator is not None
+        networks = self.networks_for(input_shape, outputs)
+        latent = prod(self.latent_shape)
         objective: Objective = build_nested("objective", self.objective)
         augmentations = tuple(build_nested("augmentation", each) for each in self.augment)
         variations = tuple(build_nested("augmentation", each) for each in self.vary)
-        form = OutputForm(self.latent, input_shape, self.output, variations)
+        form = OutputForm(latent, input_shape, "linear" if is_plain else self.output, variations)
         design = Design(objective, augmentations, outputs, form, self.diversity)
-        generator = networks.generator(self.latent, outputs, input_shape)
+        if is_plain and objective.conditional and not is_custom(objective):
+            raise SettingError(
+                f"model.objective {Choice.model_validate(self.objective).name!r} needs the features of the "
+                'discriminator, and model.discriminator gives only a score; choose "non_saturating" or "wgan_gp"'
+            )
+        generator = networks.generator(latent, outputs, input_shape)
         gan = Gan(generator, networks.discriminator(input_shape), design)
-        _check(gan, Choice.model_validate(self.networks).name)
-        gan.design = replace(design, separate=_mixes_samples(gan.discriminator, input_shape))
-        gan.mixes_samples = gan.design.separate or (isinstance(objective, Adc) and objective.adjusted)
+        for variation in variations:
+            variation.width(input_shape)  # refuses samples that it cannot change
+        if not is_plain:
+            _check(gan, Choice.model_validate(self.networks).name)
+        with cuda_as_host(is_plain):
+            mixes_samples = _mixes_samples(gan)
+        gan.design = replace(design, separate=mixes_samples or is_plain)
+        gan.mixes_samples = mixes_samples or (isinstance(objective, Adc) and objective.adjusted)
         return gan
+
+    @property
+    def latent_shape(self) -> Shape:
+        return (self.latent,) if isinstance(self.latent, int) else tuple(self.latent)
+
+    def networks_for(self, shape: Shape, classes: int) -> GanNetworks:
+        """Return the maker of both networks. Raises SettingError if the settings name only one."""
+        if self.generator is None and self.discriminator is None:
+            networks: GanNetworks = build_nested("gan_networks", self.networks)
+            return networks
+        if self.generator is None or self.discriminator is None:
+            lacking = "generator" if self.generator is None else "discriminator"
+            raise SettingError(f"model.generator and model.discriminator go together; set model.{lacking} too")
+        choices = Choice.model_validate(self.generator), Choice.model_validate(self.discriminator)
+        return self._tried.setdefault((shape, classes), PlainNetworks(*choices, self.latent_shape, classes, shape))
+
+    @lazy_property
+    def _tried(self) -> dict[tuple[Shape, int], PlainNetworks]:
+        """The makers by the shape and the classes of the samples, so that their trials run once."""
+        return {}
 
 
 @skipped_when_debugging(True)
-def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
+def _mixes_samples(gan: Gan) -> bool:
     """Return whether a sample's score depends on the rest of its batch. The module and its buffers stay unchanged."""
+    discriminator, shape = gan.get_submodule("discriminator"), gan.design.form.shape
     if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in discriminator.modules()):
         return True
     x = torch.rand(3, *shape, generator=torch.Generator().manual_seed(0))
@@ -88,7 +155,8 @@ def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
     for other in (1, 2):
         with torch.no_grad(), own_generator():
             seed_generator(0)
-            features.append(discriminator(x[[0, other]])[1][0])
+            judged = gan.judge(x[[0, other]], torch.zeros(2, dtype=torch.int64))
+            features.append(judged.features[0] if judged.features.numel() else judged.realness[0])
         load_into(discriminator, buffers)
     return not torch.allclose(features[0], features[1], rtol=1e-4, atol=1e-6, equal_nan=True)
 
@@ -97,8 +165,6 @@ def _mixes_samples(discriminator: nn.Module, shape: Shape) -> bool:
 def _check(gan: Gan, name: str) -> None:
     shape = gan.design.form.shape
     labels = torch.zeros(2, dtype=torch.int64)
-    for variation in gan.design.form.variations:
-        variation.width(shape)  # refuses samples that it cannot change
     setting = f"model.networks {name!r}"
     x: object = _try_module(
         gan.generator,

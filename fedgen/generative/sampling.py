@@ -130,9 +130,8 @@ class Generators(GeneratorState):
         if model.layout.statistics or model.kept:
             each, jury = self._calibrate(gan, each, model.device)
         selection = None if jury is None else JurySelection(replace(jury, rows=jury.rows.to(model.device)), gan)
-        uses_labels = gan.design.objective.conditional
         form = gan.design.form
-        return Sampler(gan.generator, each, form, model.device, selection, self.known, self.scaling, uses_labels)
+        return Sampler(gan.generator, each, form, model.device, selection, self.known, self.scaling, gan.conditional)
 
     def _calibrate(self, gan: Gan, each: list[Tensors], device: torch.device) -> tuple[list[Tensors], Jury | None]:
         """Add running statistics, measured on generated batches, to each generator's tensors and to the jury."""
@@ -151,7 +150,7 @@ class Generators(GeneratorState):
             return calibrated, None
         with torch.no_grad(), own_generator(), evaluating(gan):
             seed_generator(0)
-            samples = [(gan.generate(*batch),) for batch in inputs]
+            samples = [(gan.generate(z, y), y) if gan.judges_labels else (gan.generate(z, y),) for z, y in inputs]
         discriminator = gan.get_submodule("discriminator")
         shapes = {f"discriminator.{name}": tuple(value.shape) for name, value in measured_by(discriminator).items()}
         layout, rows = self.jury.layout.extended(**shapes), []
@@ -296,15 +295,19 @@ def measure_buffers(module: nn.Module, batches: Sequence[tuple[Tensor, ...]]) ->
     BatchNorm's statistics from training belong to other weights than the moving average from which samples are drawn.
     They are replaced by the mean over the batches, with dropout off as in sampling.
     """
+    momenta = {}
     with torch.no_grad(), own_generator(), evaluating(module):
         seed_generator(0)
         for layer in module.modules():
             layer.training = next(layer.buffers(recurse=False), None) is not None
             if isinstance(layer, nn.modules.batchnorm._BatchNorm):
                 layer.reset_running_stats()
+                momenta[layer] = layer.momentum
                 layer.momentum = None
         for inputs in batches:
             module(*inputs)
+    for layer, momentum in momenta.items():
+        layer.momentum = momentum
     return {name: value.clone() for name, value in module.named_buffers()}
 
 

@@ -17,8 +17,11 @@ from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.settings.idle import unless, without
+from fedgen.training.learner import Learner
 
 Number = Annotated[int, Field(ge=0)]
+
+AS_ENCODER = "to work on the embeddings of frozen layers, pass these as data.encoder, and only the head as the model"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +36,7 @@ class GgeurParameters(MethodWrapper):
         without("epsilon", "delta", "clip"),
     )
     run_info: RunInfo
+    learner: Learner | None = None
     mode: Annotated[
         Literal["centred", "code", "paper"],
         Field(
@@ -112,8 +116,21 @@ class GgeurParameters(MethodWrapper):
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} gives all weights of a linear model of "
                 f"{self.features} features, and the model trains others; set model.name = 'logistic' and "
-                "model.trained = 'all', or start = 'none'"
+                f"model.trained = 'all', or start = 'none'; {AS_ENCODER}"
             )
+
+    def check_new_run(self) -> None:
+        super().check_new_run()
+        if self.start != "none" and self._has_frozen_layers:
+            raise SettingError(
+                f"training.wrappers 'ggeur': start = {self.start!r} fits the head to the model's inputs, and frozen "
+                f"layers change them; {AS_ENCODER}"
+            )
+
+    @property
+    def _has_frozen_layers(self) -> bool:
+        parameters = self.learner.model.skeleton.parameters() if self.learner else ()
+        return not all(parameter.requires_grad for parameter in parameters)
 
     def notes(self) -> Sequence[str]:
         """Add the classes that every participant withholds. Under noise, none is withheld."""
@@ -123,7 +140,10 @@ class GgeurParameters(MethodWrapper):
             f"training.wrappers 'ggeur': {withheld}; they are withheld, so no samples of them are generated{head}; "
             "lower minimum_count, which reveals more of single samples, or data.clients"
         )
-        return [*super().notes(), *([note] if withheld else [])]
+        notes = [*super().notes(), *([note] if withheld else [])]
+        if self._has_frozen_layers and not self.run_info.embedded:
+            notes.append(f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {AS_ENCODER}")
+        return notes
 
     def _check_privacy(self) -> None:
         if self.epsilon is None:

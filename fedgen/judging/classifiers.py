@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, one_hot
+from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, one_hot
 
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.networks import Cnn, Mlp
@@ -155,7 +155,8 @@ def nearest(x: Tensor, among: Tensor, k: int) -> Tensor:
     for block in blocks(x, len(among)):
         order_of = torch.addmm(sizes, block - centre, rows.mT, alpha=-2)  # |x - row|^2 less |x|^2
         candidates = order_of.topk(min(k + SPARE, len(among)), largest=False).indices.sort(1).values
-        for some, close in zip(block.split(64), candidates.split(64), strict=True):
+        size = max(1, min(64, CELLS // 8 // (candidates.shape[1] * x.shape[1])))  # so that it stays in the cache
+        for some, close in zip(block.split(size), candidates.split(size), strict=True):
             distances = among[close].double().sub_(some.double()[:, None]).square_().sum(-1)
             neighbours.append(close.gather(1, distances.sort(dim=1, stable=True).indices[:, :k]))
     return torch.cat(neighbours)
@@ -177,13 +178,24 @@ class KnnClassifier(Classifier):
 SMALLEST = 8
 """The minimum image side for a convolutional classifier."""
 
+LARGEST_SIDE = 32
+"""The height and width to which images shrink for a convolutional classifier, whose cost grows with their pixels."""
+
+
+def shrink(x: Tensor, largest_side: int) -> Tensor:
+    """Average images x[s, c, h, w] down to at most this height and width, unless it is 0. Other samples stay."""
+    if x.dim() != 4 or not 0 < largest_side < max(x.shape[2:]):
+        return x
+    return adaptive_avg_pool2d(x, (min(x.shape[2], largest_side), min(x.shape[3], largest_side)))
+
 
 @dataclass(frozen=True, eq=False)
 class Fitted:
-    """A trained network with the scaling of its inputs."""
+    """A trained network with the scaling and the size of its inputs."""
 
     scaling: UniformScaling
     module: nn.Sequential
+    largest_side: int = 0
 
     def outputs(self, x: Tensor) -> Tensor:
         """Return the logits float32[s, classes] of x[s, ...]."""
@@ -195,7 +207,8 @@ class Fitted:
 
     def _of(self, module: nn.Module, x: Tensor) -> Tensor:
         with torch.no_grad():
-            return torch.cat([module(to_channels_last(self.scaling(block))) for block in x.split(1000)])
+            blocks = (self.scaling(shrink(block, self.largest_side)) for block in x.split(1000))
+            return torch.cat([module(to_channels_last(block)) for block in blocks])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,12 +219,14 @@ class NetworkClassifier(Classifier):
     batch_size: int = 64
     hidden: int = 64
     lr: float = 1e-3
+    largest_side: int = LARGEST_SIDE
 
     def predict(self, train_x: Tensor, train_y: Tensor, test_x: Tensor, classes: int, seed: int) -> Tensor:
         return self.fitted(train_x, train_y, classes, seed).outputs(test_x).argmax(1)
 
     def fitted(self, x: Tensor, y: Tensor, classes: int, seed: int) -> Fitted:
         """Train on x[s, ...] and y[s], s >= 1, from an initialisation that the seed determines."""
+        x = shrink(x, self.largest_side)
         scaling = UniformScaling.of(x)
         shape = tuple(x.shape[1:])
         side = min(shape[1:]) if len(shape) == 3 else 0
@@ -225,8 +240,9 @@ class NetworkClassifier(Classifier):
             seed_generator(seed)
             module = network.module(shape, classes)
         assert isinstance(module, nn.Sequential)
-        self._train(module, to_channels_last(scaling(x)), y, seed)
-        return Fitted(scaling, module)
+        if classes > 1:  # else every gradient is zero
+            self._train(module, to_channels_last(scaling(x)), y, seed)
+        return Fitted(scaling, module, self.largest_side)
 
     def _train(self, module: nn.Sequential, x: Tensor, y: Tensor, seed: int) -> None:
         parameters = list(module.parameters())

@@ -1,4 +1,4 @@
-"""The features of images in a pretrained encoder, for distances between synthetic and real data."""
+"""The features of images in a pretrained or custom encoder, for distances between synthetic and real data."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from fedgen import registry
 from fedgen.basics.scaling import Scaling
+from fedgen.custom.variables import variables_read_by
 from fedgen.data.embeddings import encoder_of, module_of
+from fedgen.data.own_encoder import embed
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice
 
@@ -17,7 +20,10 @@ BATCH_SIZE = 16
 
 @dataclass(frozen=True, eq=False)
 class ImageEmbedding:
-    """Encodes images x[s, c, h, w] as float64[s, f], after undoing `scaling` and mapping low .. high to 0 .. 1."""
+    """Encodes images x[s, c, h, w] as float64[s, f], after undoing `scaling` and mapping low .. high to 0 .. 1.
+
+    A custom encoder also takes other samples, in the data's units.
+    """
 
     module: nn.Module
     scaling: Scaling | None
@@ -27,18 +33,26 @@ class ImageEmbedding:
     @classmethod
     def of(cls, encoder: Choice, real: Tensor, scaling: Scaling | None) -> ImageEmbedding:
         """Load an encoder for images like the real ones. Raises SettingError."""
-        if real.dim() != 4:
+        if real.dim() != 4 and ":" not in encoder.name:
             shape = list(real.shape[1:])
             raise SettingError(f"encoder {encoder.name!r} embeds images, and a sample has shape {shape}; leave it out")
         pixels = real if scaling is None else scaling.restored(real)
         low, high = min(0.0, float(pixels.min())), max(1.0, float(pixels.max()))
         module = module_of(encoder_of(encoder.name, encoder.params), lambda: (pixels - low) / (high - low))
-        return cls(module, scaling, low, high)
+        return cls(module.cpu(), scaling, low, high)
 
     def __call__(self, x: Tensor) -> Tensor:
         if not len(x):  # which encoders cannot take
             return self(x.new_zeros(1, *x.shape[1:]))[:0]
         pixels = x if self.scaling is None else self.scaling.restored(x)
-        pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
+        if x.dim() == 4:
+            pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
         with torch.no_grad():
-            return torch.cat([self.module(batch).flatten(1) for batch in pixels.split(BATCH_SIZE)]).double()
+            return torch.cat([embed(self.module, batch).flatten(1) for batch in pixels.split(BATCH_SIZE)]).double()
+
+
+def code_of(encoder: Choice | None) -> object:
+    """Return a value that changes with the code and the variables of a custom encoder."""
+    if encoder is None or ":" not in encoder.name:
+        return None
+    return variables_read_by({"encoder": registry.import_object("encoder", encoder.name)}).hashes

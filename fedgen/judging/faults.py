@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import sqrt
+from math import prod, sqrt
 
 import torch
 from torch import Tensor
@@ -16,6 +16,9 @@ from fedgen.judging.judge import subsample
 SEARCHED = 1000
 """The largest number of generated, and of held-out, samples whose nearest training samples are searched."""
 
+SEARCHED_VALUES = SEARCHED * 3 * 64 * 64
+"""The number of values beyond which fewer samples are generated for that search, though at least a fifth."""
+
 FEWEST = 10
 """The number of generated, and of held-out, samples below which copies are not counted."""
 
@@ -24,6 +27,11 @@ CLOSE = 1 / 6
 
 RARE, NEGLIGIBLE = 0.02, 0.005
 """The largest share of near copies among held-out samples that counts as coincidence, and the tolerance above it."""
+
+
+def samples_to_search(shape: tuple[int, ...]) -> int:
+    """Return the number of samples of this shape to generate for a `CopyCheck`."""
+    return max(SEARCHED // 5, min(SEARCHED, SEARCHED_VALUES // prod(shape)))
 
 
 @dataclass(frozen=True, eq=False)

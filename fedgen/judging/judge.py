@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, TypeVar
 from warnings import warn
@@ -13,9 +13,19 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.scaling import Scaling
+from fedgen.custom.naming import by_name
+from fedgen.custom.objects import Held
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.baselines import sample_gaussians
-from fedgen.judging.classifiers import Classifier, Fitted, KnnClassifier, LogisticRegression, NetworkClassifier, Scores
+from fedgen.judging.classifiers import (
+    LARGEST_SIDE,
+    Classifier,
+    Fitted,
+    KnnClassifier,
+    LogisticRegression,
+    NetworkClassifier,
+    Scores,
+)
 from fedgen.judging.distances import (
     Balls,
     FeatureGaussian,
@@ -26,7 +36,7 @@ from fedgen.judging.distances import (
     total_variation,
     within,
 )
-from fedgen.judging.embedding import ImageEmbedding
+from fedgen.judging.embedding import ImageEmbedding, code_of
 from fedgen.machine.cores import on_all_cores
 from fedgen.old_names import old_functions
 from fedgen.settings.choice import Choice
@@ -45,7 +55,8 @@ def evaluate_samples(
     classifiers: Sequence[str] = ("knn", "logistic"),
     standardise: bool = False,
     label: str | None = None,
-    encoder: str | Mapping[str, object] | None = None,
+    encoder: Any = None,
+    judged_size: int = LARGEST_SIDE,
 ) -> dict[str, float]:
     """Evaluate synthetic samples or a synthetic table against real data, with the metrics that a run reports.
 
@@ -61,8 +72,10 @@ def evaluate_samples(
             Use it if the features have different units.
         label: For tables, the column that gradient boosting learns to predict from the synthetic rows ("tstr_auc")
             and from the real rows ("trtr_auc").
-        encoder: For images, a pretrained encoder in whose features the Fréchet distance, precision and recall are
-            measured, such as "facebook/dinov2-small". Default: a small classifier trained on the real samples.
+        encoder: The encoder in whose features the Fréchet distance, precision and recall are measured: a module, a
+            factory, or a name such as "facebook/dinov2-small". It gets images with pixels from 0 to 1. Default: a
+            small classifier trained on the real samples.
+        judged_size: The height and width to which larger images shrink for that classifier and for "cnn"; 0: none.
 
     Returns:
         The metrics by name, such as "tstr_knn_accuracy" and "frechet" for samples, or "quality" for tables.
@@ -73,7 +86,8 @@ def evaluate_samples(
     of_samples = {
         "classifiers": tuple(classifiers) != ("knn", "logistic"),
         "standardise": standardise,
-        "encoder": encoder,
+        "encoder": encoder is not None,
+        "judged_size": judged_size != LARGEST_SIDE,
     }
     kind, foreign = ("samples", {"label": label}) if isinstance(synthetic, tuple) else ("tables", of_samples)
     if unused := [name for name, given in foreign.items() if given]:
@@ -81,12 +95,18 @@ def evaluate_samples(
     if not isinstance(synthetic, tuple):
         return registry.tables().evaluate(synthetic, real, test, label)
     if isinstance(real, tuple) and isinstance(test, tuple):
-        return _evaluate_samples(synthetic, real, test, classifiers, standardise, encoder)
+        return _evaluate_samples(synthetic, real, test, classifiers, standardise, encoder, judged_size)
     raise SettingError("synthetic is a pair (x, y), so that real and test must be such pairs, too")
 
 
 def _evaluate_samples(
-    synthetic: Pair, real: Pair, test: Pair, classifiers: Sequence[str], standardise: bool, encoder: object
+    synthetic: Pair,
+    real: Pair,
+    test: Pair,
+    classifiers: Sequence[str],
+    standardise: bool,
+    encoder: object,
+    judged_size: int,
 ) -> dict[str, float]:
     pairs = {"synthetic": synthetic, "real": real, "test": test}
     samples = {name: _tensors(name, pair) for name, pair in pairs.items()}
@@ -97,8 +117,9 @@ def _evaluate_samples(
     if scaling is not None:
         samples = {name: (scaling.scaled(x), y) for name, (x, y) in samples.items()}
     classes = 1 + max(int(y.max()) for _, y in samples.values())
-    choice = None if encoder is None else Choice.model_validate(encoder)
-    chosen = SampleEvaluator(classifiers=tuple(classifiers), encoder=choice, scaling=scaling)
+    held: list[Held] = []  # which keeps an object until the samples are evaluated
+    choice = None if encoder is None else Choice.model_validate(by_name(encoder, held, "encoder"))
+    chosen = SampleEvaluator(classifiers=tuple(classifiers), encoder=choice, scaling=scaling, largest_side=judged_size)
     (real_x, real_y), (test_x, test_y), (fake_x, fake_y) = (samples[name] for name in ("real", "test", "synthetic"))
     return chosen.judge(real_x.float(), real_y, test_x.float(), test_y, fake_x.float(), fake_y, classes).metrics
 
@@ -174,6 +195,7 @@ class SampleEvaluator:
 
     Features come from `encoder`, or else from `network` trained on the real data, for at most `compared` samples and
     `k` neighbours. `samples` defaults to the size of the real training set. `scaling` is undone for the encoder.
+    Networks get images of at most `largest_side` pixels a side, unless it is 0.
     """
 
     classifiers: tuple[str, ...] = ("knn", "logistic")
@@ -184,6 +206,7 @@ class SampleEvaluator:
     seed: int = 0
     encoder: Choice | None = None
     scaling: Scaling | None = None
+    largest_side: int = LARGEST_SIDE
 
     def __post_init__(self) -> None:
         for name in self.classifiers:
@@ -215,9 +238,12 @@ class SampleEvaluator:
     def reference(self, real_x: Tensor, real_y: Tensor, classes: int) -> RealReference:
         """Return the cached statistics of the real training samples that `against` needs."""
         x, y = _plain(real_x, real_y)
-        settings = (classes, self.network, self.k, self.compared, self.seed)
+        network = replace(self.network, largest_side=self.largest_side)
+        settings = (classes, network, self.k, self.compared, self.seed)
         return _cache_result(
-            (settings, self.encoder), (x, y), lambda: RealReference.of(x, y, *settings, self.embedding(x))
+            (settings, self.encoder, code_of(self.encoder)),
+            (x, y),
+            lambda: RealReference.of(x, y, *settings, self.embedding(x)),
         )
 
     def embedding(self, real_x: Tensor) -> Callable[[Tensor], Tensor] | None:
@@ -240,7 +266,9 @@ class SampleEvaluator:
                 for name, scores in self.scores(*samples, *test, classes).items()
             }
 
-        return _cache_result((classes, self.classifiers, self.samples, self.seed), (*real, *test), compute)
+        return _cache_result(
+            (classes, self.classifiers, self.samples, self.seed, self.largest_side), (*real, *test), compute
+        )
 
     def against(
         self, reference: RealReference, test_x: Tensor, test_y: Tensor, fake_x: Tensor, fake_y: Tensor
@@ -272,7 +300,10 @@ class SampleEvaluator:
         train, test = _plain(train_x, train_y), _plain(test_x, test_y)
 
         def score_classifier(name: str) -> Scores:
-            return CLASSIFIERS[name].accuracy(*train, *test, classes, self.seed)
+            classifier = CLASSIFIERS[name]
+            if isinstance(classifier, NetworkClassifier):
+                classifier = replace(classifier, largest_side=self.largest_side)
+            return classifier.accuracy(*train, *test, classes, self.seed)
 
         return dict(zip(self.classifiers, on_all_cores(score_classifier, self.classifiers, long=True), strict=True))
 

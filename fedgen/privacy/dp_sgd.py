@@ -57,8 +57,8 @@ class PrivateSteps:
         real = torch.arange(task.samples.index.shape[1]) < counts[:, None]
         randomness = _Randomness(task.seeds if self.repeatable else None, rows.device)
         total = rows.new_zeros(len(rows), len(task.optimizer_steps))
-        seen = torch.zeros(len(rows))
-        for _ in range(steps):
+        seen = torch.zeros(total.shape)
+        for step in range(steps):
             chosen = real & (on_host(randomness.uniform(*real.shape)) < self.rate)
             width = max(1, int(chosen.sum(1).max()))
             places = chosen.int().argsort(dim=1, descending=True, stable=True)[:, :width]
@@ -69,8 +69,10 @@ class PrivateSteps:
                 uniforms = on_host(randomness.uniform(*places.shape, augmenter.width)).float().clamp(2**-24, 1 - 2**-24)
                 draws = augmenter.draws((uniforms * chosen.gather(1, places)[..., None]).numpy(), rows.device)
             ((x, y),) = load(task.samples, [Wanted(task.samples.index.gather(1, places.to(rows.device)), draws)])
-            seen += chosen.sum(1)
             for number, optimizer_step in enumerate(task.optimizer_steps):
+                if not optimizer_step.is_due(step):
+                    continue
+                seen[:, number] += chosen.sum(1)
                 trained = rows[:, optimizer_step.objective.columns]
                 drawn = randomness.draw_values(optimizer_step.objective, *mask.shape)
                 gradients, losses = self._sum_clipped(task.model, optimizer_step, rows, (x, y, drawn), mask, most)
@@ -88,7 +90,7 @@ class PrivateSteps:
                 unused = task.without_gradient(task.model.reach.unused)
                 optimizer_step.apply(trained, gradients, optimizer_step.own(state), unused)
                 total[:, number] += losses
-        losses = total / seen.clamp_min(1)[:, None].to(total)
+        losses = total / seen.clamp_min(1).to(total)
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})
 
     def _sum_clipped(

@@ -14,6 +14,7 @@ from typing import Any
 from fedgen import registry
 from fedgen.basics.classification import Category, Classification
 from fedgen.files.toml_json import toml_value
+from fedgen.settings.choice import name_of
 from fedgen.settings.idle import DEVICES
 from fedgen.settings.sections import ModelSection
 from fedgen.settings.stored_parts import declared
@@ -98,6 +99,7 @@ READS_CLASSES = ("features", "hub", "images", "leaf", "sequences", "text", "toke
 SCHEMA = PolicyRow(guarantee=Values(bool, INFERRED), when=("no columns",))
 FITTED = "it is fitted to the training samples without noise"
 NORM = PolicyRow(guarantee=Values(lambda norm: norm in (None, "none"), f'{FITTED}; set it to "none"'))
+UNFITTED = Values(lambda encoder: name_of(encoder) != "patches", f"{FITTED}; choose another")
 TOKENIZER = PolicyRow(kind="tokenizer")
 OMNISCIENT = replace(
     SIMULATION,
@@ -166,8 +168,7 @@ OF_SIMULATIONS: Mapping[str, PolicyRow] = {
     **_part("dataset", "office_caltech10", "features norm seed beta",
             replace(SIMULATION, guarantee=never("its scale is fitted to the samples; choose another data set"))),
     **_part("dataset", "encoded", "parameters revision reading", SIMULATION, dataset=PolicyRow(kind="dataset"),
-            norm=NORM, encoder=PolicyRow(
-                kind="encoder", guarantee=Values(lambda name: name != "patches", f"{FITTED}; choose another"))),
+            norm=NORM, encoder=PolicyRow(kind="encoder", guarantee=UNFITTED)),
     **_part("dataset", "text", f"{TEXTS} text label reading", SIMULATION, encoder=PolicyRow(kind="text_encoder"),
             norm=NORM),
     **_part("dataset", "chat", f"{TEXTS} length prompt completion messages max_new_tokens answer_pattern legacy",
@@ -200,6 +201,7 @@ TABLE: Mapping[str, PolicyRow] = {
         ),
         augment=PolicyRow(Values(lambda value: not value, f"{SIMULATED}; leave it out"), kind="augmentation"),
         dataset=PolicyRow(kind="dataset"),
+        encoder=PolicyRow(only(None, why=SIMULATED), kind="encoder", guarantee=UNFITTED),
         collate=PolicyRow(only(None, why=SIMULATED)),
         label=PolicyRow(only(None, why=SIMULATED)),
         partition=PolicyRow(kind="partition"),
@@ -311,11 +313,16 @@ TABLE: Mapping[str, PolicyRow] = {
         "server_app client_app app_config run_config replies",
         PolicyRow(never(f"{SIMULATED}; choose another one")),
     ),
-    **_part("method", "fedsyn", "classifiers judged sync noise ema", encoder=NO_ENCODER),
+    **_part(
+        "method",
+        "fedsyn",
+        "classifiers judged judged_size sync noise ema generator_lr discriminator_lr discriminator_steps",
+        encoder=NO_ENCODER,
+    ),
     **_part(
         "method",
         "servergen",
-        "classifiers judged generator_steps generator_batch generator_lr ema keep",
+        "classifiers judged judged_size generator_steps generator_batch generator_lr ema keep",
         PolicyRow(secure=SINGLE),
         encoder=NO_ENCODER,
     ),
@@ -392,6 +399,8 @@ TABLE: Mapping[str, PolicyRow] = {
         "model",
         "gan",
         "latent output diversity",
+        generator=PolicyRow(kind="model"),
+        discriminator=PolicyRow(kind="model"),
         networks=PolicyRow(kind="gan_networks"),
         objective=PolicyRow(kind="objective"),
         augment=PolicyRow(kind="augmentation"),
@@ -410,7 +419,8 @@ TABLE: Mapping[str, PolicyRow] = {
         "channels deep anchor",
         PolicyRow(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
     ),
-    **_parts("objective", "projection unconditional", acgan="weight", adc="weight adjusted penalty guidance"),
+    **_parts("objective", "non_saturating projection unconditional", acgan="weight", wgan_gp="weight"),
+    **_parts("objective", "", adc="weight adjusted penalty guidance"),
     **_parts("augmentation", "", affine="rotation scale shear shift", cutout="share probability", translate="share"),
     **_parts("augmentation", "", crop="padding", flip="probability"),
     **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed"),

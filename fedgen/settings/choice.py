@@ -313,12 +313,14 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
 
 
 def with_gan_defaults(tables: Mapping[str, object]) -> Table:
-    """Return the tables with the latent size and objective that suit "gaussian_residual", unless they name others.
+    """Return the tables with the latent size and objective that suit the networks, unless they name others.
 
     >>> with_gan_defaults({"model": {"name": "gan", "networks": "gaussian_residual", "objective": "acgan"}})["model"]
     {'latent': 128, 'objective': 'acgan', 'name': 'gan', 'networks': 'gaussian_residual'}
     """
     model = tables.get("model")
+    if isinstance(model, Mapping) and model.get("name") == "gan" and model.get("generator"):
+        return {**tables, "model": {"objective": "non_saturating", **model}}
     if not isinstance(model, Mapping) or name_of(model.get("networks")) != "gaussian_residual":
         return dict(tables)
     defaults = {"latent": 128, "objective": {"name": "adc", "adjusted": True, "penalty": 0.02, "guidance": 0.3}}

@@ -15,7 +15,7 @@ from pydantic import Field, ValidationError, model_validator
 from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
-from fedgen.custom.naming import by_name
+from fedgen.custom.naming import by_name, objects_of_results
 from fedgen.custom.objects import Held, held_in, prefer
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError
@@ -66,6 +66,15 @@ LATER_OF_BACKDOORS: Mapping[str, tuple[object, ...]] = {
     "byzantine.attack.epochs": (None,),
 }
 """The keys of `LATER` that `backdoor` and its subclasses gained together. A custom attack may have stored some."""
+
+LATER_OF_GANS: Mapping[str, tuple[object, ...]] = dict.fromkeys(("model.generator", "model.discriminator"), (None,))
+
+LATER_OF_FEDSYN: Mapping[str, tuple[object, ...]] = {
+    "training.method.generator_lr": (None,),
+    "training.method.discriminator_lr": (None,),
+    "training.method.discriminator_steps": (1,),
+}
+"""Such groups of keys for the model `gan` and the method `fedsyn`."""
 
 LATER: Mapping[str, tuple[object, ...]] = {
     "federation.min_clients": (1,),
@@ -161,7 +170,11 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "byzantine.per_cohort": (None,),
     "byzantine.attack.words": (None,),
     "byzantine.attack.raw": (False,),
+    "data.encoder": (None,),
+    "training.method.judged_size": (0, 32),
     **LATER_OF_BACKDOORS,
+    **LATER_OF_GANS,
+    **LATER_OF_FEDSYN,
 }
 """Keys that older runs were stored without, and the values with which they leave the identity unchanged."""
 
@@ -254,7 +267,8 @@ class Experiment(SettingsInUse, Section):
 
     Each argument is one table of the experiment file, as a mapping or a section. docs/reference/configuration.md lists
     all keys. A custom component is named as "module:Class", or given as a Python object: a class, a function, a module
-    with its current weights, data sets, or an optimiser class or a loss of torch. Objects are never changed.
+    with its current weights, data sets, or an optimiser class or a loss of torch. Objects are never changed. A path may
+    be a `Path`, and a run its `Result`.
 
     Attributes:
         experiment: The name and the seed.
@@ -333,6 +347,7 @@ class Experiment(SettingsInUse, Section):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old
         vars(self)["_objects"] = held_in(self.model_dump)
+        vars(self)["_of_results"] = objects_of_results(given)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
 
     @property
@@ -415,9 +430,12 @@ class Experiment(SettingsInUse, Section):
             for name, key, value in LATER_OF_RULES:
                 if part["name"] == name and part[key] == value:
                     del part[key]
-        is_backdoor = all(get(decisive, path, ABSENT) is not ABSENT for path in LATER_OF_BACKDOORS)
+        of_other_parts = set[str]()
+        for group in (LATER_OF_BACKDOORS, LATER_OF_GANS, LATER_OF_FEDSYN):
+            if any(get(decisive, path, ABSENT) is ABSENT for path in group):
+                of_other_parts.update(group)
         for path, values in LATER.items():
-            if get(decisive, path, ABSENT) in values and (is_backdoor or path not in LATER_OF_BACKDOORS):
+            if get(decisive, path, ABSENT) in values and path not in of_other_parts:
                 decisive = drop(decisive, path)
         return decisive
 
@@ -515,6 +533,7 @@ class Experiment(SettingsInUse, Section):
         """
         prefer(self.objects)
         held: list[Held] = []
+        of_results = objects_of_results(tables)
         tables, old = move_old_keys(by_name(tables, held))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
@@ -532,6 +551,7 @@ class Experiment(SettingsInUse, Section):
             present["model"] = {key: getattr(self.model, key) for key in ("loss", "metrics", "trained", "init")}
         merged |= {table: {**present.get(table, {}), **keys} for table, keys in tables.items()}
         changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
+        vars(changed)["_of_results"] += (*vars(self).get("_of_results", ()), *of_results)
         return with_search_path(changed, self.search_path)
 
 

@@ -115,6 +115,11 @@ class DataSection(Section):
     """The data set and its partition among the clients."""
 
     dataset: Annotated[Choice, PartKind("dataset", "digits")] = _component("digits", "data set")
+    encoder: Annotated[Choice, PartKind("encoder")] | None = Field(
+        None,
+        description="frozen module, class or factory that embeds every sample once; the model is then the head on its "
+        "outputs",
+    )
     collate: CustomFunction = Field(
         None,
         description="with training.compute_loss: 'module:function' from a list of samples and its table's keys to a "
@@ -168,6 +173,11 @@ class DataSection(Section):
         SyntheticSection(),
         description="fill a `share` of every batch from a pool of `samples` that the run or export `generator` draws",
     )
+
+    @property
+    def is_encoded(self) -> bool:
+        """Whether the samples are embeddings that an encoder computes while they are loaded."""
+        return self.encoder is not None or self.dataset.name in ("encoded", "text")
 
 
 ClassWeights = Literal["balanced"] | Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(strict=False)] | None

@@ -75,7 +75,8 @@ class Result:
         baseline: The test accuracy of always predicting the majority class; None without classes.
         saved_metrics: The held-out metrics of model.safetensors, loaded as `predict` loads it; None if it was not
             scored. In gossip it is the mean of the peers' models, whereas `metrics` are means over the peers.
-        initial_metrics: The held-out metrics of given or pretrained weights before training; None for random ones.
+        initial_metrics: The held-out metrics of given or pretrained weights before training, and with SPSA those of
+            any custom module; otherwise None.
         objects: The Python objects of the experiment, which `model` and `predict` need; empty after `open`.
         auto_rule: The version and parameters that `aggregation.rule = "auto"` stood for; empty for another rule.
         classes: The label that each class index stands for; empty if the labels are these indices. In a run with an
@@ -120,6 +121,10 @@ class Result:
             SettingError: The folder holds no run, or a damaged one.
         """
         return cls.reader.result(Path(folder))
+
+    def __fspath__(self) -> str:
+        """Return the run folder, so that a result can stand wherever a setting or a function names a run."""
+        return str(self.folder)
 
     @property
     def exit_code(self) -> int:
@@ -187,7 +192,9 @@ class Result:
     def model(self, *, client: str | int | None = None, best: bool = False, like: nn.Module | None = None) -> nn.Module:
         """Load the trained model as a new torch module, on the CPU and in evaluation mode.
 
-        The module takes raw inputs: a forward pre-hook applies `data.standardise`.
+        The module takes raw inputs: a forward pre-hook applies `data.standardise`, and the scale of the data sets of
+        embeddings. With `data.encoder`, it is a `Sequential` of `encoder` and `head`. For a GAN, it is the generator
+        from which `fedgen.sample` draws, and returns samples in the data's units; of several, it is the first.
 
         Args:
             client: The name or number of a client whose personalised model is returned instead of the global one.

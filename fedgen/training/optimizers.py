@@ -188,6 +188,13 @@ class FusedAdam(Adam):
         )
 
 
+def for_objective(optimizer: Optimizer, name: str) -> Optimizer:
+    """Return the optimiser of one network of a GAN. Only one of torch depends on the shapes of its parameters."""
+    if isinstance(optimizer, TorchOptimizer) and name in optimizer.of_objectives:
+        return optimizer.of_objectives[name].scaled(optimizer.factor)
+    return optimizer
+
+
 def fuse_optimizer(optimizer: Optimizer) -> Optimizer:
     if type(optimizer) in (Adam, AdamW):
         return FusedAdam(**vars(optimizer), decoupled=type(optimizer) is AdamW)

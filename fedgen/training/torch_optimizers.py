@@ -44,6 +44,7 @@ class TorchOptimizer:
 
     The state is where torch puts it: on a GPU, counters usually stay on the host, so that no step waits. `empty_groups`
     are the numbers of the parameter groups without parameters, and `left_out` the parameters that no group has.
+    `of_objectives` has the optimiser of each network of a GAN.
     """
 
     create: Callable[[list[nn.Parameter]], Any]
@@ -55,6 +56,7 @@ class TorchOptimizer:
     skips_unused: bool = True
     empty_groups: tuple[int, ...] = ()
     left_out: tuple[str, ...] = ()
+    of_objectives: Mapping[str, TorchOptimizer] = field(default_factory=dict)
     _training: dict[tuple[int, ...], _ClientOptimizer] = field(default_factory=dict, init=False, repr=False)
 
     @property

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from traceback import clear_frames
 from typing import ClassVar, Protocol, cast, runtime_checkable
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -23,12 +24,21 @@ from fedgen.models.features import add_term
 from fedgen.models.model import Model
 from fedgen.models.objectives import LossTerm, ObjectiveDraws, TrainingObjective
 from fedgen.old_names import with_old_members
-from fedgen.parameters import Tensors
+from fedgen.parameters import Array, Tensors
 from fedgen.training.augment import Augmenter
 from fedgen.training.batches import Batches, all_at_once, draw_batches
 from fedgen.training.kept_buffers import as_client_state, from_client_state
 from fedgen.training.loader import clients_at_once
-from fedgen.training.optimizers import SLOPE, Adjustment, Optimizer, Sgd, Standstill, fuse_optimizer, step_without
+from fedgen.training.optimizers import (
+    SLOPE,
+    Adjustment,
+    Optimizer,
+    Sgd,
+    Standstill,
+    for_objective,
+    fuse_optimizer,
+    step_without,
+)
 from fedgen.training.schedules import Constant, Schedule
 from fedgen.training.upcoming import expect_clients
 
@@ -37,11 +47,31 @@ OPTIMIZER_PREFIX = "optimizer."
 
 
 @dataclass(frozen=True)
+class Pace:
+    """The `factor` on the learning rate of one objective, which takes a step on `every` k-th minibatch."""
+
+    factor: float = 1.0
+    every: int = 1
+
+
+@dataclass(frozen=True)
 class OptimizerStep:
-    """One objective with its optimiser. Each minibatch gets one such step per objective: two for a GAN."""
+    """One objective with its optimiser. Each minibatch gets one such step per objective: two for a GAN.
+
+    With `every` above 1, only the minibatches 0, every, 2 every, ... of a round get it.
+    """
 
     objective: TrainingObjective
     optimizer: Optimizer
+    every: int = 1
+
+    def is_due(self, batch: int) -> bool:
+        return batch % self.every == 0
+
+    def samples(self, sizes: Array) -> Array:
+        """Return the number [...] of samples that it sees, at least 1, given the batch sizes [..., steps]."""
+        counts: Array = np.maximum(sizes[..., :: self.every].sum(-1), 1)
+        return counts
 
     @property
     def size(self) -> int:
@@ -70,16 +100,21 @@ class OptimizerStep:
 
 
 def optimizer_steps_of(
-    model: Model, optimizer: Optimizer, objectives: Collection[str] | None = None
+    model: Model,
+    optimizer: Optimizer,
+    objectives: Collection[str] | None = None,
+    paces: Mapping[str, Pace] | None = None,
 ) -> tuple[OptimizerStep, ...]:
     """Return the optimiser steps of a minibatch: one for each named objective, or for every objective of the model."""
     if len(model.objectives) > 1 or model.device != HOST:  # others keep the arithmetic of their published results
         optimizer = fuse_optimizer(optimizer)
-    return tuple(
-        OptimizerStep(objective, optimizer)
-        for objective in model.objectives
-        if objectives is None or objective.name in objectives
-    )
+    steps = []
+    for objective in model.objectives:
+        if objectives is None or objective.name in objectives:
+            own = for_objective(optimizer, objective.name)
+            pace = (paces or {}).get(objective.name, Pace())
+            steps.append(OptimizerStep(objective, own if pace.factor == 1 else own.scaled(pace.factor), pace.every))
+    return tuple(steps)
 
 
 @dataclass(frozen=True)
@@ -259,6 +294,7 @@ class Trainer:
         noisy: The DP-SGD implementation, if the samples are private.
         fit: The user's training loop, which replaces the engine and the optimiser.
         augmenter: The augmentation of the batches, if samples differ from step to step.
+        paces: The learning rate and frequency of the steps of each network of a GAN, by the name of its objective.
     """
 
     model: Model
@@ -278,6 +314,7 @@ class Trainer:
     fit: Callable[[Trainer, Block], Trained] | None = None
     augmenter: Augmenter | None = field(default=None, compare=False)
     drop_last: bool = False
+    paces: Mapping[str, Pace] | None = None
 
     def batches(self, block: Block, epochs: int | None = None, steps: int | None = None) -> Batches:
         """Draw the minibatches of a block, by default for the experiment's local epochs or steps.
@@ -381,7 +418,7 @@ class Trainer:
         return WeightedSum(summed.total, summed.norms, weights, _metrics(task.optimizer_steps, summed.losses))
 
     def _task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
-        optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives)
+        optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives, self.paces)
         fresh = {
             name: value
             for optimizer_step in optimizer_steps

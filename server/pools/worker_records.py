@@ -47,7 +47,7 @@ def setup_of(
 def _data_to_ship(experiment: Experiment) -> Loaded | None:
     """Load the data set if `runtime.data` ships it, or if it holds GPU embeddings, whose last bits vary by machine."""
     wanted = experiment.runtime.data == "ship"
-    encoded = experiment.training.on_gpu and experiment.data.dataset.name in ("encoded", "text")
+    encoded = experiment.training.on_gpu and experiment.data.is_encoded
     if not (wanted or encoded):
         return None
     data = load_dataset(experiment)

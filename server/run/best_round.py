@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import torch
+from torch import Tensor
 
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.generators import GeneratorState
@@ -26,9 +27,9 @@ from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Best
 
 
-def generators_of(federation: Federation, run_state: RunState) -> GeneratorState | None:
-    """Return the run's generators, or None if the method trains none."""
-    generators = list(_generators(federation, run_state))
+def generators_of(federation: Federation, run_state: RunState, holders: Tensor | None = None) -> GeneratorState | None:
+    """Return the run's generators, or those of these participants; None if the method trains none."""
+    generators = list(_generators(federation, run_state, holders))
     if not generators:
         return None
     from fedgen.generative.sampling import join_generators  # other runs need not import the networks of GANs
@@ -36,12 +37,12 @@ def generators_of(federation: Federation, run_state: RunState) -> GeneratorState
     return join_generators(generators)
 
 
-def _generators(federation: Federation, run_state: RunState) -> Iterator[GeneratorState]:
+def _generators(federation: Federation, run_state: RunState, chosen: Tensor | None) -> Iterator[GeneratorState]:
     """Yield the generators of the server or of every honest peer. Of local generators, only honest clients' count."""
     evaluator = federation.method.state_evaluator()
     if evaluator is None:
         return
-    honest = honest_participants(federation, run_state.round - 1)
+    honest = honest_participants(federation, run_state.round - 1) if chosen is None else chosen
     if federation.experiment.federation.mode == "star":
         candidates = [(run_state.state, honest)]
     else:

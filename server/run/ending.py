@@ -6,10 +6,9 @@ import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from math import isfinite, sqrt
+from math import isfinite, log, sqrt
 from pathlib import Path
 
-from fedgen import registry
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import EvalData
@@ -20,6 +19,7 @@ from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.run.baseline import beats_chance, compare_with_baseline
+from fedgen.server.run.divergence import LOWER_RATE, describe_divergence
 from fedgen.server.run.observers import Observers
 from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState, digest
@@ -27,8 +27,7 @@ from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.run_folder import read_object
-from fedgen.settings.choice import name_of
-from fedgen.tracking.record import RoundRecord
+from fedgen.tracking.record import Metrics, RoundRecord
 from fedgen.tracking.result import State
 
 LONG = 100
@@ -36,6 +35,9 @@ LONG = 100
 
 LITTLE = 0.2
 """The fraction of the possible gain over the baseline that a model should reach by then."""
+
+WORSE_THAN_CHANCE = 1.5
+"""The multiple of the cross-entropy of a uniform guess above which more steps would not help."""
 
 COLLAPSED = 0.2
 """The fraction of the real samples' spread within a class below which a generator has collapsed."""
@@ -62,7 +64,9 @@ def learning_verdicts(federation: Federation, record: RoundRecord) -> dict[str, 
     return {event: verdict for event, verdict in verdicts.items() if verdict is not None}
 
 
-def closing_remarks(federation: Federation, records: Sequence[RoundRecord]) -> list[str]:
+def closing_remarks(
+    federation: Federation, records: Sequence[RoundRecord], initial: Metrics | None = None
+) -> list[str]:
     """Return what the message of a finished run says about its model or generator, beyond the events of `note_end`."""
     verdicts = learning_verdicts(federation, records[-1])
     degrades = _is_informative(federation, records[-1])
@@ -75,7 +79,9 @@ def closing_remarks(federation: Federation, records: Sequence[RoundRecord]) -> l
     failed = {event for event, verdict in verdicts.items() if verdict.fails}
     if "collapsed" in failed and not degrades:
         remarks.append(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
-    if not (degrades and "hardly_learned" in failed):
+    if divergence := describe_divergence(federation, records, initial):
+        remarks.append(divergence)
+    elif not (degrades and "hardly_learned" in failed):
         remarks.append(compare_with_baseline(federation, records))
     return [*filter(None, remarks)]
 
@@ -111,14 +117,16 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
         )
     elif untested:
         remedy = "its clients have personalised models; set data.client_test, such as 0.2, to evaluate them"
+    elif not (record.metrics.get("loss") or 0) <= WORSE_THAN_CHANCE * log(len(federation.dataset.classes)):
+        remedy = f"its loss is far above that of a guess; {LOWER_RATE}"
     else:
         remedy = (
-            "it takes more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
+            "it needs more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
         )
     name = experiment.training.method.name
     return Verdict(
         "fails",
-        f"{100 * accuracy:.1f} % of the test samples, the majority-class baseline is {100 * same:.1f} %: {name!r}, and "
+        f"{name!r} has an accuracy of {100 * accuracy:.1f} %, against {100 * same:.1f} % for the majority class: "
         f"{remedy}",
     )
 
@@ -142,8 +150,7 @@ def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | Non
         return verdict
     if any(value > 0.5 for name, value in tstr.items() if "worst" in name):
         return Verdict("holds")
-    objective = name_of(federation.experiment.model.params.get("objective"))
-    if objective and not registry.declared_class("objective", str(objective)).conditional:
+    if not getattr(federation.learner.model.skeleton, "conditional", True):
         return Verdict("untested", "its objective is unconditional")
     return Verdict(
         "fails",

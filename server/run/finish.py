@@ -5,8 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.moving import cuda_as_host
 from fedgen.errors import FedgenError
+from fedgen.federation import Federation
+from fedgen.federation.own_model import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
@@ -48,6 +52,8 @@ def finish(
         recovery.best.write(run_state)
         if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
             result = _score(scorer, result, journal, observers)
+        elif state in ("completed", "degraded") and has_custom_networks(federation.experiment):
+            result = _with_mismatch(result, _check_generator(federation, run_state), journal)
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
             result = replace(result, report=try_report(folder, observers))
@@ -70,6 +76,21 @@ def _score(scorer: Scorer, result: Result, journal: Journal, observers: Observer
         journal.flush()
         observers.note(reason)
         return result
+    return _with_mismatch(result, mismatch, journal)
+
+
+@skipped_when_debugging("")
+def _check_generator(federation: Federation, run_state: RunState) -> str:
+    from fedgen.server.run.generator_module import generator_mismatch  # other runs need not import the networks of GANs
+
+    if federation.experiment.cross_silo:
+        return ""
+    with cuda_as_host(federation.only_workers_have_gpus):
+        return generator_mismatch(federation, run_state)
+
+
+def _with_mismatch(result: Result, mismatch: str, journal: Journal) -> Result:
+    """Degrade a run whose `model()` differs from what was evaluated."""
     if not mismatch:
         return result
     journal.event(MISMATCH, reason=mismatch)
@@ -104,12 +125,12 @@ def _with_remedy(recovery: Recovery, state: State, message: str) -> str:
 
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
     records = tuple(read_rounds(recovery.folder))
+    initial = read_initial_metrics(recovery.folder)
     if state in ("completed", "degraded") and records:
         rejections = describe_rejections(recovery.federation, recovery.folder, records)
         limited = describe_limited_attackers(recovery.federation, recovery.folder, records)
-        message = "; ".join(
-            filter(None, [message, rejections, limited, *closing_remarks(recovery.federation, records)])
-        )
+        remarks = closing_remarks(recovery.federation, records, initial)
+        message = "; ".join(filter(None, [message, rejections, limited, *remarks]))
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,
@@ -124,7 +145,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         privacy=privacy,
         records=records,
         baseline=recovery.federation.dataset.baseline,
-        initial_metrics=read_initial_metrics(recovery.folder),
+        initial_metrics=initial,
         auto_rule=StoredRun(recovery.folder).auto_rule,
         classes=_class_labels(recovery.federation.dataset, is_private=privacy is not None),
     )

@@ -1,4 +1,4 @@
-"""The last check of a run with the user's module: `result.model()` must do on their raw samples what was scored."""
+"""The last check of a run with custom modules: `result.model()` must do on the raw samples what was scored."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from torch import Tensor, nn
 
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.embeddings import EncodedInputReader
+from fedgen.data.own_encoder import embed
 from fedgen.data.preparation import Preparation
 from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.files.folders import data_folder
 from fedgen.machine.device import on_host
+from fedgen.machine.generator import own_global_generators
 from fedgen.server.run.trained_model import TrainedModel
-from fedgen.server.run.trained_module import standardising
+from fedgen.server.run.trained_module import embedding_factor, standardising
 from fedgen.tracking.result import Result
 
 MISMATCH = "model_mismatch"
@@ -46,7 +50,11 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     is_repeatable = is_read_alike and _is_repeatable(federation, module, prepared, y)
     problem = _compare_targets(dataset, raw, on_host(y))
     if not problem and is_repeatable and federation.experiment.training.compute_loss is None:
-        problem = _compare_outputs(TrainedModel(module, preparation, Path()), _raw_inputs(dataset, raw, x), prepared)
+        try:
+            inputs = _head_inputs(federation, preparation, raw, x)
+        except Exception as error:
+            return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
+        problem = _compare_outputs(TrainedModel(module, preparation, Path()), inputs, prepared)
     return RawCheck(problem, is_repeatable)
 
 
@@ -74,6 +82,17 @@ def _compare_targets(dataset: Dataset, raw: RawTest, y: Tensor) -> str:
             f"was scored against {float(scored[row, column]):g}"
         )
     return ""
+
+
+def _head_inputs(federation: Federation, preparation: Preparation, raw: RawTest, x: Tensor) -> Tensor:
+    """Return what the trained module gets for the raw samples: these themselves, or the outputs of a new encoder."""
+    intake = preparation.intake
+    if not isinstance(intake, EncodedInputReader) or raw.x is None:
+        inputs, factor = _raw_inputs(federation.dataset, raw, x), embedding_factor(preparation)
+        return inputs if factor == 1 else inputs / factor
+    encoder = intake.module(data_folder(federation.experiment.runtime.data_dir)).to(x.device)
+    with torch.no_grad(), own_global_generators():
+        return embed(encoder, raw.x.to(x.device, copy=True))
 
 
 def _raw_inputs(dataset: Dataset, raw: RawTest, x: Tensor) -> Tensor:

@@ -287,7 +287,7 @@ class Recorded:
     def _is_encoded_again(self, federation: Federation) -> bool:
         """Return whether the data are as many embeddings as before, but from a device that rounds differently."""
         data, device = self.environment["data"], federation.experiment.training.device
-        is_encoded = federation.experiment.data.dataset.name in ("encoded", "text")
+        is_encoded = federation.experiment.data.is_encoded
         sizes = {"training": len(federation.training), "test": len(federation.dataset.test_y)}
         has_moved = self.environment.get("device", "cpu") != (gpu_model(device) or device)
         return is_encoded and has_moved and all(data.get(name) == size for name, size in sizes.items())

@@ -17,6 +17,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.clients.evaluate import SampleRange, evaluate_state
 from fedgen.clients.worker import compute_task
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import LARGE
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
@@ -68,7 +69,9 @@ def score_initial_weights(session: Session) -> Metrics:
     """Evaluate given or pretrained weights on the workers. Return {} if the run starts from random ones."""
     federation = session.federation
     section = federation.experiment.model
-    if not is_scored(federation) or (section.weights is None and not is_pretrained(section)):
+    # A custom module may be trained already, and a method without gradients easily ruins it.
+    may_be_trained = has_own_model(federation.experiment) and not federation.declared.traits.gradients
+    if not is_scored(federation) or not (section.weights is not None or is_pretrained(section) or may_be_trained):
         return {}
 
     def measure(number: int, evaluation: Evaluation) -> list[Tensors]:
@@ -147,7 +150,9 @@ def _score_weights(federation: Federation, interrupt: Interrupt | None, saved: t
     measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
     sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
     metrics = _reduce(federation, lambda number, _: measure(sets[number]))
-    return metrics, check_raw_samples(federation, module, preparation) if has_own_model(federation.experiment) else None
+    intake = preparation.intake
+    is_own = has_own_model(federation.experiment) or (isinstance(intake, EncodedInputReader) and ":" in intake.encoder)
+    return metrics, check_raw_samples(federation, module, preparation) if is_own else None
 
 
 def _check_resources(federation: Federation) -> None:

@@ -108,7 +108,7 @@ class StoredModels:
                 f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
                 "one model; leave the client out"
             )
-        number = self._number(str(client))
+        number = client_number(self.folder, str(client), self.partition.get("owners", []), len(self.counts))
         if components.experiment.cross_silo:
             raise SettingError(f"{self.folder}: {WITH_THEM}")
         chosen = torch.tensor([number])
@@ -120,17 +120,15 @@ class StoredModels:
         block = Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
         return components.method.personalised_models(block)[0]
 
-    def _number(self, client: str) -> int:
-        """Look up a client by name, or else by number."""
-        names: Sequence[str] = self.partition.get("owners", [])
-        if client in names:
-            return names.index(client)
-        if client.isdecimal() and int(client) < len(self.counts):
-            return int(client)
-        known = f"{suggest(client, names)}, or " if names else ""
-        raise SettingError(
-            f"{self.folder} has no client {client!r}; {known}give a number from 0 to {len(self.counts) - 1}"
-        )
+
+def client_number(folder: Path, client: str, names: Sequence[str], clients: int) -> int:
+    """Look up a client of a run by name, or else by number."""
+    if client in names:
+        return names.index(client)
+    if client.isdecimal() and int(client) < clients:
+        return int(client)
+    known = f"{suggest(client, names)}, or " if names else ""
+    raise SettingError(f"{folder} has no client {client!r}; {known}give a number from 0 to {clients - 1}")
 
 
 TEXT_FILES = (".csv", ".tsv", ".txt", ".xlsx", ".parquet", ".gz", ".json", ".jsonl")

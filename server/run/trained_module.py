@@ -13,7 +13,10 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.custom import objects
 from fedgen.custom.module_copy import snapshot
+from fedgen.data.embeddings import EncodedInputReader
+from fedgen.data.own_encoder import EncoderAndHead
 from fedgen.data.preparation import Preparation
+from fedgen.data.texts import Embedded
 from fedgen.errors import SettingError
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import trained_model
@@ -24,7 +27,10 @@ Inputs = tuple[tuple[Any, ...], dict[str, Any]]
 
 @dataclass(frozen=True)
 class Standardise:
-    """A forward pre-hook that scales the first input as in training. The class and the state dict stay the user's."""
+    """A forward pre-hook that scales the first input as in training. The class and the state dict stay the user's.
+
+    For a data set of embeddings, that input is the output of the encoder.
+    """
 
     preparation: Preparation
 
@@ -36,21 +42,38 @@ class Standardise:
 
     def _scaled(self, x: Tensor) -> Tensor:
         scaling = self.preparation.scaling
+        if (factor := embedding_factor(self.preparation)) != 1:
+            x = factor * x
         return self.preparation.normalise(x if scaling is None else scaling.on(x.device).scaled(x))
+
+
+def embedding_factor(preparation: Preparation) -> float:
+    """Return the factor by which the data set has multiplied the outputs of its encoder; 1 if it has none."""
+    intake = preparation.intake
+    return intake.factor if isinstance(intake, EncodedInputReader | Embedded) else 1.0
 
 
 def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
     """Load a model as `Result.model` describes."""
     if like is not None:
         return _loaded_into(snapshot(like), folder, client, best)
+    recorded = Recorded.read(folder)
+    registry.search_in(recorded.search_path)
+    experiment = recorded.experiment({})
+    if experiment.model.name == "gan":
+        generator: nn.Module = registry.plugin("trained_generator")(folder, client, best)
+        return generator
     trained = trained_model(folder, client, best, predicts=False)
     standardising(trained.module, trained.preparation)
-    return trained.module
+    intake = trained.preparation.intake
+    if experiment.data.encoder is None or not isinstance(intake, EncodedInputReader):
+        return trained.module
+    return EncoderAndHead.of(intake.module(trained.folder).requires_grad_(False), trained.module).eval()
 
 
 def standardising(module: nn.Module, preparation: Preparation) -> AbstractContextManager[object]:
     """Make the module take raw inputs. Leaving the returned context undoes that."""
-    if preparation.scaling is None and not preparation.unit_norm:
+    if preparation.scaling is None and not preparation.unit_norm and embedding_factor(preparation) == 1:
         return nullcontext()
     return module.register_forward_pre_hook(Standardise(preparation), prepend=True, with_kwargs=True)
 

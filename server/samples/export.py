@@ -15,6 +15,7 @@ from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.local_path import local_path
+from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Sampler, valid_distribution
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
@@ -80,7 +81,8 @@ def _of_torch(card: Mapping[str, Any]) -> Iterator[str]:
     labelled, labels, option = ("labelled ", '"balanced", ', "--balanced ") if card["conditional"] else ("", "", "")
     yield f"A trained generator of {labelled}{kind}. It needs {torch}, not fedgen, and no data. In this folder:\n"
     yield f"```python\n{ALONE.format(labels=labels)}{shown}{printed}```\n"
-    yield f"`fedgen sample . --n 20 {option}--seed 0 --out samples.npz` draws the same samples.\n"
+    if not _own_code(card):
+        yield f"`fedgen sample . --n 20 {option}--seed 0 --out samples.npz` draws the same samples.\n"
     if images:
         yield 'Pillow saves an image: `Image.fromarray(images[0].numpy()).save("first.png")`.\n'
     yield "The network itself, from noise and the numbers of classes:\n"
@@ -141,7 +143,8 @@ def _own_code(card: Mapping[str, Any]) -> bool:
     if "networks" not in card:
         return False
     judged = [card["objective"]] if card["jury"] else []
-    return any(":" in part["name"] for part in (card["networks"], *card["vary"], *judged))
+    parts = (card["networks"], *card["vary"], *judged)
+    return card["networks"]["name"] == MODULES or any(":" in part["name"] for part in parts)
 
 
 NOTICE = (

@@ -20,12 +20,15 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.table import TableSchema
+from fedgen.custom import objects
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.generative.base import GanNetworks, Objective
 from fedgen.generative.gan import Design, Gan, Output, OutputForm
 from fedgen.generative.gaussian import gaussian_buffer_names
+from fedgen.generative.model import GanModel
+from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Jury, JurySelection, Sampler, load_into
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
@@ -33,7 +36,7 @@ from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows
 from fedgen.server.store.file_names import CARD, RESOLVED
-from fedgen.settings.choice import Choice, PartKind
+from fedgen.settings.choice import Choice, PartKind, name_of
 
 GENERATOR = "generator.safetensors"
 FIRST_OF_ROWS, FORMAT = 3, 4
@@ -60,9 +63,10 @@ def load_generator(folder: str | Path, own_code: bool = False) -> TrainedGenerat
     if whole.get("format") in (FIRST_OF_ROWS, FORMAT):
         return load_rows(folder, whole)
     card = _card(folder, whole)
-    needed = [card.networks.name, *(augmentation.name for augmentation in card.vary)]
+    needed = [*_network_names(card), *(augmentation.name for augmentation in card.vary)]
     needed += [] if card.jury is None else [card.objective.name]
-    if not own_code and (own := [name for name in needed if ":" in name]):
+    # An object that was passed to an experiment of this process is not imported.
+    if not own_code and (own := [name for name in needed if ":" in name and not objects.lookup(name)]):
         raise SettingError(
             f"{folder / CARD} needs {' and '.join(map(repr, own))}, which is not part of fedgen. Read the module, make "
             "it importable, and allow it to be executed with own_code=True (--own-code)"
@@ -248,7 +252,15 @@ def _card(folder: Path, whole: Mapping[str, Json]) -> GanCard:
     return card
 
 
+def _network_names(card: GanCard) -> list[str]:
+    if card.networks.name != MODULES:
+        return [card.networks.name]
+    return [str(name_of(card.networks.params.get(key))) for key in ("generator", "discriminator")]
+
+
 def _networks(card: GanCard) -> GanNetworks:
+    if card.networks.name == MODULES:
+        return GanModel(**card.networks.params).networks_for(card.shape, len(card.classes))
     networks: GanNetworks = _part_of("gan_networks", card.networks)
     return networks
 

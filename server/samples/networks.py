@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from copy import deepcopy
 from dataclasses import replace
+from typing import Any
 
 import torch
 from safetensors.torch import save
@@ -16,6 +17,7 @@ from fedgen.basics.scaling import Scaling
 from fedgen.federation.learning import maker_of
 from fedgen.generative.gan import Gan, OutputForm
 from fedgen.generative.gaussian import gaussian_buffer_names
+from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Jury, JurySelection, Sampler, gan_of, load_into
 from fedgen.machine.generator import own_generator
 from fedgen.models.low_rank import merge_adapters
@@ -82,7 +84,7 @@ def describe_networks(source: RunGenerators, sampler: Sampler) -> dict[str, Json
     discriminators = (model.discriminator, model.head)
     return {
         "format": OF_NETWORKS,
-        "networks": _complete_part("gan_networks", settings["networks"]),
+        "networks": _describe_modules(settings) or _complete_part("gan_networks", settings["networks"]),
         "objective": _complete_part("objective", settings["objective"]),
         "parameters": {
             "generator": sum(parameter.numel() for parameter in model.generator.parameters()),
@@ -101,6 +103,13 @@ def describe_networks(source: RunGenerators, sampler: Sampler) -> dict[str, Json
         "scaled": sampler.scaling is not None,
         "known": None if sampler.known is None else sampler.known.tolist(),
     }
+
+
+def _describe_modules(settings: Mapping[str, Any]) -> dict[str, Json]:
+    """Describe `model.generator` and `model.discriminator`; {} if the run has `model.networks` instead."""
+    if settings["generator"] is None:
+        return {}
+    return {"name": MODULES, **{key: settings[key] for key in ("generator", "discriminator", "latent")}}
 
 
 def _complete_part(kind: str, choice: object) -> dict[str, Json]:

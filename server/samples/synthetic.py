@@ -34,7 +34,12 @@ def draw_pool(section: SyntheticSection, dataset: Dataset, seed: int) -> Synthet
                 raise SettingError(f"its samples would take {human_bytes(size)}; lower data.synthetic.samples")
             x = generator.chosen(per_class * len(names), [name for name in names for _ in range(per_class)], seed).x
     except SettingError as error:
-        raise SettingError(f"data.synthetic.generator = {section.generator!r}: {error}") from error
+        remedy = (
+            "; an experiment cannot allow that, so name the run instead of its export"
+            if "own_code" in str(error)
+            else ""
+        )
+        raise SettingError(f"data.synthetic.generator = {section.generator!r}: {error}{remedy}") from error
     classes = torch.tensor([dataset.targets.names.index(name) for name in names])
     x = x.float() if dataset.scaling is None else dataset.scaling.scaled(x)
     return SyntheticPool(x, classes, _size_bytes(generator.sampler))

@@ -186,6 +186,12 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
         False,
         lambda resolved: all(get(resolved, key) for key in ("training.fit", "data.augment")),
     ),
+    "training.method.judged_size": (
+        0,
+        lambda resolved: (
+            get(resolved, "training.method.classifiers") is not None and get(resolved, "model.name") == "gan"
+        ),
+    ),
     "gossip.topology.format": ("edges", lambda resolved: get(resolved, "gossip.topology.name") == "file"),
     "gossip.topology.directed": (True, lambda resolved: bool(get(resolved, "gossip.topology.edges"))),
     "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),

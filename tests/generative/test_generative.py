@@ -205,6 +205,8 @@ def head_of(objective: str) -> tuple[Any, nn.Module]:
 def naive(objective: str, head: nn.Module, judged: Judged, y: int, real: bool) -> tuple[float, float]:
     """(loss of the discriminator, loss of the generator) of one sample."""
     realness, outputs = judged.realness[0], head(judged.features)[0]
+    if objective == "wgan_gp":
+        return (-realness if real else realness).item(), -realness.item()
     told_d = told_g = torch.tensor(0.0)
     if objective == "projection":
         realness = realness + outputs[y]
@@ -234,7 +236,7 @@ def test_the_loss_depends_on_the_label_unless_it_is_unconditional(objective: str
     part, head = head_of(objective)
     fake, y = judged_of(4, 7, 2), torch.tensor([0, 1, 2, 3])
     same = torch.allclose(part.generator_losses(head, fake, y), part.generator_losses(head, fake, y + 1))
-    assert same == (objective == "unconditional")
+    assert same == (objective in ("unconditional", "non_saturating", "wgan_gp")) == (not part.conditional)
 
 
 def test_losses_are_finite_where_the_discriminator_is_sure() -> None:

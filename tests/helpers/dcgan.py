@@ -17,6 +17,14 @@ class Centred(nn.Module):
 LAYERS = {"batch": lambda: nn.BatchNorm2d(4), "centred": Centred, "dropout": nn.Dropout, "none": nn.Identity}
 
 
+def plain_generator():
+    return nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.Dropout(0.1), nn.Sigmoid())
+
+
+def plain_critic():
+    return nn.Sequential(nn.utils.spectral_norm(nn.Linear(64, 8)), nn.Dropout(), nn.Tanh(), nn.Linear(8, 1))
+
+
 @dataclass(frozen=True)
 class Dcgan:
     layer: str = "batch"

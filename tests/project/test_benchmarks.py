@@ -35,6 +35,7 @@ from paths import ROOT
         pytest.param("participants", ("seconds of a round", "bytes over those", "0 million"), marks=pytest.mark.slow),
         pytest.param("efficiency", ("6 | FedBuff", "one-byte SPSA"), marks=pytest.mark.slow),
         pytest.param("lazy_images", ("peak memory, GB", "200 |"), marks=pytest.mark.slow),
+        pytest.param("judging", ("CPU seconds", "custom encoder |"), marks=pytest.mark.slow),
         pytest.param("auto_rule", ("digits | unequal sites", "difference |"), marks=pytest.mark.slow),
         pytest.param(
             "backdoors", ("`neuron_backdoor` |", "transformer |", "in the worst seed"), marks=pytest.mark.slow

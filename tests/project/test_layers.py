@@ -22,10 +22,11 @@ FORBIDDEN = {
 }
 # The one exception: it resolves the public names lazily, through importlib, so it must name what lies above it.
 FACADE = "fedgen"
-# Resolved in the same way: deprecated names of fedgen.contracts, and the plug-in that opens another run's generator.
+# Resolved in the same way: deprecated names of fedgen.contracts, and the plug-ins that open a run's generator.
 LAZY = {
     ("fedgen.old_names", "fedgen.server.pools.pool"),
     ("fedgen.registry", "fedgen.server.samples.synthetic.draw_pool"),
+    ("fedgen.registry", "fedgen.server.samples.module.trained_generator"),
 }
 # The parts of plug-ins that run above the core library -> their layer. The first match counts.
 UPPER_PARTS = {
@@ -150,7 +151,7 @@ ROOMS: dict[str, set[str]] = {
         *("training", "engines", "privacy", "aggregation", "compression", "scheduling"),
     },
     "flower": {"data", "machine", "methods", "training"},
-    "ggeur": {"geometry", "machine", "methods", "privacy", "settings"},
+    "ggeur": {"geometry", "machine", "methods", "privacy", "settings", "training"},
     "fedsyn": {
         *("evaluation", "generative", "geometry", "ggeur", "judging", "machine", "methods", "models", "settings"),
         "training",

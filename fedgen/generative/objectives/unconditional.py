@@ -43,3 +43,12 @@ class Unconditional(Objective):
 
     def generator_losses(self, head: nn.Module, fake: Judged, y: Tensor) -> Tensor:
         return taken_for_real(fake)
+
+
+@register("objective", "non_saturating")
+@dataclass(frozen=True, kw_only=True)
+class NonSaturating(Unconditional):
+    """The binary cross-entropy of `model.discriminator`: a conditional GAN if both networks take the labels.
+
+    Source: M. Mirza, S. Osindero, Conditional generative adversarial nets, 2014, in the non-saturating form.
+    """

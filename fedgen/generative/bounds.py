@@ -1,0 +1,52 @@
+"""Finds out whether a network ends in a sigmoid or a tanh, whichever layer or function computes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.parametrize import is_parametrized
+
+from fedgen.custom.module_copy import deep_copy
+from fedgen.custom.moving import cuda_as_host
+from fedgen.generative.gan import RANGES, Output
+from fedgen.machine.generator import own_global_generators, seed_global_generators
+
+AMPLITUDE = 1000.0
+"""The size of the outputs that replace those of the layers. It drives any unbounded result out of [-1, 1]."""
+
+
+def output_range(module: nn.Module, call: Callable[[nn.Module], Tensor]) -> Output:
+    """Return the range of call(module) on the host, by replacing the outputs of a copy's layers by huge noise.
+
+    >>> output_range(nn.Sequential(nn.Linear(2, 8), nn.Tanh()), lambda module: module(torch.zeros(2, 2)))
+    'symmetric'
+    """
+    copy = deep_copy(module).cpu()
+    layers = [layer for layer in copy.modules() if _is_layer(layer)]
+    results = []
+    for sign in (1, -1):
+        with ExitStack() as hooks, torch.no_grad(), own_global_generators(), cuda_as_host():
+            seed_global_generators(0)
+            for layer in layers:
+                hooks.enter_context(layer.register_forward_hook(partial(_noise_like, sign * AMPLITUDE)))
+            results.append(call(copy).flatten())
+    values = torch.cat(results)
+    for output, (low, high) in RANGES.items():
+        if layers and values.min() >= low and high / 2 < values.max() <= high:
+            return output
+    return "linear"
+
+
+def _is_layer(module: nn.Module) -> bool:
+    """Return whether a module has weights, and no layers inside."""
+    if isinstance(module, nn.utils.parametrize.ParametrizationList):
+        return False
+    return is_parametrized(module) or (not [*module.children()] and bool([*module.parameters()]))
+
+
+def _noise_like(amplitude: float, layer: nn.Module, inputs: object, outputs: object) -> object:
+    return amplitude * torch.randn_like(outputs) if isinstance(outputs, Tensor) else outputs

@@ -1,0 +1,139 @@
+"""`data.encoder`, and the data set `encoded` with the user's objects: what comes back takes what the user has."""
+
+import sys
+from functools import partial
+
+import pytest
+import torch
+from plain_fedavg import notes_of
+from plain_methods import CLASSES, batches, completed, experiment_of
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import fedgen
+from fedgen.data.embeddings import EncodedInputReader
+from fedgen.federation.samples import read_dataset
+
+OPTIONS = {"power": 1}
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path / "data"))
+    return tmp_path / "data" / "encoded"
+
+
+class Encoder(nn.Module):
+    def __init__(self, width=5):
+        super().__init__()
+        self.layer = nn.Linear(4, width)
+
+    def forward(self, x):
+        return self.layer(x) ** OPTIONS["power"]
+
+
+class OfBytes(Encoder):
+    def forward(self, x):
+        return super().forward(x / 255)
+
+
+def create_model(name, width=5):
+    assert name == "small"
+    return Encoder(width)
+
+
+def ggeur(encoder, samples=None, model="logistic", **data):
+    wrappers = [{"name": "ggeur", "minimum_count": 1, "target": 8}]
+    tables = {"data": {"encoder": encoder, **data}, "model": {"name": model}, "training": {"wrappers": wrappers}}
+    return experiment_of(*(samples or batches((4,))), **tables)
+
+
+def assert_scores_as_reported(module, x, y, result):
+    loss = nn.functional.cross_entropy(module(x), y).item()
+    assert loss == pytest.approx(result.metrics["loss"], rel=1e-3)
+
+
+FORMS = {
+    "module": Encoder(),
+    "class": Encoder,
+    "partial": partial(create_model, "small", width=3),
+    "table": {"name": Encoder, "width": 3},
+    "lambda": lambda: Encoder().bfloat16(),
+}
+
+
+@pytest.mark.extra_cases
+@pytest.mark.parametrize("form", FORMS)
+def test_the_model_maps_raw_inputs_to_the_reported_scores(form, tmp_path):
+    result = completed(ggeur(FORMS[form], standardise=form == "class"), tmp_path / "run")
+    _, (x, y) = batches((4,))
+    model = result.model()
+    assert type(model.encoder) is Encoder
+    assert_scores_as_reported(model, x, y, result)
+    torch.testing.assert_close(torch.tensor(result.predict(x).probabilities), model(x).softmax(1))
+
+
+def test_an_encoder_gets_the_bytes_of_the_data_set(tmp_path):
+    clients, test = batches((3, 4))
+    *clients, test = [((127 * x + 128).byte(), y) for x, y in (*clients, test)]
+    result = completed(ggeur(nn.Sequential(OfBytes(), nn.Flatten()), (clients, test)), tmp_path / "run")
+    assert_scores_as_reported(result.model(), *test, result)
+
+
+def test_the_head_of_encoded_takes_unscaled_embeddings(tmp_path):
+    clients, test = batches((4,))
+    encoder = Encoder()
+    sets = {"train": [TensorDataset(*each) for each in clients], "test": TensorDataset(*test)}
+    experiment = ggeur(None).replace(data={"dataset": {"name": "encoded", "dataset": sets, "encoder": encoder}})
+    result = completed(experiment, tmp_path / "run")
+    assert_scores_as_reported(result.model(), encoder(test[0]), test[1], result)
+
+
+def test_an_encoder_that_comes_back_changed_degrades_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(EncodedInputReader, "module", lambda self, folder: Encoder())
+    result = fedgen.run(ggeur(Encoder()), tmp_path / "run")
+    assert result.state == "degraded"
+    assert "result.model()" in result.message
+
+
+def test_the_cache_is_used_until_a_variable_of_the_encoder_changes(cache, monkeypatch):
+    first = read_dataset(ggeur(Encoder)).x
+    read_dataset(ggeur(Encoder))
+    assert len([*cache.iterdir()]) == 1
+    monkeypatch.setitem(OPTIONS, "power", 2)
+    torch.testing.assert_close(read_dataset(ggeur(Encoder)).x, first**2)
+
+
+def test_an_encoder_that_reads_a_file_is_not_cached(tmp_path):
+    class Reading(nn.Module):
+        def forward(self, x):
+            return x * float((tmp_path / "factor").read_text())
+
+    found = []
+    for factor in "12":
+        (tmp_path / "factor").write_text(factor)
+        found.append(read_dataset(ggeur(Reading)).x)
+    torch.testing.assert_close(found[1], 2 * found[0])
+
+
+def test_an_encoder_needs_no_source_file(monkeypatch):
+    monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    in_notebook = type("InNotebook", (nn.Flatten,), {"__module__": "__main__"})
+    assert read_dataset(ggeur(in_notebook)).x.shape == (30, 4)
+
+
+@pytest.mark.parametrize(
+    ("encoder", "fact"),
+    [(nn.Linear(7, 2), r"float32\[4\]"), (nn.Unflatten(1, (2, 2)), "one row"), (nn.GRU(4, 2), "tuple")],
+)
+def test_an_encoder_that_does_not_fit_is_refused(encoder, fact):
+    with pytest.raises(fedgen.SettingError, match=fact):
+        read_dataset(ggeur(encoder))
+
+
+def test_frozen_layers_in_the_model_point_to_the_encoder(tmp_path):
+    experiment = ggeur(None, model=nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, CLASSES)))
+    with pytest.raises(fedgen.SettingError, match=r"data\.encoder"):
+        fedgen.run(experiment, tmp_path / "refused")
+    without_start = experiment.replace(training={"wrappers": [{"name": "ggeur", "start": "none"}]})
+    assert "data.encoder" in notes_of(fedgen.run(without_start, tmp_path / "noted"))
