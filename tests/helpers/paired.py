@@ -110,7 +110,7 @@ UNPAIRED |= {"partition.indices", "method.flower_app"}
 """Components that need files or other data."""
 
 UNPAIRED_KEYS = {
-    "data": "dataset collate label clients validation split_seed standardise standardise_images "
+    "data": "dataset encoder collate label clients validation split_seed standardise standardise_images "
     "augment_dataset seed_loading synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
     "frozen_dtype aggregate_changes aggregated_tensors local_tensors ignored_target",
