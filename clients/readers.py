@@ -96,12 +96,6 @@ class ParallelReaders(Readers):
         self._reset()
         HOLDERS.add(self)
 
-    def release_inherited(self) -> None:
-        """In a reader, drop the snapshots, which refer to the parent's data sets."""
-        if self._process != os.getpid():
-            self._trials = {}
-            self._accepted = {}
-
     def _reset(self) -> None:
         """Begin in this process. A fork keeps its parent's loader, whose finaliser would end the parent's readers."""
         self._process, self._inherited, self._loader = os.getpid(), self._loader, None
@@ -113,6 +107,12 @@ class ParallelReaders(Readers):
         self._failures = self._other_seeds = 0
         self._waited_s = self._worked_s = self._task_began = 0.0
         self._report = ReadingReport()
+
+    def release_inherited(self) -> None:
+        """In a reader, drop the snapshots, which refer to the parent's data sets."""
+        if self._process != os.getpid():
+            self._trials = {}
+            self._accepted = {}
 
     @property
     def _method(self) -> str:

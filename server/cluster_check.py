@@ -16,6 +16,7 @@ from fedgen.server.doctor import node_names
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.baseline import with_baseline
 from fedgen.server.pools.ray_cluster import connect
+from fedgen.server.pools.ray_supervisor import WORKER_TIMEOUT_S
 from fedgen.server.pools.ray_workers import Machines, WorkerPlaces, in_short
 from fedgen.server.pools.worker_records import setup_of
 from fedgen.server.words import printable
@@ -73,7 +74,8 @@ def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, Greeting]:
             actors[name] = worker.options(label_selector={"ray.io/node-id": node["NodeID"]}).remote()
     sent = ray.put(setup)
     calls = {name: actor.greet.remote(sent) for name, actor in actors.items()}
-    timeout_s = setup.experiment.runtime.worker_timeout_s
+    limit = setup.experiment.runtime.worker_timeout_s
+    timeout_s = WORKER_TIMEOUT_S if limit == "auto" else limit
     try:
         if calls:
             ray.wait([*calls.values()], num_returns=len(calls), timeout=timeout_s)

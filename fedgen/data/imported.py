@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -45,6 +46,7 @@ from fedgen.data.unlabelled import with_one_class
 from fedgen.errors import SettingError
 from fedgen.files.iterables import limiting_streams
 from fedgen.machine.generator import own_generator, own_global_generators, seed_generator, seed_global_generators
+from fedgen.machine.linux import is_linux, open_descriptors
 from fedgen.parameters import Array
 
 FOLDER = ("folder", "root")
@@ -61,8 +63,11 @@ renumbered and bytes scaled for every model, and test samples were held out besi
 _COUNTED: dict[str, tuple[Any, int]] = {}
 """The calls whose clients were counted since data were last loaded: {arguments: (function, clients)}."""
 
-_MADE: list[tuple[MakerCall, Splits | Dataset]] = []
-"""The result of the call that has just counted the clients, which spares the load that follows a second call."""
+_MADE: list[tuple[MakerCall, Splits | Dataset, int | None]] = []
+"""The result of the call that has just counted the clients, which spares the load that follows a second call.
+
+If the call has opened files, which a fork must open itself, the result holds only for the process with the given id.
+"""
 
 
 @cache
@@ -130,6 +135,10 @@ def source_of(maker: Any) -> Any:
     return Imported
 
 
+def _count_open_files() -> int:
+    return len(open_descriptors()) if is_linux() else 0
+
+
 def _is_plain(default: object) -> bool:
     """Whether an experiment file can hold an argument's value."""
     return default is inspect.Parameter.empty or isinstance(default, str | int | float | None)
@@ -164,13 +173,14 @@ class MakerCall:
         _MADE.clear()
         if self.reading > 3 and key not in _COUNTED:
             with self.with_seeds():
+                files_before = _count_open_files()
                 data = self._make(self._call_maker)
-                _MADE.append((self, data))
+                _MADE.append((self, data, os.getpid() if _count_open_files() > files_before else None))
             _COUNTED[key] = self.maker, 0 if isinstance(data, Dataset) else len(data.train.clients)
         return _COUNTED[key][1] if self.reading > 3 else 0
 
     def result(self) -> Splits | Dataset:
-        made = [data for call, data in _MADE if call == self]
+        made = [data for call, data, process in _MADE if call == self and process in (None, os.getpid())]
         _MADE.clear()
         _COUNTED.clear()
         data = self._make(lambda: made[0]) if made else self._make(self._call_maker)
@@ -179,9 +189,9 @@ class MakerCall:
     def _labelled(self, splits: Splits) -> Splits:
         return splits if self.needs_labels else with_one_class(splits)
 
-    def _make(self, function: Callable[[], Splits | Dataset], has_succeeded: bool = False) -> Splits | Dataset:
+    def _make(self, function: Callable[[], Splits | Dataset]) -> Splits | Dataset:
         call = self.maker, self.arguments, self.reading, self.is_custom
-        data: Splits | Dataset = self.opened.make(call, function, has_succeeded)
+        data: Splits | Dataset = self.opened.make(call, function)
         return data
 
     def _call_maker(self) -> Splits | Dataset:
@@ -203,14 +213,14 @@ class MakerCall:
     def indexed(self) -> Splits:
         """Make the data sets again, as `load_custom` has them. Their size has been accepted."""
         with self.with_seeds(), limiting_streams(inf):
-            data = self._make(self._call_maker, has_succeeded=True)
+            data = self._make(self._call_maker)
             assert isinstance(data, Splits)
             return with_indexed_sets(self.maker.__name__, data)
 
     def part(self, number: int) -> Any:
         """Make the training and validation samples (0) or the test samples (1) again."""
         with self.with_seeds(), limiting_streams(inf):
-            data = self._make(self._call_maker, has_succeeded=True)
+            data = self._make(self._call_maker)
         assert isinstance(data, Splits)
         return self._labelled(data).pool(number)
 

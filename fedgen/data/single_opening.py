@@ -44,7 +44,7 @@ class OpenSplits:
             self._call = None
             self._splits = None
 
-    def make(self, call: object, function: Callable[[], Any], has_succeeded: bool) -> Any:
+    def make(self, call: object, function: Callable[[], Any]) -> Any:
         """Return the result of `function`, or that of an equal `call` if it says that something is open already."""
         for holder in list(HOLDERS):
             holder.release_inherited()

@@ -148,6 +148,7 @@ class ProcessPool:
         self._allowed = sys.maxsize
         self._apart: dict[int, tuple[Tensor, SharedMessage]] = {}
         self._slots: list[ProcessSlot] = []
+        self._can_spawn = isinstance(federation, Federation)  # only a fork has the work of `spread`
         self._has_tried_fork = False
         self._has_replaced_forks = False
         self._started_quickly = process_time() < QUICK_START_S
@@ -389,13 +390,18 @@ class ProcessPool:
 
     def _is_data_broken_in_forks(self) -> bool:
         """Return whether only this process can read the data. That is tried once."""
-        if self._has_tried_fork or not isinstance(self._federation, Federation):
+        if self._has_tried_fork or not self._can_spawn:
             return False
         self._has_tried_fork = True
         sources = sources_of(self._federation)
         if not sources:
             return False
-        return fails_only_in_fork(lambda: [read_afresh(source) for source in sources], self._interrupt)
+
+        def read_samples() -> None:
+            for source in sources:
+                read_afresh(source)
+
+        return fails_only_in_fork(read_samples, self._interrupt)
 
     def _replace_forks(self, symptom: str) -> None:
         """End the forks, and give their blocks to spawned workers if possible."""
@@ -406,9 +412,9 @@ class ProcessPool:
         self._end_all()
         vars(self).pop("_server", None)
         vars(self).pop("_setup", None)  # it leaves out the objects that the fork server has
-        if isinstance(self._federation, Federation):
+        if self._can_spawn:
             self._prepare_spawning()
-        else:  # only a fork has the work of `spread`
+        else:
             self._allowed = 0
         self._start(workers)
 

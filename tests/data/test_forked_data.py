@@ -242,3 +242,21 @@ def test_the_runs_of_a_study_continue_without_forks(how, run_in, tmp_path):
     with pytest.warns(UserWarning, match="continues without forks"):
         study = fedgen.sweep(chosen, out=tmp_path / "study", seeds=1)
     assert [read_object(run.folder / "result.json")["sha256"] for run in study.runs] == [alone.sha256]
+
+
+def database_of_clients(path=""):
+    file = open(f"{path}/lock", "w")  # noqa: SIM115
+    environment = Environment(path)
+    weakref.finalize(environment, file.close)
+    return {"train": [Samples(held=environment), Samples(held=environment)], "test": Samples(held=environment)}
+
+
+def test_the_runs_of_a_study_open_the_database_whose_clients_it_has_counted(tmp_path):
+    chosen = fedgen.Experiment(
+        data={"dataset": named(database_of_clients, path=str(tmp_path))},
+        model={"name": f"{__name__}:net"},
+        federation={"rounds": 1, "cohort": 1.0},
+        runtime=SERIAL,
+    )
+    assert fedgen.sweep(chosen, out=tmp_path / "study", seeds=2).state == "completed"
+    assert not BROKEN_FORKS.symptom
