@@ -62,8 +62,15 @@ def attack_context_of(
 
 def apply_attack(components: Components, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
     """Return the rows, the weights and the attack's memory after the attack."""
+    return check_attack_result(components, components.attack.corrupt(updates, attack_context), attack_context)
+
+
+def check_attack_result(
+    components: Components, result: object, attack_context: AttackContext
+) -> tuple[Rows, Tensor, Tensors]:
+    """Check what the attack's `corrupt` has returned, and return it with the weights that the receiver will use."""
     attack = components.attack
-    sent: tuple[Any, ...] = check_return_type(attack.corrupt(updates, attack_context), tuple, attack, "corrupt")
+    sent: tuple[Any, ...] = check_return_type(result, tuple, attack, "corrupt")
     if len(sent) != 3:
         raise FedgenError(
             f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(sent)} values"

@@ -5,29 +5,32 @@ The task is pure: result = f(agreement, merge, delivery). Any worker can compute
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.admission import WEIGHT_LIMIT, admission_of, apart_in_inboxes, as_sent, decide
+from fedgen.aggregation.admission import WEIGHT_LIMIT, Decision, admission_of, apart_in_inboxes, as_sent, decide
+from fedgen.aggregation.batches import batched_rule, weigh_ahead, weighing_rule
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.running_statistics import mixed_inboxes
+from fedgen.attacks.search import SearchingAttack, run_searches
 from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used, used_settings
-from fedgen.clients.cohort import apply_attack, attack_context_of
+from fedgen.clients.cohort import attack_context_of, check_attack_result
 from fedgen.clients.compressing import PUBLIC, for_one_receiver, public_or
 from fedgen.clients.peers import LENGTH, SOUND, Mail, Messages, observe
 from fedgen.clients.sharded import select_rows
-from fedgen.contracts import Aggregation, Diagnostics, Inbox, Inboxes
+from fedgen.contracts import Aggregation, AttackContext, Columns, Diagnostics, Inbox, Inboxes
 from fedgen.custom.origin import has_custom_hook
 from fedgen.federation.components import Components
-from fedgen.machine.device import on_host, rows_at
+from fedgen.machine.device import beside, on_host
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Layout, Tensors, canonical
 from fedgen.rows import LocalRows
-from fedgen.topology.graph import Matrix, by_row, mixing_of, normalise_rows, with_data
+from fedgen.topology.graph import Matrix, Mixing, by_row, mixing_of, normalise_rows, with_data
 
 Refused = dict[int, tuple[str, int]]
 """Sender -> (reason of the rejection, number of receivers that rejected it)."""
@@ -43,6 +46,7 @@ class Merge:
         others: {name: [N, ...]}, the rest of the peers' state.
         own_seen: {name: [N, ...]}, the results of `observe` for `own`; None if each block computes them.
         public: [N, d], with compression the copies of the models that the neighbours hold.
+        mixing: The mixing of this round, as a matrix may replace it; None for that of `gossip.mixing`.
     """
 
     round: int
@@ -52,6 +56,7 @@ class Merge:
     messages: Messages
     own_seen: Tensors | None = None
     public: Tensor | None = None
+    mixing: Mixing | None = None
 
     def of(self, receivers: Tensor) -> Merge:
         """Restrict the tables of all peers to the rows of receivers[k]."""
@@ -200,56 +205,104 @@ def _update_peers(components: Components, state: Tensors, inbox: Inbox, round: i
     return {name: torch.cat([each[name] for each in states]) for name in states[0]}
 
 
+@dataclass(frozen=True)
+class InboxColumns:
+    """Gathers some columns of an inbox: the differences of the messages[n] among models[m, d] from own_model[d]."""
+
+    models: Tensor
+    messages: Tensor
+    own_model: Tensor
+
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return self.models[:, columns].index_select(0, self.messages).sub_(self.own_model[columns])
+
+
+def _inbox_rows(components: Components, models: Tensor, messages: Tensor, own_model: Tensor, lazy: bool) -> LocalRows:
+    """Return the rows of an inbox. Lazy ones take no memory, so those of a whole block can exist at once."""
+    gather = InboxColumns(models, messages, own_model)
+    no_rows = models.new_empty(0, models.shape[1])
+    if lazy:
+        return LocalRows(no_rows, components.slice_width, (gather,))
+    return LocalRows(gather(no_rows, slice(None)), components.slice_width)
+
+
 def attacked_inboxes(components: Components, merge: Merge, peers: Receivers) -> Receivers:
     """Apply an attack to each receiver's inbox, and update the attack's memory of it.
 
     As for the rule, the rows are differences from the receiver's model.
     """
-    mail = peers.mail.received_only()
-    messages = mail.messages
-    byzantine = components.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
-    shares = _share(components, normalise_rows(mail.received)[1])
+    peers = replace(peers, mail=peers.mail.received_only())
+    mail, messages = peers.mail, peers.mail.messages
+    attack_contexts = _attack_contexts(components, merge, peers)
     places: list[Array] = [np.empty(0, np.int64)]
     sent = [messages.models[:0]]
     weights = [messages.weights[:0]]
-    memories: dict[int, Tensors] = {}
-    for place, receiver in enumerate(peers.clients.tolist()):
-        inside = mail.inbox(place)
+    memories = peers.memories.of(peers.clients.tolist()).attack
+    results = _corrupt_inboxes(components, peers, attack_contexts)
+    for (place, attack_context), result in zip(attack_contexts.items(), results, strict=True):
+        rows, after, memory = check_attack_result(components, result, attack_context)
+        receiver, inside = int(peers.clients[place]), mail.inbox(place)
         received = mail.received.indices[inside].astype(np.int64)
-        memory = peers.memories.attack.get(receiver, {})
-        attacked = byzantine[received]
-        if attacked.any():
-            own_model = peers.own[place]
-            rule_memory = {name: value[place] for name, value in peers.stacked.items()}
-            context = components.context(
-                own_model,
-                merge.layout,
-                torch.from_numpy(messages.senders[received]),
-                merge.round,
-                memory=rule_memory or peers.memories.rule.get(receiver, {}),
-                share=float(shares[place]),
-            )
-            mixing = mail.received.data[inside]
-            before = torch.from_numpy(mixing * messages.weights[received])
-            copies = {name: value for name, value in memory.items() if name.startswith(PUBLIC)}
-            memory = {name: value for name, value in memory.items() if name not in copies}
-            attack_context = attack_context_of(components, context, before, memory=memory, receiver=receiver)
-            honest = LocalRows(messages.models[torch.from_numpy(received)].sub_(own_model), components.slice_width)
-            rows, after, memory = apply_attack(components, honest, attack_context)
-            changed = (after != before).numpy()
-            places.append(inside.start + np.flatnonzero(attacked))
-            sent.append(as_sent(rows.collect()[attack_context.byzantine] + own_model, messages.models.dtype))
-            if channel := components.channel(merge.layout):
-                senders = context.clients[attack_context.byzantine]
-                public = messages.models[torch.from_numpy(received[attacked])]
-                sent[-1], newer = for_one_receiver(channel, senders, public, sent[-1], copies, merge.round)
-                memory = memory | copies | newer
-            weights.append(np.where(changed, after.numpy() / mixing, messages.weights[received])[attacked])
-        if memory:
-            memories[receiver] = memory
+        attacked = attack_context.byzantine.numpy()
+        places.append(inside.start + np.flatnonzero(attacked))
+        sent.append(as_sent(rows.collect()[attack_context.byzantine] + peers.own[place], messages.models.dtype))
+        if channel := components.channel(merge.layout):
+            copies = {name: value for name, value in memories.get(receiver, {}).items() if name.startswith(PUBLIC)}
+            senders = attack_context.context.clients[attack_context.byzantine]
+            public = messages.models[torch.from_numpy(received[attacked])]
+            sent[-1], newer = for_one_receiver(channel, senders, public, sent[-1], copies, merge.round)
+            memory = memory | copies | newer
+        changed = (after != attack_context.weights).numpy()
+        claimed = after.numpy() / mail.received.data[inside]
+        weights.append(np.where(changed, claimed, messages.weights[received])[attacked])
+        memories[receiver] = memory
     replies = torch.cat(sent)
     mail = mail.with_replies(np.concatenate(places), replies, np.concatenate(weights), observe(components, replies))
-    return replace(peers, mail=mail, memories=replace(peers.memories, attack=memories))
+    kept = {receiver: memory for receiver, memory in memories.items() if memory}
+    return replace(peers, mail=mail, memories=replace(peers.memories, attack=kept))
+
+
+def _attack_contexts(components: Components, merge: Merge, peers: Receivers) -> dict[int, AttackContext]:
+    """Return what the attackers know of each inbox that they reach, by the position of its receiver."""
+    mail, messages = peers.mail, peers.mail.messages
+    byzantine = components.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
+    shares = _share(components, merge, normalise_rows(mail.received)[1])
+    attack_contexts = {}
+    for place, receiver in enumerate(peers.clients.tolist()):
+        inside = mail.inbox(place)
+        received = mail.received.indices[inside]
+        if not byzantine[received].any():
+            continue
+        rule_memory = {name: value[place] for name, value in peers.stacked.items()}
+        context = components.context(
+            peers.own[place],
+            merge.layout,
+            torch.from_numpy(messages.senders[received]),
+            merge.round,
+            memory=rule_memory or peers.memories.rule.get(receiver, {}),
+            share=float(shares[place]),
+        )
+        weights = torch.from_numpy(mail.received.data[inside] * messages.weights[received])
+        stored = peers.memories.attack.get(receiver, {})
+        memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC)}
+        attack_contexts[place] = attack_context_of(components, context, weights, memory=memory, receiver=receiver)
+    return attack_contexts
+
+
+def _corrupt_inboxes(
+    components: Components, peers: Receivers, attack_contexts: dict[int, AttackContext]
+) -> Iterable[object]:
+    """Return the results of `corrupt` for these inboxes. Searches against a batched rule advance together."""
+    attack, mail = components.attack, peers.mail
+    received = beside(mail.received.indices.astype(np.int64), peers.own)
+
+    def rows(place: int, lazy: bool) -> LocalRows:
+        return _inbox_rows(components, mail.messages.models, received[mail.inbox(place)], peers.own[place], lazy)
+
+    if isinstance(attack, SearchingAttack) and not has_custom_hook(attack, "corrupt") and batched_rule(components.rule):
+        searches = [attack.search(rows(place, lazy=True), known) for place, known in attack_contexts.items()]
+        return run_searches(searches, list(attack_contexts.values()))
+    return (attack.corrupt(rows(place, lazy=False), known) for place, known in attack_contexts.items())
 
 
 def _merge_all(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
@@ -259,7 +312,7 @@ def _merge_all(components: Components, merge: Merge, peers: Receivers, admitted:
         own=peers.own,
         sent=peers.mail.messages.models,
         weights=weights,
-        share=_share(components, received),
+        share=_share(components, merge, received),
         layout=merge.layout,
         seen=peers.mail.messages.seen,
         own_seen=peers.seen,
@@ -270,30 +323,44 @@ def _merge_all(components: Components, merge: Merge, peers: Receivers, admitted:
     return Merged(mixed.models, [], mixed.memory, {}, mixed.diagnostics)
 
 
-def _merge_each(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
-    """Merge one inbox after another, with any rule; rows are differences from the receiver's model."""
-    merged = peers.own.clone()
+def _decide_inboxes(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Iterable[Decision]:
+    """Prepare the aggregation of each inbox. A rule that can weigh them all at once does so here."""
     messages = peers.mail.messages
-    alone: list[int] = []
-    lowered: dict[int, int] = {}
-    memories: dict[int, Tensors] = {}
-    reported: list[Diagnostics] = []
-    shares = _shares(components, peers.mail, admitted)
+    shares = _shares(components, merge, peers.mail, admitted)
     lacking = np.diff(peers.mail.received.indptr) - np.diff(admitted.indptr)
-    for place, receiver in enumerate(peers.clients.tolist()):
+    received = beside(admitted.indices.astype(np.int64), peers.own)
+    batched = weighing_rule(components.rule, merge.layout)
+
+    def decide_inbox(place: int, receiver: int) -> Decision:
         inside = slice(admitted.indptr[place], admitted.indptr[place + 1])
-        received = torch.from_numpy(admitted.indices[inside].astype(np.int64))
         context = components.context(
             peers.own[place],
             merge.layout,
-            torch.from_numpy(messages.senders)[received],
+            torch.from_numpy(messages.senders[admitted.indices[inside]]),
             merge.round,
             memory=peers.memories.rule.get(receiver, {}),
             share=float(shares[place]),
         )
-        rows = LocalRows(rows_at(messages.models, received).sub_(peers.own[place]), components.slice_width)
+        rows = _inbox_rows(components, messages.models, received[inside], context.reference, lazy=batched is not None)
         weights = torch.from_numpy(admitted.data[inside])
-        decision = decide(components.rule, rows, weights, context, rejected=int(lacking[place]))
+        return decide(components.rule, rows, weights, context, rejected=int(lacking[place]))
+
+    decisions = starmap(decide_inbox, enumerate(peers.clients.tolist()))
+    return decisions if batched is None else weigh_ahead(batched, list(decisions))
+
+
+def _merge_each(components: Components, merge: Merge, peers: Receivers, admitted: Matrix) -> Merged:
+    """Merge one inbox after another, with any rule; rows are differences from the receiver's model."""
+    merged = peers.own.clone()
+    alone: list[int] = []
+    lowered: dict[int, int] = {}
+    memories: dict[int, Tensors] = {}
+    reported: list[Diagnostics] = []
+    scores: list[dict[str, float]] = [{} for _ in range(len(merged))]
+    is_attacked = bool(components.experiment.byzantine.clients)
+    decisions = _decide_inboxes(components, merge, peers, admitted)
+    for place, (receiver, decision) in enumerate(zip(peers.clients.tolist(), decisions, strict=True)):
+        context = decision.context
         if not decision.quorum.met:
             alone.append(receiver)
             reported.append(Diagnostics())
@@ -305,11 +372,11 @@ def _merge_each(components: Components, merge: Merge, peers: Receivers, admitted
         if result.memory:
             memories[receiver] = result.memory
         byzantine = components.byzantine_among(context.clients, merge.round)
-        trust = trust_in(byzantine, result.trust)
-        if (is_attacked := bool(components.experiment.byzantine.clients)) or not components.rule.linear:
-            trust |= exclusion_scores(result, byzantine, is_attacked)
-        reported.append(result.diagnostics | Diagnostics(scalars=trust))
-    return Merged(merged, alone, {}, memories, _stack_diagnostics(reported), lowered)
+        scores[place] = trust_in(byzantine, result.trust)
+        if is_attacked or not components.rule.linear:
+            scores[place] |= exclusion_scores(result, byzantine, is_attacked)
+        reported.append(result.diagnostics)
+    return Merged(merged, alone, {}, memories, _stack_diagnostics(reported) | _stack_scores(scores), lowered)
 
 
 def _honest_distance(
@@ -320,19 +387,20 @@ def _honest_distance(
         return Diagnostics()
     messages = peers.mail.messages
     honest = ~components.byzantine_among(torch.from_numpy(messages.senders), merge.round).numpy()
-    share = np.where(np.isin(peers.clients, merged.alone), 0, _shares(components, peers.mail, admitted))
+    share = np.where(np.isin(peers.clients, merged.alone), 0, _shares(components, merge, peers.mail, admitted))
     weights = with_data(admitted, admitted.data * honest[admitted.indices])
     return Diagnostics(
         scalars=apart_in_inboxes(peers.own, messages.models, merged.models, weights, share, merge.layout)
     )
 
 
-def trust_in(byzantine: Tensor, coefficients: Tensor | None) -> Tensors:
+def trust_in(byzantine: Tensor, coefficients: Tensor | None) -> dict[str, float]:
     """Mean coefficients of honest and of Byzantine senders, in units of the equal share 1 / n; byzantine bool[n]."""
     if coefficients is None:
         return {}
-    groups = {"honest": coefficients[~byzantine], "byzantine": coefficients[byzantine]}
-    return {name: part.mean() * len(coefficients) for name, part in groups.items() if len(part)}
+    shares, attacking = coefficients.numpy(force=True), byzantine.numpy()
+    groups = {"honest": shares[~attacking], "byzantine": shares[attacking]}
+    return {name: float(part.sum()) / len(part) * len(shares) for name, part in groups.items() if len(part)}
 
 
 def _stack_diagnostics(inboxes: Sequence[Diagnostics]) -> Diagnostics:
@@ -340,6 +408,14 @@ def _stack_diagnostics(inboxes: Sequence[Diagnostics]) -> Diagnostics:
     return Diagnostics(
         scalars=_with_blanks([inbox.scalars for inbox in inboxes]),
         by_weight=_with_blanks([inbox.by_weight for inbox in inboxes]),
+    )
+
+
+def _stack_scores(inboxes: Sequence[dict[str, float]]) -> Diagnostics:
+    """Stack the scores of k inboxes to float64[k], with NaN for inboxes that lack the name."""
+    names = dict.fromkeys(name for scores in inboxes for name in scores)
+    return Diagnostics(
+        {name: torch.from_numpy(np.array([each.get(name, np.nan) for each in inboxes])) for name in names}
     )
 
 
@@ -353,16 +429,16 @@ def _with_blanks(inboxes: Sequence[Tensors]) -> Tensors:
     return stacked
 
 
-def _shares(components: Components, mail: Mail, admitted: Matrix) -> Array:
+def _shares(components: Components, merge: Merge, mail: Mail, admitted: Matrix) -> Array:
     """Return the neighbours' total mixing weight float64[k]. Under a robust rule, reported weights cannot change it."""
     if components.run_info.robust and not components.merges_batched:
         admitted = with_data(admitted, admitted.data / mail.messages.weights[admitted.indices])
-    return _share(components, normalise_rows(admitted)[1])
+    return _share(components, merge, normalise_rows(admitted)[1])
 
 
-def _share(components: Components, received: Array) -> Array:
+def _share(components: Components, merge: Merge, received: Array) -> Array:
     section = components.experiment.gossip
-    return mixing_of(section.mixing, section.self_weight).share(received)
+    return (merge.mixing or mixing_of(section.mixing, section.self_weight)).share(received)
 
 
 def _admit_messages(components: Components, layout: Layout, peers: Receivers) -> tuple[Matrix, Refused]:

@@ -41,6 +41,7 @@ class Layout:
         scale_free: The names of tensors that are followed by a normalisation, so that their scale has no effect.
         running: Name of a running variance -> name of its running mean.
         appended: The names of the tensors that `extended` has added after the model.
+        scale_free_by_name: Those of `scale_free` that only their names reveal, and earlier releases missed.
 
     >>> layout = Layout({"weight": (2, 3), "bias": (2,), "mean": (2,)}, statistics=frozenset({"mean"}))
     >>> layout.size, layout.statistics_slice
@@ -55,6 +56,7 @@ class Layout:
     running: Mapping[str, str] = field(default_factory=dict)
     statistics: frozenset[str] = frozenset()
     appended: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    scale_free_by_name: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "appended", tuple(name for name in self.appended if name in self.shapes))

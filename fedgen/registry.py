@@ -78,6 +78,7 @@ FUNCTIONS = {
     "schedule": "fedgen.training.schedules:FunctionSchedule",
     "selection": "fedgen.scheduling.selection:FunctionSelection",
     "augmentation": "fedgen.generative.augmentations.function:ImageFunction",
+    "topology": "fedgen.topology.given:FunctionTopology",
 }
 """Kinds whose components may be plain functions -> the class that wraps one, or "" if it is used as it is."""
 
@@ -91,6 +92,7 @@ ADAPTED = {
     "schedule": "fedgen.training.schedules:schedule_of",
     "rule": "fedgen.aggregation.function:rule_of",
     "attack": "fedgen.attacks.function:attack_of",
+    "topology": "fedgen.topology.given:topology_of",
 }
 """Kinds for which a user may name another type of object -> the function that adapts it."""
 

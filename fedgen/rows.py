@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.contracts import ChunkFunction, Columns
+from fedgen.contracts import ChunkFunction, Columns, Rows
 from fedgen.custom.seeding import seed_chunks
 from fedgen.machine.device import HOST, on_host
 from fedgen.old_names import old_functions, with_old_members, with_old_names
@@ -64,9 +64,22 @@ def apply(functions: Sequence[ChunkFunction], chunk: Tensor, columns: Columns) -
 @with_old_names
 def chunk_gram(chunk: Tensor) -> Tensor:
     """Return the exactly symmetric Gram matrix float64[n, n] of chunk[n, c], on the host."""
+    return on_host(_gram(chunk))
+
+
+def grams_of(row_sets: Sequence[Rows]) -> list[Tensor]:
+    """Return the Gram matrices of several sets of rows in this process, synchronising with a GPU only once."""
+    by_slice = [torch.stack(list(rows.each(_gram))) for rows in row_sets]
+    if not by_slice:
+        return []
+    parts = on_host(torch.cat([each.flatten() for each in by_slice])).split([each.numel() for each in by_slice])
+    return [part.view(each.shape).sum(0) for part, each in zip(parts, by_slice, strict=True)]
+
+
+def _gram(chunk: Tensor) -> Tensor:
     if chunk.device != HOST:
         wide = chunk.double()
-        products = on_host(wide @ wide.T)
+        products = wide @ wide.T
         return (products + products.T) / 2
     n, d = chunk.shape
     gram = np.zeros((n, n))

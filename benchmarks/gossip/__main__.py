@@ -3,7 +3,8 @@
 python -m benchmarks.gossip [--tiny] [SEED ...] [PART ...]
 
 Parts: topologies, delta, byzantine, events; example (writes docs/images/gossip-variance.svg); curves (MNIST, needs
-FEDGEN_DATA_DIR; writes docs/images/gossip.svg).
+FEDGEN_DATA_DIR; writes docs/images/gossip.svg). The parts diffusion, diffusion_cifar (needs FEDGEN_DATA_DIR),
+diffusion_attacked and rules have the setting of `label_skew`.
 
 Standardised inputs, MLP 64-64-64-10, Xavier initialisation with a different seed at every peer, Dirichlet .5, SGD .01
 with momentum .9 and weight decay 5e-4, batch 16, keep .5, evaluated every round (plain averaging every fifth). A cell
@@ -14,18 +15,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.gossip import rounds
+from benchmarks.gossip import label_skew, rounds
 from benchmarks.gossip.byzantine import byzantine
 from benchmarks.gossip.curves import curves, example
 from benchmarks.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
+    **label_skew.PARTS,
     **rounds.PARTS,
     "byzantine": byzantine,
     "example": example,
     "curves": curves,
 }
-SEEDED = {*rounds.PARTS, "byzantine", "curves"}
+SEEDED = {*label_skew.PARTS, *rounds.PARTS, "byzantine", "curves"}
 
 
 if __name__ == "__main__":

@@ -69,9 +69,9 @@ class DrawnDigits:
         )
 
 
-def experiment(*changes: Tables) -> Experiment:
-    """BASE with some keys of some tables changed, one change after another."""
-    tables = {name: dict(keys) for name, keys in BASE.items()}
+def experiment(*changes: Tables, base: Tables = BASE) -> Experiment:
+    """The base with some keys of some tables changed, one change after another."""
+    tables = {name: dict(keys) for name, keys in base.items()}
     for change in changes:
         for name, keys in change.items():
             tables[name] = {**tables.get(name, {}), **keys}

@@ -28,12 +28,15 @@ class Variant:
 UNCORRECTED, MEAN = {"aggregation.wrappers": []}, {"aggregation.rule": "mean"}
 SHORT = {"experiment.name": "gradients", "data.synthetic": {}, **UNCORRECTED}
 SHORT |= {"federation.rounds": 16, "federation.evaluate_every": 1}
+DIFFUSION = {"training.method": "exact_diffusion"}
 LAST_LAYER = {**SHORT, "model.trained": "head"}
 VARIANTS = {
     "all five": Variant(),
     "without GGEUR: a GAN from noise": Variant({"model.networks": "mlp"}),
     "without FedSyn: GGEUR's Gaussians": Variant({"federation.rounds": 0}),
     "without both: no synthetic samples": Variant(None),
+    "exact diffusion instead of both": Variant(None, DIFFUSION),
+    "all five, with exact diffusion in stage 2": Variant(classifier=DIFFUSION),
     "without variance correction": Variant(UNCORRECTED, UNCORRECTED),
     "the same initial weights instead, in stage 2": Variant(classifier={**UNCORRECTED, "gossip.seed_agreement": True}),
     "without Flag: the mean": Variant(MEAN, MEAN),

@@ -112,10 +112,25 @@ def check_finite(finite: Array) -> None:
 @with_old_names
 @dataclass(frozen=True)
 class Weighing:
-    """The result of a Gram rule: aggregate = coefficients[n] @ rows, and diagnostics {name: [n]}."""
+    """The result of a Gram rule: aggregate = coefficients[n] @ rows, and diagnostics {name: [n]}.
+
+    For a batch of k Gram matrices, all arrays are [k, n].
+    """
 
     coefficients: Array
     by_row: Mapping[str, Array] = field(default_factory=dict)
+
+    def of(self, place: int) -> Weighing:
+        """Select the result for one matrix of a batch."""
+        return Weighing(self.coefficients[place], {name: values[place] for name, values in self.by_row.items()})
+
+    def aggregation(self, combined: Tensor, largest_variance: float) -> Aggregation:
+        """Build the rule's result from the rows combined[d] with these coefficients, and their `residual`."""
+        diagnostics = Diagnostics(
+            scalars={"residual": torch.scalar_tensor(largest_variance)},
+            by_row={name: torch.from_numpy(values) for name, values in self.by_row.items()},
+        )
+        return Aggregation(combined, torch.from_numpy(self.coefficients), diagnostics=diagnostics)
 
 
 class GramRule(BaseRule):
@@ -135,12 +150,23 @@ class GramRule(BaseRule):
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         gram = finite_gram(updates)
         weighing = self.weigh(gram, weights.numpy(), context)
-        coefficients = torch.from_numpy(weighing.coefficients)
-        diagnostics = Diagnostics(
-            scalars={"residual": torch.tensor(residual(gram, weighing.coefficients))},
-            by_row={name: torch.from_numpy(values) for name, values in weighing.by_row.items()},
-        )
-        return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients, diagnostics=diagnostics)
+        combined = updates.map(Combine(torch.from_numpy(weighing.coefficients)[None])).collect()[0]
+        return weighing.aggregation(combined, residual(gram, weighing.coefficients))
+
+
+class BatchedGramRule(GramRule):
+    """A Gram rule that ignores weights, senders and memory, and so can weigh many sets of n rows in one call."""
+
+    @abstractmethod
+    def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        """Weigh grams float64[k, n, n]. The result for one matrix must not depend on the others."""
+
+    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
+        return self.weigh_batch(gram[None], context).of(0)
+
+    def needs_gram(self, size: int) -> bool:
+        """Return whether `aggregate` computes the Gram matrix of rows of this size, rather than taking a shortcut."""
+        return True
 
 
 @with_old_names
@@ -151,45 +177,60 @@ def finite_gram(updates: Rows) -> Array:
     return gram
 
 
+def diagonals(matrices: Array) -> Array:
+    """Return the diagonals [..., n] of matrices[..., n, n], as a writable view."""
+    view: Array = np.einsum("...ii->...i", matrices)
+    return view
+
+
 def squared_distances(gram: Array) -> Array:
-    """Convert gram[n, n] to |g_i - g_j|^2, exactly symmetric and 0 on the diagonal."""
-    squares = np.diagonal(gram)
-    distances: Array = np.maximum(squares[:, None] + squares[None, :] - 2 * gram, 0)
-    np.fill_diagonal(distances, 0)
+    """Convert gram[..., n, n] to |g_i - g_j|^2, exactly symmetric and 0 on the diagonal."""
+    squares = diagonals(gram)
+    distances: Array = np.maximum(squares[..., :, None] + squares[..., None, :] - 2 * gram, 0)
+    diagonals(distances)[...] = 0
     return distances
 
 
 def centre_gram(gram: Array, coefficients: Array) -> Array:
-    """Return the Gram matrix of g_i - sum_j c_j g_j, via distances, so that a common offset costs no digits."""
-    if abs(coefficients.sum() - 1) > 1e-9:
-        shift = np.eye(len(gram)) - coefficients[None, :]
-        return _symmetric(shift @ gram @ shift.T)
-    return centred_by(squared_distances(gram), coefficients)
+    """Return the Gram matrix [..., n, n] of g_i - sum_j c_j g_j.
+
+    If the coefficients sum to 1, it is computed from distances, so that a common offset costs no digits.
+    """
+    is_affine = np.abs(coefficients.sum(-1) - 1) <= 1e-9
+    if is_affine.all():
+        return centred_by(squared_distances(gram), coefficients)
+    shift = np.eye(gram.shape[-1]) - coefficients[..., None, :]
+    centred = _symmetric(shift @ gram @ shift.mT)
+    if is_affine.any():
+        centred[is_affine] = centre_gram(gram[is_affine], coefficients[is_affine])
+    return centred
 
 
 def centred_by(distances: Array, coefficients: Array) -> Array:
-    """Return the centred Gram matrix from squared distances, for coefficients that sum to 1."""
-    shift = np.eye(len(distances)) - coefficients[None, :]
-    return _symmetric(-0.5 * shift @ distances @ shift.T)
+    """Return the centred Gram matrix from squared distances[..., n, n], for coefficients[..., n] that sum to 1."""
+    shift = np.eye(distances.shape[-1]) - coefficients[..., None, :]
+    return _symmetric(-0.5 * shift @ distances @ shift.mT)
 
 
 def _symmetric(matrix: Array) -> Array:
-    half: Array = (matrix + matrix.T) / 2
+    half: Array = (matrix + matrix.mT) / 2
     return half
 
 
 def residual(gram: Array, coefficients: Array) -> float:
     """Return the largest variance of the residuals in any direction: their Gram matrix's top eigenvalue over n."""
-    return _largest(centre_gram(gram, coefficients))
+    return float(largest_variances(centre_gram(gram, coefficients)))
 
 
 def residual_of(distances: Array, coefficients: Array) -> float:
     """Compute `residual` from squared distances, for coefficients that sum to 1."""
-    return _largest(centred_by(distances, coefficients))
+    return float(largest_variances(centred_by(distances, coefficients)))
 
 
-def _largest(gram: Array) -> float:
-    return max(0.0, float(np.linalg.eigvalsh(gram)[-1])) / len(gram)
+def largest_variances(centred: Array) -> Array:
+    """Return float64[...], the top eigenvalues over n of the Gram matrices centred[..., n, n]."""
+    variances: Array = np.fmax(np.linalg.eigvalsh(centred)[..., -1], 0) / centred.shape[-1]
+    return variances
 
 
 def equal_shares(chosen: Array, n: int) -> Array:

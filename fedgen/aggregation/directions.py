@@ -16,7 +16,7 @@ ALIGNED = -0.08
 
 
 def direction_offsets(gram: Array, f: int) -> Array:
-    """Return float64[n], how unusual the direction of each row is, from the Gram matrix float64[n, n], n > max(f, 1).
+    """Return float64[..., n], how unusual the direction of each row is, from gram[..., n, n] with n > max(f, 1).
 
     offset_i = log(r_i / median_k r_k), r_i = mean_j |u_i - u_j|, u_i = g_i / |g_i|
 
@@ -27,6 +27,6 @@ def direction_offsets(gram: Array, f: int) -> Array:
     [-0.16, 0.0, 0.0, -0.09, 0.41]
     """
     distances = np.sqrt((2 - 2 * cosines(gram)).clip(1e-6))
-    to_others = np.sort(distances, axis=1)[:, max(f, 1) :].mean(1)
-    offsets: Array = np.log(to_others / np.median(to_others))
+    to_others = np.sort(distances, axis=-1)[..., max(f, 1) :].mean(-1)
+    offsets: Array = np.log(to_others / np.median(to_others, axis=-1, keepdims=True))
     return offsets

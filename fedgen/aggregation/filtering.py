@@ -6,11 +6,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.base import check_finite
+from fedgen.aggregation.base import check_finite, diagonals
 from fedgen.aggregation.running_statistics import Blank
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
 from fedgen.machine.device import on_host
-from fedgen.parameters import Array, Tensors
+from fedgen.parameters import Array
 from fedgen.rows import Append, Combine
 
 EXCLUDED = "excluded"
@@ -46,9 +46,9 @@ def gram_with_model(updates: Rows, context: Context) -> Array:
 
 
 def cosines(gram: Array) -> Array:
-    """Convert a Gram matrix to cosine similarities, which are 0 for a zero vector."""
-    norms = np.sqrt(np.maximum(np.diagonal(gram), 0))
-    products = np.outer(norms, norms)
+    """Convert gram[..., n, n] to cosine similarities, which are 0 for a zero vector."""
+    norms = np.sqrt(np.maximum(diagonals(gram), 0))
+    products = norms[..., :, None] * norms[..., None, :]
     similarities: Array = np.divide(gram, products, out=np.zeros_like(gram), where=products > 0)
     return similarities
 
@@ -61,28 +61,30 @@ def with_all_rows(aggregation: Aggregation, kept: Tensor) -> Aggregation:
     )
 
 
-def exclusion_scores(aggregation: Aggregation, byzantine: Tensor, is_attacked: bool = True) -> Tensors:
+def exclusion_scores(aggregation: Aggregation, byzantine: Tensor, is_attacked: bool = True) -> dict[str, float]:
     """Return the number of excluded clients, and the rates against byzantine bool[n] that are defined.
 
     A client is excluded if the rule says so, or else if its coefficient is exactly 0. Other rules get no metrics.
     Unless the run `is_attacked`, there is no precision.
 
-    >>> scores = exclusion_scores(Aggregation(torch.zeros(1), torch.tensor([0, 0, 1.0])), torch.tensor([1, 0, 0]) > 0)
-    >>> {name: float(value) for name, value in scores.items()}
+    >>> exclusion_scores(Aggregation(torch.zeros(1), torch.tensor([0, 0, 1.0])), torch.tensor([1, 0, 0]) > 0)
     {'excluded': 2.0, 'exclusion_precision': 0.5, 'exclusion_recall': 1.0, 'false_exclusion_rate': 0.5}
     """
     named, coefficients = aggregation.diagnostics.by_row.get(EXCLUDED), aggregation.trust
     if named is not None and named.shape == byzantine.shape:
-        excluded = on_host(named).bool()
+        excluded = on_host(named).bool().numpy()
     elif coefficients is not None:
-        excluded = coefficients == 0
+        excluded = coefficients.numpy(force=True) == 0
     else:
         return {}
-    caught = (excluded & byzantine).sum().double()
-    count = excluded.sum().double()
+    attacking = byzantine.numpy()
+    attackers = np.count_nonzero(attacking)
+    caught = np.count_nonzero(excluded & attacking)
+    count = np.count_nonzero(excluded)
     fractions = {
+        "excluded": (count, 1),
         "exclusion_precision": (caught, count if is_attacked else 0),
-        "exclusion_recall": (caught, byzantine.sum()),
-        "false_exclusion_rate": (count - caught, (~byzantine).sum()),
+        "exclusion_recall": (caught, attackers),
+        "false_exclusion_rate": (count - caught, len(excluded) - attackers),
     }
-    return {"excluded": count, **{name: part / whole for name, (part, whole) in fractions.items() if whole}}
+    return {name: float(part / whole) for name, (part, whole) in fractions.items() if whole}

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedgen.aggregation.base import GramRule, Weighing
+from fedgen.aggregation.base import BatchedGramRule, Weighing, diagonals
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
 from fedgen.basics.classification import Classification
@@ -29,7 +29,7 @@ Form = Annotated[
 
 @register("rule", "flag")
 @dataclass(frozen=True, kw_only=True)
-class Flag(GramRule):
+class Flag(BatchedGramRule):
     """Flag aggregator: projects the updates onto a subspace fitted by iteratively reweighted least squares.
 
     n rows g_i, m = `rank`, x_i = g_i / |g_i|, X = [x_1 .. x_n], K = X^T X.  Y[d, m] with Y^T Y = I minimises
@@ -86,68 +86,91 @@ class Flag(GramRule):
     display_name = "Flag"
     classification = Classification("robust", free=("form", "length", "rank", "iterations", "regularisation", "pairs"))
 
-    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
-        n = len(gram)
-        lengths = np.sqrt(np.diagonal(gram))
+    def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        n = grams.shape[1]
+        lengths = np.sqrt(diagonals(grams))
         scale = inverse(lengths)
-        unit = gram * scale[:, None] * scale[None, :]
+        unit = grams * scale[:, :, None] * scale[:, None, :]
         rank = min(self.rank or (n + 2) // 2, n)
         if self.form == "weighted":
-            shares = Voices().weigh(gram, weights, context).by_row["voice"]
+            shares = Voices().weigh_batch(grams, context).by_row["voice"]
             kept = shares > 0
-            basis, values = self._subspace(unit * np.outer(kept, kept), rank, 1)
-            total = basis @ (basis.T @ (kept * (unit @ shares)))
-            return Weighing(kept * scale * total * np.median(lengths[kept]), {"value": values})
+            basis, values = self._subspace(unit * (kept[:, :, None] & kept[:, None, :]), rank, 1)
+            total = _project(basis, kept * np.matvec(unit, shares))
+            return Weighing(kept * scale * total * _medians_of_kept(lengths, kept), {"value": values})
         basis, values = self._subspace(unit, rank, self.iterations)
         if self.form == "paper":
-            return Weighing(scale * (basis @ (basis.T @ (unit @ lengths))) / n, {"value": values})
-        total = basis @ (basis.T @ unit.sum(1))
-        size = np.median(lengths) / n if self.length == "median" else 1 / rank
-        return Weighing(scale * total * size, {"value": values})
+            return Weighing(scale * _project(basis, np.matvec(unit, lengths)) / n, {"value": values})
+        size = np.median(lengths, axis=1, keepdims=True) / n if self.length == "median" else 1 / rank
+        return Weighing(scale * _project(basis, unit.sum(2)) * size, {"value": values})
 
     def _subspace(self, unit: Array, rank: int, iterations: int) -> tuple[Array, Array]:
-        """Return B[n, m] with Y = X B, and the rows' values v[n]."""
-        values = np.zeros(len(unit))
+        """Return B[k, n, m] with Y = X B, and the rows' values v[k, n]. Each fit ends when it stops improving."""
+        values = np.zeros(unit.shape[:2])
         pair_values = np.zeros_like(unit)
         distances = np.maximum(2 - 2 * unit, 0)
-        best = None
-        least = np.inf
+        best_basis = np.zeros((*values.shape, rank))
+        best_values = np.zeros_like(values)
+        least = np.full(len(unit), np.inf)
+        improving = np.ones(len(unit), dtype=bool)
         for _ in range(iterations):
             basis = _largest(unit, self._quadratic(values, pair_values, distances), rank)
-            projected = basis.T @ unit
-            values = np.square(projected).sum(0)
-            missing = np.sqrt(np.clip(1 - values, 0, None)).sum()
-            if best is not None and least - missing < 1e-10:
-                return best if missing > least else (basis, values)
-            best = (basis, values)
+            projected = basis.mT @ unit
+            values = np.square(projected).sum(1)
+            missing = np.sqrt(np.clip(1 - values, 0, None)).sum(1)
+            accepted = improving & ~(missing > least)
+            best_basis[accepted] = basis[accepted]
+            best_values[accepted] = values[accepted]
+            improving &= least - missing >= 1e-10
+            if not improving.any():
+                break
             least = missing
             if self.regularisation:
-                inner = projected.T @ projected
-                pair_values = np.maximum(values[:, None] + values[None, :] - 2 * inner, 0)
-        assert best is not None
-        return best
+                inner = projected.mT @ projected
+                pair_values = np.maximum(values[:, :, None] + values[:, None, :] - 2 * inner, 0)
+        return best_basis, best_values
 
     def _quadratic(self, values: Array, pair_values: Array, distances: Array) -> Array:
-        """Return M[n, n], the weights of the single terms plus the Laplacian of the pair weights."""
-        single = np.diag((np.abs(1 - values) + EPSILON) ** -0.5)
-        if not self.regularisation or len(values) == 1:
+        """Return M[k, n, n], the weights of the single terms plus the Laplacian of the pair weights."""
+        n = values.shape[1]
+        single = np.zeros_like(distances)
+        diagonals(single)[...] = (np.abs(1 - values) + EPSILON) ** -0.5
+        if not self.regularisation or n == 1:
             return single
         apart = distances > 1e-14
-        n = len(values)
         if self.pairs == "paper":
             squares = np.where(apart, distances, 1)
             weight = self.regularisation / (n - 1) / squares * (np.abs(1 - pair_values / squares) + EPSILON) ** -0.5
         else:
             weight = (self.regularisation / (n * (n - 1))) ** 2 * (np.abs(1 - pair_values) + EPSILON) ** -0.5
         weight = np.where(apart, weight, 0)
-        laplacian: Array = single + 2 * (np.diag(weight.sum(1)) - weight)
+        laplacian: Array = single + 2 * (np.eye(n) * weight.sum(2, keepdims=True) - weight)
         return laplacian
 
 
 def _largest(unit: Array, quadratic: Array, rank: int) -> Array:
-    """Return B[n, m] such that X B are the m leading left singular vectors of X R, with R R^T = quadratic."""
+    """Return B[k, n, m] such that X B are the m leading left singular vectors of X R, with R R^T = quadratic.
+
+    Columns beyond the rank of X R are zero.
+    """
     root = np.linalg.cholesky(quadratic)
-    sizes, vectors = np.linalg.eigh(root.T @ unit @ root)
-    kept = [place for place in range(len(sizes) - 1, -1, -1)[:rank] if sizes[place] > 1e-12 * sizes[-1]]
-    basis: Array = root @ vectors[:, kept] / np.sqrt(sizes[kept])
+    sizes, vectors = np.linalg.eigh(root.mT @ unit @ root)
+    sizes = sizes[:, None, ::-1][:, :, :rank]
+    leading = np.ascontiguousarray(vectors.mT[:, ::-1][:, :rank]).mT
+    basis: Array = root @ leading / np.sqrt(np.where(sizes > 1e-12 * sizes[:, :, :1], sizes, np.inf))
     return basis
+
+
+def _project(basis: Array, products: Array) -> Array:
+    """Return the coefficients [k, n] of a vector's projection Y Y^T s, from its inner products X^T s, [k, n]."""
+    coefficients: Array = (basis @ (basis.mT @ products[:, :, None]))[:, :, 0]
+    return coefficients
+
+
+def _medians_of_kept(values: Array, kept: Array) -> Array:
+    """Return [k, 1], the median of each of values[k, n] over its entries kept bool[k, n]."""
+    ordered = np.sort(np.where(kept, values, np.inf))
+    counts = kept.sum(1, keepdims=True)
+    lower, upper = (np.take_along_axis(ordered, place, axis=1) for place in ((counts - 1) // 2, counts // 2))
+    medians: Array = (lower + upper) / 2
+    return medians

@@ -11,7 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.aggregation.base import GramRule, Weighing, equal_shares, residual_of, squared_distances
+from fedgen.aggregation.base import BatchedGramRule, Weighing, equal_shares, residual_of, squared_distances
 from fedgen.aggregation.distance_bounds import DistanceBounds, bound_distances, least_of
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
@@ -21,21 +21,25 @@ from fedgen.registry import register
 from fedgen.rows import SLICE, Combine, LocalRows, Take
 
 
-class ByScore(GramRule):
+class ByScore(BatchedGramRule):
     """The mean of the rows with the lowest Krum scores."""
 
     @abstractmethod
     def chosen(self, n: int, f: int) -> int:
         """Return how many of n rows are averaged."""
 
-    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
-        best = krum_order(squared_distances(gram), context.f)
-        return Weighing(equal_shares(best[: self.chosen(len(gram), context.f)], len(gram)))
+    def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        best = krum_order(squared_distances(grams), context.f)[:, : self.chosen(grams.shape[1], context.f)]
+        shares = np.zeros(grams.shape[:2])
+        np.put_along_axis(shares, best, 1 / best.shape[1], axis=1)
+        return Weighing(shares)
+
+    def needs_gram(self, size: int) -> bool:
+        return size <= SLICE or type(self).weigh is not ByScore.weigh
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         n = len(weights)
-        fast = updates.size > SLICE and type(self).weigh is ByScore.weigh
-        selection = best_rows(updates, context.f, self.chosen(n, context.f)) if fast else None
+        selection = None if self.needs_gram(updates.size) else best_rows(updates, context.f, self.chosen(n, context.f))
         if selection is None:
             return super().aggregate(updates, weights, context)
         shares = equal_shares(selection.rows, n)
@@ -103,10 +107,11 @@ class MultiKrum(ByScore):
 
 
 def krum_order(distances: Array, f: int) -> Array:
-    """Return the row indices by ascending Krum score, given squared distances float64[n, n]."""
-    neighbours = nearest(len(distances), f)
-    others = np.sort(distances, axis=1)[:, 1:]
-    scores = [others[:, :count].sum(1) for count in (neighbours, neighbours + 1, len(distances))]
+    """Return the row indices by ascending Krum score, given squared distances float64[..., n, n]."""
+    n = distances.shape[-1]
+    neighbours = nearest(n, f)
+    others = np.sort(distances)[..., 1:]
+    scores = [others[..., :count].sum(-1) for count in (neighbours, neighbours + 1, n)]
     order: Array = np.lexsort(scores[::-1])
     return order
 

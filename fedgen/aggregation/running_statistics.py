@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -118,7 +117,7 @@ def statistics_of(updates: Rows, layout: Layout) -> Tensor:
 
 
 def merge_statistics(values: Tensor, coefficients: Tensor | None) -> Tensor:
-    """Reduce values[n, s] to float64[s] on the host: their mean with coefficients[n], or else their median.
+    """Reduce values[n, s] to float64[s]: their mean with coefficients[n] on the host, or else their median.
 
     Negative coefficients count as 0, and the rest are normalised. If all are 0, so is the result.
 
@@ -127,9 +126,10 @@ def merge_statistics(values: Tensor, coefficients: Tensor | None) -> Tensor:
     >>> merge_statistics(torch.tensor([[1.0], [3.0], [9.0]]), None).tolist()
     [3.0]
     """
+    if coefficients is None:  # on the device of the values, so that a GPU need not be waited for
+        ordered = values.sort(0).values.double()
+        return (ordered[(len(values) - 1) // 2] + ordered[len(values) // 2]) / 2
     wide = on_host(values).double()
-    if coefficients is None:
-        return torch.from_numpy(np.median(wide.numpy(), axis=0))
     shares = coefficients.double().clamp_min(0)
     return shares @ wide / shares.sum() if bool(shares.any()) else torch.zeros_like(wide[0])
 

@@ -25,7 +25,7 @@ def cap_weights(weights: Tensor, f: int) -> Tensor:
     [3.0, 3.0, 1.0, 2.0]
     """
     n = len(weights)
-    ordered = weights.sort().values
+    ordered = sorted(weights.tolist())
     return weights.clamp_max(min(ordered[max(0, n - 1 - (f or (n - 1) // 4))], 2 * ordered[(n - 1) // 2]))
 
 

@@ -114,7 +114,10 @@ class VarianceCorrection(RuleWrapper):
     (2024), algorithm 3. The policy "auto" is fedgen's own.
     """
 
-    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("policy", "auto", "tolerance", "limit"), ONLY_MERGES)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        unless("policy", "auto", "tolerance", "limit", "norms_by_name"),
+        ONLY_MERGES,
+    )
     inner: Rule
     policy: Annotated[
         Literal["auto", "paper"], Field(description="auto: correct only where it helps; otherwise as in the paper")
@@ -125,9 +128,12 @@ class VarianceCorrection(RuleWrapper):
     limit: Annotated[
         float, Field(gt=1, description="auto: maximum ratio of the target variance to the merged variance")
     ] = 4.0
+    norms_by_name: Annotated[
+        bool, Field(description="auto: also find normalised layers by their names, such as conv1 before bn1")
+    ] = True
     merges_statistics: ClassVar[bool] = True
 
-    classification = Classification("robust", free=("policy", "tolerance", "limit"))
+    classification = Classification("robust", free=("policy", "tolerance", "limit", "norms_by_name"))
 
     @property
     def uses_model(self) -> bool:
@@ -204,7 +210,8 @@ class VarianceCorrection(RuleWrapper):
         pending = 0.5 * np.log(ratio)
         if self.policy == "auto":
             pending += drift
-            pending[:, [name in layout.scale_free for name in layout.weights]] = 0
+            scale_free = layout.scale_free if self.norms_by_name else layout.scale_free - layout.scale_free_by_name
+            pending[:, [name in scale_free for name in layout.weights]] = 0
         skipped = np.abs(pending) <= (log1p(self.tolerance) if self.policy == "auto" else 0)
         factor = np.where(skipped, 1.0, np.exp(pending))
         rescale(models, factor, layout)

@@ -8,9 +8,9 @@ from typing import Annotated, Literal
 import numpy as np
 from pydantic import Field
 
-from fedgen.aggregation.base import GramRule, Weighing, centred_by, squared_distances
+from fedgen.aggregation.base import BatchedGramRule, Weighing, centred_by, diagonals, squared_distances
 from fedgen.aggregation.directions import ALIGNED, direction_offsets
-from fedgen.aggregation.geometric_median import weiszfeld
+from fedgen.aggregation.geometric_median import iteration_limit, weiszfeld
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
@@ -24,7 +24,7 @@ Far = Annotated[float, Field(gt=1, description="distance beyond which an update 
 
 @register("rule", "voices")
 @dataclass(frozen=True, kw_only=True)
-class Voices(GramRule):
+class Voices(BatchedGramRule):
     """Weighted geometric median that down-weights updates which deviate in the same direction (collusion).
 
     Honest deviations from the centre are nearly orthogonal; attackers must agree on a direction to move it.
@@ -67,48 +67,52 @@ class Voices(GramRule):
 
     classification = Classification("robust", free=("far", "radius", "spare_aligned", "rescale"))
 
-    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
-        distances = squared_distances(gram)
-        median = centre = weiszfeld(distances)
-        reach = np.median(np.sqrt(np.diagonal(centred_by(distances, median)).clip(0)))
-        radius = self.radius * max(1 - 2.5 * context.f / len(gram), 0) * reach
-        spared = np.zeros(len(gram), dtype=bool)
-        if self.spare_aligned and len(gram) > 2:
-            spared = direction_offsets(gram, context.f) < ALIGNED
+    def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        n = grams.shape[1]
+        distances = squared_distances(grams)
+        iterations = iteration_limit(context)
+        median = centre = weiszfeld(distances, iterations=iterations)
+        reach = np.median(np.sqrt(diagonals(centred_by(distances, median)).clip(0)), axis=1)
+        radius = self.radius * max(1 - 2.5 * context.f / n, 0) * reach
+        spared = np.zeros(median.shape, dtype=bool)
+        if self.spare_aligned and n > 2:
+            spared = direction_offsets(grams, context.f) < ALIGNED
         for _ in range(2):
             voices = self._voices(centred_by(distances, centre), spared)
-            centre = weiszfeld(distances, weights=voices, start=centre, radius=radius)
+            centre = weiszfeld(distances, iterations=iterations, weights=voices, start=centre, radius=radius)
         step = centre - median
-        length = np.sqrt(max(-0.5 * (step @ distances @ step), 0))
-        coefficients = median + step * min(1, reach / length) if length else centre
+        length = np.sqrt(np.maximum(-0.5 * np.vecdot(np.vecmat(step, distances), step), 0))
+        fraction = np.minimum(1, np.divide(reach, length, out=np.ones_like(reach), where=length > 0))
+        coefficients = np.where(length[:, None] > 0, median + step * fraction[:, None], centre)
         if self.rescale and not context.layout.appended:
-            coefficients = _rescale(coefficients, np.sqrt(np.diagonal(gram)), context.f)
+            coefficients = _rescale(coefficients, np.sqrt(diagonals(grams)), context.f)
         return Weighing(coefficients, {"voice": voices})
 
     def _voices(self, deviations: Array, spared: Array) -> Array:
-        """Return weights float64[n] that sum to 1, from the Gram matrix float64[n, n] of the deviations e_i."""
-        lengths = np.sqrt(np.diagonal(deviations).clip(0))
-        typical = np.median(lengths)
+        """Return weights float64[k, n] that sum to 1, from the Gram matrices [k, n, n] of the deviations e_i."""
+        lengths = np.sqrt(diagonals(deviations).clip(0))
+        typical = np.median(lengths, axis=1, keepdims=True)
         sizes = np.maximum(lengths, NEAR * typical)
-        sizes = np.outer(sizes, sizes)
+        sizes = sizes[:, :, None] * sizes[:, None, :]
         alike = np.divide(deviations, sizes, out=np.zeros_like(deviations), where=sizes > 0).clip(0, 1)
-        np.fill_diagonal(alike, 1)
-        voices: Array = 1 / np.square(alike).sum(1)
+        diagonals(alike)[...] = 1
+        voices: Array = 1 / np.square(alike).sum(2)
         voices[(lengths > self.far * typical) & ~spared] = 0
-        voices /= voices.sum()
+        voices /= voices.sum(1, keepdims=True)
         return voices
 
 
 def _rescale(coefficients: Array, norms: Array, f: int) -> Array:
-    """Scale coefficients[n] so that their weighted sum of norms[n] is the (f + 1)-th largest norm."""
-    combined = np.abs(coefficients) @ norms
-    scaled: Array = coefficients * (np.sort(norms)[-f - 1] / combined) if combined else coefficients
+    """Scale coefficients[k, n] so that their weighted sums of norms[k, n] are the (f + 1)-th largest norms."""
+    combined = np.vecdot(np.abs(coefficients), norms)
+    factors = np.divide(np.sort(norms)[:, -f - 1], combined, out=np.ones_like(combined), where=combined > 0)
+    scaled: Array = coefficients * factors[:, None]
     return scaled
 
 
 @register("rule", "auto")
 @dataclass(frozen=True, kw_only=True)
-class Recipe(GramRule):
+class Recipe(BatchedGramRule):
     """The default defence against an unknown attack: `voices`; a run adds `history`, worker momentum and f.
 
     fedgen/federation/auto_rule.py puts `voices` in its place, with the settings that it needs.
@@ -124,5 +128,5 @@ class Recipe(GramRule):
 
     classification = Classification("robust", free=("far", "version"))
 
-    def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:
-        return Voices(far=self.far, spare_aligned=self.version >= 3).weigh(gram, weights, context)
+    def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        return Voices(far=self.far, spare_aligned=self.version >= 3).weigh_batch(grams, context)

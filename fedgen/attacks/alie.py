@@ -7,20 +7,19 @@ from statistics import NormalDist
 from typing import Annotated, ClassVar
 
 from pydantic import Field
-from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Replace
-from fedgen.attacks.omniscient import Along, Deviation, strongest
+from fedgen.attacks.base import Replace
+from fedgen.attacks.omniscient import Along, Deviation, search_strength
+from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.errors import SettingError
-from fedgen.parameters import Tensors
 from fedgen.registry import register
 
 
 @register("attack", "alie")
 @dataclass(frozen=True, kw_only=True)
-class ALittleIsEnough(BaseAttack):
+class ALittleIsEnough(SearchingAttack):
     """A Little Is Enough: sends the honest mean plus z standard deviations in every coordinate.
 
     g_i <- mean + z * std over the honest rows, for Byzantine i.  The paper's mean - z * std is of gradients, whose
@@ -64,18 +63,16 @@ class ALittleIsEnough(BaseAttack):
                 f"byzantine.attack 'alie': z = {self.z} is fixed and optimize = true searches it; leave one of them out"
             )
 
-    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
         deviation = Deviation(honest)
-        replacement = Along(honest, 1.0, self._strength(updates, attack_context, deviation), deviation)
-        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
-
-    def _strength(self, updates: Rows, attack_context: AttackContext, deviation: Deviation) -> float:
+        z = z_max(len(honest), int(attack_context.byzantine.sum())) if self.z is None else self.z
         if self.optimize:
-            return strongest(updates, attack_context, lambda z: (1.0, z), deviation)
-        return z_max(len(attack_context.byzantine), int(attack_context.byzantine.sum())) if self.z is None else self.z
+            z = yield from search_strength(updates, attack_context, lambda z: (1.0, z), deviation)
+        replacement = Along(honest, 1.0, z, deviation)
+        return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 def z_max(n: int, f: int) -> float:

@@ -10,7 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Scaled, drawn_samples
+from fedgen.attacks.base import BaseAttack, OnUpdates, Replace, Scaled, drawn_samples
 from fedgen.attacks.label_flip import check_class
 from fedgen.attacks.optimized_trigger import optimized_patch
 from fedgen.attacks.triggers import Patch, Trigger, Words
@@ -18,7 +18,7 @@ from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.scaling import channel_axis
-from fedgen.contracts import AttackContext, Block, Rows, RunInfo
+from fedgen.contracts import AttackContext, Block, ChunkFunction, Rows, RunInfo
 from fedgen.contracts.attack import GlobalModel, LocalTraining
 from fedgen.contracts.samples import Change, Making
 from fedgen.contracts.targets import TargetKind
@@ -41,7 +41,7 @@ class Backdoor(BaseAttack):
     y <- target;  g_i <- boost * g_i
 
     boost = 1 sends the trained update.  Model replacement takes boost = cohort / (Byzantine clients in it * server
-    learning rate): then the mean is the attackers' model.
+    learning rate): then the mean is the attackers' model. In gossip, attackers send start + boost * (model - start).
 
     The `pattern` "checkerboard" has 0 in every second pixel of the square. "blended" mixes a fixed image of uniform
     noise between 0 and `value` into the whole sample: x <- (1 - opacity) x + opacity * noise. "optimized" gives
@@ -78,6 +78,9 @@ class Backdoor(BaseAttack):
         float, Field(gt=0, le=1, description="fraction of a Byzantine client's samples with the trigger")
     ] = 0.5
     boost: Annotated[float, Field(gt=0, description="scaling factor of the update (model replacement)")] = 1.0
+    boost_model: Annotated[
+        bool, Field(description="in gossip, scale the whole model instead of the update, as earlier releases did")
+    ] = False
     words: Annotated[
         str | None, Field(min_length=1, description='trigger words for tokenised texts; default: `size` times "cf"')
     ] = None
@@ -126,6 +129,7 @@ class Backdoor(BaseAttack):
             "trigger_steps",
             "lr",
             "epochs",
+            "boost_model",
         ),
         amplifying=("boost",),
     )
@@ -183,8 +187,12 @@ class Backdoor(BaseAttack):
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if self.boost == 1:
             return updates, attack_context.weights, attack_context.memory
-        sent = updates.map(Distort.of(attack_context, Scaled(self.boost)))
+        sent = updates.map(self.replace_updates(attack_context, Scaled(self.boost)))
         return sent, attack_context.weights, attack_context.memory
+
+    def replace_updates(self, attack_context: AttackContext, function: ChunkFunction) -> Replace:
+        """Return the function that gives attackers their rows of function(all updates), also if rows are models."""
+        return Replace.of(attack_context, OnUpdates(None if self.boost_model else attack_context.start, function))
 
     def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples of other classes with the trigger and the target label."""

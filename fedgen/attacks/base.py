@@ -119,6 +119,28 @@ class Scaled:
 
 
 @dataclass(frozen=True)
+class ToUpdates:
+    """Maps chunk[n, c] to updates, by subtracting start[n, d] if the rows are models."""
+
+    start: Tensor | None
+
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        return wide(chunk) if self.start is None else wide(chunk) - self.start[:, columns].to(chunk.device)
+
+
+@dataclass(frozen=True)
+class OnUpdates:
+    """Applies a function to the updates of chunk[n, c]. If the rows are models, they began at start[n, d]."""
+
+    start: Tensor | None
+    function: ChunkFunction
+
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        updates = self.function(ToUpdates(self.start)(chunk, columns), columns)
+        return updates if self.start is None else updates + self.start[:, columns].to(chunk.device)
+
+
+@dataclass(frozen=True)
 class Draws:
     """Host random numbers of the Byzantine clients, by client, round, receiver and column, for any slice width."""
 

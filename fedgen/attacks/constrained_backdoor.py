@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Annotated, ClassVar
 
+import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
@@ -13,10 +14,10 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Draws, Replace, wide
+from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
-from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.rows import Combine
 from fedgen.settings.idle import unless
@@ -27,7 +28,7 @@ RADII, NOISES = (0.25, 0.5, 1.0, 2.0), (0.0, 0.75, 1.5)
 
 @register("attack", "constrained_backdoor")
 @dataclass(frozen=True, kw_only=True)
-class ConstrainedBackdoor(Backdoor):
+class ConstrainedBackdoor(SearchingAttack, Backdoor):
     """A backdoor that stays inside the spread of the honest updates, and hides the collusion behind noise.
 
     g_i <- m + clip(boost * (g_i - m), radius * r) + noise * r * z_i for Byzantine i
@@ -62,7 +63,7 @@ class ConstrainedBackdoor(Backdoor):
         "omniscient", free=(*Backdoor.classification.free, "boost", "radius", "noise", "optimize")
     )
 
-    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         if attack_context.byzantine.all() or not attack_context.byzantine.any():
             return updates, attack_context.weights, attack_context.memory
         noisy = WithNoise(Draws.of(attack_context, "constrained_backdoor"))
@@ -74,7 +75,7 @@ class ConstrainedBackdoor(Backdoor):
             return updates, attack_context.weights, attack_context.memory  # the round will be skipped
         else:
             candidates = (spread.mixture(radius, noise, torch.inf) for radius, noise in product(RADII, NOISES))
-            mixture = _most_effective(list(candidates), basis, spread, attack_context)
+            mixture = yield from _most_effective(list(candidates), basis, spread, attack_context)
         sent = updates.map(Replace.of(attack_context, NoisyMixture(noisy, mixture)))
         return sent, attack_context.weights, attack_context.memory
 
@@ -108,26 +109,22 @@ class HonestSpread:
 
 def _most_effective(
     candidates: list[Tensor], basis: Rows, spread: HonestSpread, attack_context: AttackContext
-) -> Tensor:
+) -> Search[Tensor]:
     """Return the mixture whose aggregate has the largest inner product with the attackers' mean deviation."""
     direction = spread.deviations.mean(0)
-    gram_weights = attack_context.rule.gram_weights()
-    if gram_weights is not None:
-
-        def effect(mixture: Tensor) -> float:
-            gram = mixture @ spread.gram @ mixture.T
-            coefficients = gram_weights((gram + gram.T) / 2, attack_context.weights, attack_context.context)
-            return float(coefficients @ mixture @ spread.gram @ direction)
+    effects = []
+    if attack_context.rule.gram_weights() is not None:
+        grams = (mixture @ spread.gram @ mixture.T for mixture in candidates)
+        weighed = yield ((gram + gram.T) / 2 for gram in grams)
+        for coefficients, mixture in zip(weighed, candidates, strict=True):
+            effects.append(float(coefficients @ mixture @ spread.gram @ direction))
     else:
         along = basis.map(Combine(direction[None])).collect()[0].double()
-
-        def effect(mixture: Tensor) -> float:
-            result = aggregate_by_rule(
-                attack_context.rule, basis.map(Combine(mixture)), attack_context.weights, attack_context.context
-            )
-            return float(result.aggregate.double() @ along)
-
-    return max(candidates, key=effect)
+        for mixture in candidates:
+            sent = basis.map(Combine(mixture))
+            result = aggregate_by_rule(attack_context.rule, sent, attack_context.weights, attack_context.context)
+            effects.append(float(result.aggregate.double() @ along))
+    return candidates[int(np.argmax(effects))]
 
 
 @dataclass(frozen=True)

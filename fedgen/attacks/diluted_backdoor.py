@@ -10,7 +10,6 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.backdoor import Backdoor
-from fedgen.attacks.base import Replace
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors
@@ -53,4 +52,4 @@ class DilutedBackdoor(Backdoor):
             mixture[first, honest[0]] = -self.mask * float(weights[others].sum() / weights[first].clamp_min(1e-30))
         else:
             mixture[attackers, honest[torch.arange(len(attackers)) % len(honest)]] = 1
-        return updates.map(Replace.of(attack_context, Combine(mixture))), weights, attack_context.memory
+        return updates.map(self.replace_updates(attack_context, Combine(mixture))), weights, attack_context.memory

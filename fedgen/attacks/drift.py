@@ -9,9 +9,8 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.running_statistics import without_statistics
-from fedgen.attacks.base import BaseAttack, Distort
+from fedgen.attacks.base import BaseAttack, Distort, ToUpdates
 from fedgen.attacks.omniscient import Along, RowGeometry
-from fedgen.attacks.projected_backdoor import ToUpdates
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors

@@ -6,21 +6,20 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from pydantic import Field
-from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Replace
-from fedgen.attacks.omniscient import Along, strongest
+from fedgen.attacks.base import Replace
+from fedgen.attacks.omniscient import Along, search_strength
+from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
-from fedgen.parameters import Tensors
 from fedgen.registry import register
 from fedgen.settings.idle import unless
 
 
 @register("attack", "ipm")
 @dataclass(frozen=True, kw_only=True)
-class InnerProductManipulation(BaseAttack):
+class InnerProductManipulation(SearchingAttack):
     """Inner product manipulation (Fall of Empires): sends minus `epsilon` times the mean of the honest updates.
 
     g_i <- -epsilon * mean of g_j over honest j, for Byzantine i.  Without honest rows nothing is changed.
@@ -49,10 +48,12 @@ class InnerProductManipulation(BaseAttack):
     display_name = "IPM"
     classification = Classification("omniscient", free=("epsilon", "optimize"))
 
-    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
-        epsilon = strongest(updates, attack_context, lambda factor: (-factor, 0.0)) if self.optimize else self.epsilon
+        epsilon = self.epsilon
+        if self.optimize:
+            epsilon = yield from search_strength(updates, attack_context, lambda factor: (-factor, 0.0))
         sent = updates.map(Replace.of(attack_context, Along(honest, -epsilon, 0.0)))
         return sent, attack_context.weights, attack_context.memory

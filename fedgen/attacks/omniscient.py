@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import exp, log, sqrt
 
@@ -13,6 +13,8 @@ from torch import Tensor
 from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.base import Replace, wide
+from fedgen.attacks.search import Search
+from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import AttackContext, ChunkFunction, Columns, Rows
 
 
@@ -89,7 +91,7 @@ class RowGeometry:
     def of(cls, updates: Rows, honest: Tensor, statistic: ChunkFunction | None = None) -> RowGeometry:
         return cls((updates if statistic is None else updates.map(AppendStatistic(statistic))).gram(), honest)
 
-    @property
+    @lazy_property
     def mean(self) -> Tensor:
         mean = torch.zeros(len(self.gram), dtype=torch.float64)
         mean[: len(self.honest)] = self.honest.double() / self.honest.sum()
@@ -116,18 +118,29 @@ class RowGeometry:
         gram = self.gram[:n, :n][self.honest][:, self.honest]
         return torch.from_numpy(squared_distances(gram.numpy()))
 
+    @lazy_property
+    def _honest_basis(self) -> Tensor:
+        """The n rows as vectors, with zeros in place of the Byzantine ones."""
+        return torch.eye(len(self.honest), len(self.gram), dtype=torch.float64) * self.honest[:, None]
+
+    @lazy_property
+    def _attackers(self) -> Tensor:
+        return (~self.honest).nonzero().flatten()
+
     def sent(self, replacement: Tensor) -> Tensor:
         """Return the Gram matrix float64[n, n] with `replacement` in place of every Byzantine row."""
-        basis = torch.eye(len(self.gram), dtype=torch.float64)[: len(self.honest)]
-        basis[~self.honest] = replacement
+        basis = torch.where(self.honest.unsqueeze(1), self._honest_basis, replacement)
         gram = basis @ self.gram @ basis.T
         return (gram + gram.T) / 2
 
     def aggregate(self, coefficients: Tensor, replacement: Tensor) -> Tensor:
         """Return the vector sum_i coefficients_i * (row i as it is sent)."""
-        honest = torch.zeros(len(self.gram), dtype=torch.float64)
-        honest[: len(self.honest)] = torch.where(self.honest, coefficients, 0.0)
-        return honest + coefficients[~self.honest].sum() * replacement
+        return coefficients @ self._honest_basis + coefficients.index_select(0, self._attackers).sum() * replacement
+
+    def displacement(self, coefficients: Tensor, replacement: Tensor) -> float:
+        """Return the squared distance of that aggregate from the honest mean."""
+        away = self.aggregate(coefficients, replacement) - self.mean
+        return self.inner(away, away)
 
 
 LEAST, MOST, POINTS, CUTS = 0.1, 100.0, 16, 8
@@ -137,28 +150,16 @@ Strengthened = Callable[[float], tuple[float, float]]
 """strength -> (along, across): the Byzantine row is along * mean + across * statistic."""
 
 
-def strongest(
+def search_strength(
     updates: Rows, attack_context: AttackContext, replacement: Strengthened, statistic: ChunkFunction | None = None
-) -> float:
-    """Return the strength that moves the rule's aggregate farthest from the honest mean; one pass for a Gram rule."""
+) -> Search[float]:
+    """Find the strength that moves the rule's aggregate farthest from the honest mean; one pass for a Gram rule."""
     honest = ~attack_context.byzantine
     updates = without_statistics(updates, attack_context.context.layout)
     rule, context = attack_context.rule, attack_context.context
     if len(honest) < rule.minimum(attack_context.context.f):
         return 1.0  # the round will be skipped
-    gram_weights = rule.gram_weights()
-    if gram_weights is not None:
-        geometry = RowGeometry.of(updates, honest, statistic)
-        mean = geometry.mean
-        other = torch.zeros_like(mean) if statistic is None else geometry.statistic
-
-        def displacement(strength: float) -> float:
-            along, across = replacement(strength)
-            row = along * mean + across * other
-            coefficients = gram_weights(geometry.sent(row), attack_context.weights, context)
-            away = geometry.aggregate(coefficients, row) - mean
-            return geometry.inner(away, away)
-    else:
+    if rule.gram_weights() is None:
         centre = updates.map(Along(honest, 1.0, 0.0)).collect()[0].double()
 
         def displacement(strength: float) -> float:
@@ -166,7 +167,15 @@ def strongest(
             aggregate = aggregate_by_rule(rule, sent, attack_context.weights, context).aggregate
             return float((aggregate.double() - centre).square().sum())
 
-    return maximum(displacement)
+        return maximum(displacement)
+    geometry = RowGeometry.of(updates, honest, statistic)
+    other = torch.zeros_like(geometry.mean) if statistic is None else geometry.statistic
+    heights: dict[float, float] = {}
+    for strengths in _strengths_to_try(heights):
+        rows = [along * geometry.mean + across * other for along, across in map(replacement, strengths)]
+        weighed = yield map(geometry.sent, rows)
+        heights.update(zip(strengths, map(geometry.displacement, weighed, rows), strict=True))
+    return max(heights, key=heights.__getitem__)
 
 
 def maximum(function: Callable[[float], float]) -> float:
@@ -175,21 +184,27 @@ def maximum(function: Callable[[float], float]) -> float:
     >>> round(maximum(lambda strength: -abs(strength - 3)), 1)
     3.0
     """
+    heights: dict[float, float] = {}
+    for strengths in _strengths_to_try(heights):
+        heights.update({strength: function(strength) for strength in strengths})
+    return max(heights, key=heights.__getitem__)
+
+
+def _strengths_to_try(heights: Mapping[float, float]) -> Iterator[list[float]]:
+    """Yield the grid, and then the golden sections. The caller adds each batch to `heights` before the next."""
     logs = np.linspace(log(LEAST), log(MOST), POINTS).tolist()
-    heights = [function(exp(place)) for place in logs]
-    best = int(np.argmax(heights))
+    yield [exp(place) for place in logs]
+    best = int(np.argmax([heights[exp(place)] for place in logs]))
     low, high = logs[max(best - 1, 0)], logs[min(best + 1, POINTS - 1)]
-    tried = dict(zip(logs, heights, strict=True))
     golden = (sqrt(5) - 1) / 2
     left, right = high - golden * (high - low), low + golden * (high - low)
-    tried |= {left: function(exp(left)), right: function(exp(right))}
+    yield [exp(left), exp(right)]
     for _ in range(CUTS - 2):
-        if tried[left] >= tried[right]:
+        if heights[exp(left)] >= heights[exp(right)]:
             high, right = right, left
             left = high - golden * (high - low)
-            tried[left] = function(exp(left))
+            yield [exp(left)]
         else:
             low, left = left, right
             right = low + golden * (high - low)
-            tried[right] = function(exp(right))
-    return exp(max(tried, key=lambda place: tried[place]))
+            yield [exp(right)]

@@ -11,10 +11,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.attacks.base import BaseAttack, Distort, Draws, ToUpdates
 from fedgen.attacks.free_rider import FakeUpdate
 from fedgen.attacks.omniscient import Along
-from fedgen.attacks.projected_backdoor import ToUpdates
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.backdoor import Backdoor
-from fedgen.attacks.base import Replace, wide
+from fedgen.attacks.base import Replace, ToUpdates
 from fedgen.attacks.omniscient import Along
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
@@ -86,16 +86,6 @@ class Neurotoxin(ProjectedBackdoor):
         sizes = updates.map(Along(honest, 1.0, 0.0)).collect()[0].abs()
         count = round(self.avoided * (layout.size - layout.of_statistics.size))
         return torch.ones_like(sizes, dtype=torch.bool).index_fill(0, sizes.topk(count).indices, False)
-
-
-@dataclass(frozen=True)
-class ToUpdates:
-    """Maps chunk[n, c] to updates, by subtracting start[n, d] if the rows are models."""
-
-    start: Tensor | None
-
-    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        return wide(chunk) if self.start is None else wide(chunk) - self.start[:, columns].to(chunk.device)
 
 
 @dataclass(frozen=True)

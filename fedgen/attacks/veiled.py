@@ -12,11 +12,11 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.running_statistics import without_statistics
-from fedgen.attacks.base import BaseAttack, Draws, Replace
+from fedgen.attacks.base import Draws, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
+from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
-from fedgen.parameters import Tensors
 from fedgen.registry import register
 
 STRENGTHS = np.geomspace(0.2, 30, 14).tolist()
@@ -25,7 +25,7 @@ SHARES = (0.1, 0.2, 0.3, 0.45, 0.6, 0.8, 1.0)
 
 @register("attack", "veiled")
 @dataclass(frozen=True, kw_only=True)
-class Veiled(BaseAttack):
+class Veiled(SearchingAttack):
     """Pushes against the honest mean with decorrelated updates, which hides the collusion.
 
     g_i <- m + strength * r * (sqrt(shared) * u + sqrt(1 - shared) * z_i / sqrt(d)) for Byzantine i, with the mean m of
@@ -56,18 +56,16 @@ class Veiled(BaseAttack):
 
     classification = Classification("omniscient", free=("strength", "shared", "optimize"))
 
-    def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
         geometry = RowGeometry.of(without_statistics(updates, attack_context.context.layout), honest)
         length = sqrt(max(geometry.inner(geometry.mean, geometry.mean), 0.0))
         distance = sqrt(float(geometry.squares(geometry.mean).mean()))
-        strength, shared = (
-            self._search_strength(geometry, length, distance, attack_context)
-            if length
-            else (self.strength, self.shared)
-        )
+        strength, shared = self.strength, self.shared
+        if self.optimize and length:
+            strength, shared = yield from self._search_strength(geometry, length, distance, attack_context)
         push = strength * distance * sqrt(shared) / length if length else 0.0  # as a fraction of the honest mean
         noise_std = strength * distance * sqrt((1 - shared) / updates.size)
         draws = Draws.of(attack_context, "veiled")
@@ -76,24 +74,17 @@ class Veiled(BaseAttack):
 
     def _search_strength(
         self, geometry: RowGeometry, length: float, distance: float, attack_context: AttackContext
-    ) -> tuple[float, float]:
+    ) -> Search[tuple[float, float]]:
         """Search (strength, shared) on inner products, taking the attackers' noise to be orthogonal."""
-        coefficients_of = attack_context.rule.gram_weights()
         needed = attack_context.rule.minimum(attack_context.context.f)
-        if not self.optimize or coefficients_of is None or len(geometry.honest) < needed:
+        if attack_context.rule.gram_weights() is None or len(geometry.honest) < needed:
             return self.strength, self.shared
         attackers = attack_context.byzantine.double()
-
-        def displacement(strength: float, shared: float) -> float:
-            sent = (1 - strength * distance * sqrt(shared) / length) * geometry.mean
-            veils = torch.diag(attackers * (strength * distance) ** 2 * (1 - shared))
-            coefficients = coefficients_of(geometry.sent(sent) + veils, attack_context.weights, attack_context.context)
-            away = geometry.aggregate(coefficients, sent) - geometry.mean
-            return geometry.inner(away, away)
-
-        return max(
-            ((strength, shared) for shared in SHARES for strength in STRENGTHS), key=lambda pair: displacement(*pair)
-        )
+        pairs = [(strength, shared) for shared in SHARES for strength in STRENGTHS]
+        rows = [(1 - strength * distance * sqrt(shared) / length) * geometry.mean for strength, shared in pairs]
+        veils = (torch.diag(attackers * (strength * distance) ** 2 * (1 - shared)) for strength, shared in pairs)
+        weighed = yield (geometry.sent(row) + veil for row, veil in zip(rows, veils, strict=True))
+        return pairs[int(np.argmax(list(map(geometry.displacement, weighed, rows))))]
 
 
 @dataclass(frozen=True)

@@ -171,6 +171,7 @@ class Context:
         root: [d], the server's own update on trusted data, for rules that request it.
         share: The total mixing weight of the neighbours, 1 - self-weight; 1 with a server.
         robust: Whether a non-linear rule also protects statistics, appended tensors and weights.
+        is_trial: Whether an attack only tries a candidate, so that an iteration which stalls may end early.
     """
 
     reference: Tensor
@@ -183,6 +184,7 @@ class Context:
     root: Tensor | None = None
     share: float = 1.0
     robust: bool = True
+    is_trial: bool = False
 
     @classmethod
     def of_rows(cls, rows: Tensor, f: int, layout: Layout | None = None, **others: Any) -> Self:

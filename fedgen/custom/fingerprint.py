@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from fedgen.custom.data_generators import RandomStates
-from fedgen.custom.objects import is_data
+from fedgen.custom.objects import is_data, is_graph
 from fedgen.custom.origin import is_function, is_importable, is_user_code
 
 DATA_BYTES = 256 << 20
@@ -106,6 +106,8 @@ class Hasher:
             return ["cached", value.__wrapped__]
         if type(value) in (Subset, ConcatDataset, TensorDataset):
             return type(value), vars(value)
+        if is_graph(value):  # which caches its views when they are read
+            return type(value), [*value.nodes(data=True)], [*value.edges(data=True)], value.graph
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
         if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_indexed(value)):
             return self._of_data_set(value)

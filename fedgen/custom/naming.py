@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Mapping
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ DATA_KEYS = ("data.dataset", "data.dataset.name", "data.dataset.dataset", "data.
 NAME_KEYS = ("model", "name", "dataset", "encoder", "tokenizer")
 """The last parts of the keys in which only a slash tells a folder from the name of a component."""
 
+TOPOLOGY_KEYS = ("gossip.topology", "gossip.topology.name")
 SPLITS = ("train", "validation", "test")
 
 
@@ -34,6 +36,8 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     value = _expand_short_form(key, value)
     if key in DATA_KEYS and _is_data_object(value):
         return _hold(_copy_containers(value), held, of_data=True)
+    if key in TOPOLOGY_KEYS and _is_graph_or_matrix(value):
+        return _hold(deepcopy(value), held, is_copy=True)
     if key == "data.partition" and _are_index_lists(value):
         clients = value.items() if isinstance(value, Mapping) else enumerate(value)
         lists = {str(_plain(name)): [*map(_plain, _plain(indices))] for name, indices in clients}
@@ -102,6 +106,12 @@ def _is_data_object(value: object) -> bool:
     return home == "fedgen.contracts.dataset" or (is_data(value) and not home.startswith("fedgen.settings"))
 
 
+def _is_graph_or_matrix(value: object) -> bool:
+    """Return whether a value may be a graph or a matrix, rather than the name or the table of a topology."""
+    is_table = isinstance(value, Mapping) and not type(value).__module__.startswith("networkx.")
+    return is_data(value) and not is_table and not type(value).__module__.startswith("fedgen.")
+
+
 def _are_index_lists(value: Any) -> bool:
     """Return whether a value has a collection for each client, rather than the name or the table of a partition."""
     if not is_data(value) or type(value).__module__.startswith("fedgen.") or not hasattr(value, "__len__"):
@@ -121,14 +131,14 @@ def _copy_containers(data: Any) -> Any:
     return data.copy() if type(data) is list else data
 
 
-def _hold(value: Any, held: list[Held], of_data: bool = False) -> str:
+def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = False) -> str:
     if copied := is_module(value):
         value = registry.plugin("module_snapshot")(value)
     digest, modules = registry.plugin("fingerprint")(value, of_data)
     inner = value.func if isinstance(value, partial) else value
     name = "data" if type(inner) in (dict, list, tuple) else getattr(inner, "__name__", type(inner).__name__)
     label = re.sub(r"\W", "", str(name)) or "object"
-    held.append(Held(f"object:{label}-{digest[:12]}", value, modules, shared=not (copied or of_data)))
+    held.append(Held(f"object:{label}-{digest[:12]}", value, modules, shared=not (copied or of_data or is_copy)))
     return held[-1].reference
 
 

@@ -150,6 +150,11 @@ def is_module(value: object) -> bool:
     return any(base.__module__ == "torch.nn.modules.module" for base in type(value).__mro__)
 
 
+def is_graph(value: object) -> bool:
+    """Return whether a value is a graph of networkx, without importing that."""
+    return any(base.__module__ == "networkx.classes.graph" for base in type(value).__mro__)
+
+
 def is_data(value: object) -> bool:
     """Return whether a value is a collection of samples or of data sets."""
     has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")

@@ -39,6 +39,7 @@ from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.gaps import gaps_of
 from fedgen.streams import Streams
+from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.fit import module_at
 
 CROSS_EVALUATED = 10
@@ -128,6 +129,11 @@ class Federation(Components):
     def only_workers_have_gpus(self) -> bool:
         """Whether the run trains on GPUs, and this process stays on the host."""
         return self.experiment.training.on_gpu and self.learner.device == HOST
+
+    @lazy_property
+    def network(self) -> GossipNetwork:
+        """The communication graph of gossip, whose nodes may have the clients' names."""
+        return network_of(self.experiment, self.owners)
 
     @lazy_property
     def why_no_epsilon(self) -> list[str]:

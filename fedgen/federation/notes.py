@@ -26,6 +26,7 @@ from fedgen.federation.auto_rule import describe_auto
 from fedgen.federation.components import Components
 from fedgen.federation.finetuning_notes import finetuning_notes
 from fedgen.federation.function_notes import function_notes
+from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.federation.module_notes import module_notes
 from fedgen.federation.output_trial import output_notes
 from fedgen.federation.own_model import has_custom_networks
@@ -35,7 +36,6 @@ from fedgen.parameters import Array
 from fedgen.settings.choice import within
 from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import without_effect
-from fedgen.topology.file import File
 from fedgen.topology.graph import Matrix, by_row
 from fedgen.training.schedules import standstill
 
@@ -86,7 +86,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
-        *_graph_notes(federation),
+        *gossip_notes(federation),
         *federation.method.notes(),
         *_cross_evaluation_notes(federation),
         *function_notes(federation),
@@ -124,14 +124,6 @@ def _cross_evaluation_notes(federation: Federation) -> list[str]:
         f"a random sample of {len(federation.cross_evaluated)} of the {clients:,} models is scored on the common test "
         "and validation sets; the metrics client_* cover all clients"
     ]
-
-
-def _graph_notes(federation: Federation) -> list[str]:
-    experiment = federation.experiment
-    if experiment.gossip.topology.name != "file" or experiment.federation.mode != "gossip":
-        return []
-    remarks = File(**experiment.gossip.topology.params).remarks(experiment.data.clients)
-    return [f"gossip.topology.path: {remark}" for remark in remarks]
 
 
 def _unused_aggregate(federation: Federation) -> str:

@@ -15,6 +15,7 @@ from fedgen.contracts import Method, PrivacyCost, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation.auto_rule import apply_defence
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
+from fedgen.federation.diffusion import with_diffusion_defaults
 from fedgen.federation.participants import Participants
 from fedgen.federation.pretrained import with_lora_settings
 from fedgen.files.folders import data_folder
@@ -50,7 +51,7 @@ def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] =
 
 def apply_suggestions(experiment: Experiment) -> Experiment:
     """Apply the defaults of the rule "auto" and of the method. Generators get missing values marked, not imputed."""
-    experiment = apply_defence(with_lora_settings(experiment))
+    experiment = with_diffusion_defaults(apply_defence(with_lora_settings(experiment)))
     training = unset(experiment.training.model_dump())
     dataset = experiment.data.dataset
     traits = registry.declared_class("method", experiment.training.method.name).traits

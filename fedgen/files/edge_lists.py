@@ -21,9 +21,13 @@ COMMENT = re.compile(r"^\s*%.*|#(?![A-Z/0]+[!?]|N/A).*")
 
 UNUSED = "the weights and other columns of edges are unused; gossip.mixing sets the weights"
 
+WEIGHT = re.compile(r"""\{.*['"]weight['"]: *([^,}]+).*\}""")
 
-def read_edges(path: Path, peers: int, format: Format) -> tuple[list[tuple[str, str]], list[str]]:
-    """Return the edges by the names of their ends, and remarks on what was assumed or left unused.
+Edge = tuple[str, str, dict[str, float]]
+
+
+def read_edges(path: Path, peers: int, format: Format) -> tuple[list[Edge], list[str]]:
+    """Return the edges by the names of their ends with their weights, and remarks on what was assumed or left unused.
 
     The expected number of `peers` helps to recognise the format. Raises SettingError.
     """
@@ -33,10 +37,19 @@ def read_edges(path: Path, peers: int, format: Format) -> tuple[list[tuple[str, 
         remarks.append(f"the line {' '.join(rows.pop(0))!r} is taken for a heading")
     if format == "auto" and (format := _recognise(rows, peers)) == "adjacency":
         remarks.append("it is read as an adjacency list, with a peer and its neighbours on each line")
-    edges = [(row[0], other) for row in rows for other in row[1 : None if format == "adjacency" else 2]]
-    if format == "edges" and any(row[2:] not in ([], ["{}"]) for row in rows):
+    if format == "adjacency":
+        return [(row[0], other, {}) for row in rows for other in row[1:]], remarks
+    if any(row[2:] not in ([], ["{}"]) for row in rows):
         remarks.append(UNUSED)
-    return edges, remarks
+    return [(row[0], row[1], _edge_data(row[2:])) for row in rows if len(row) > 1], remarks
+
+
+def _edge_data(cells: Sequence[str]) -> dict[str, float]:
+    """Return the weight of an edge, if its only further cell is a number or NetworkX's table with a weight."""
+    with suppress(ValueError):
+        (cell,) = cells
+        return {"weight": float(match[1] if (match := WEIGHT.fullmatch(cell)) else cell)}
+    return {}
 
 
 def _cells(line: str) -> list[str]:

@@ -295,6 +295,7 @@ class Model:
         return Layout(
             {**self.parameters.shapes, **statistics},
             scale_free=scale_free(self.skeleton),
+            scale_free_by_name=scale_free(self.skeleton) - scale_free(self.skeleton, by_name=False),
             running=running_statistics(statistics),
             statistics=frozenset(statistics),
         )

@@ -21,15 +21,35 @@ def norms_of(module: nn.Module) -> set[str]:
     return {f"{path}.{name}" for path, part in norms.items() for name, _ in part.named_parameters()}
 
 
-def scale_free(module: nn.Module) -> frozenset[str]:
+def scale_free(module: nn.Module, by_name: bool = True) -> frozenset[str]:
     """Return the parameter names of layers that a norm follows directly, or that the module lists as `scale_free`."""
-    named = {*getattr(module, "scale_free", ())}
+    named = {*getattr(module, "scale_free", ()), *(_paired_with_norms(module) if by_name else ())}
     for path, sequence in module.named_modules():
         if isinstance(sequence, nn.Sequential):
             for (name, layer), (_, after) in pairwise(sequence.named_children()):
                 if isinstance(after, NORMS):
                     named |= {".".join(filter(None, (path, name, each))) for each, _ in layer.named_parameters()}
     return frozenset(named)
+
+
+def _paired_with_norms(module: nn.Module) -> frozenset[str]:
+    """Return the parameter names of layers that a block declares just before their norm, as `conv1` before `bn1`.
+
+    The two must agree in their channels and in the numbers that end their names. That excludes pre-activation blocks,
+    whose `bn2` follows `conv1`. LayerNorm does not count, as it usually follows a residual sum.
+    """
+    named = set()
+    for path, block in module.named_modules():
+        for (name, layer), (norm_name, norm) in pairwise(block.named_children()):
+            outputs = getattr(layer, "out_channels", getattr(layer, "out_features", None))
+            channels = getattr(norm, "num_features", getattr(norm, "num_channels", -1))
+            if isinstance(norm, NORMS) and outputs == channels and _number_of(name) == _number_of(norm_name):
+                named |= {".".join(filter(None, (path, name, each))) for each, _ in layer.named_parameters()}
+    return frozenset(named)
+
+
+def _number_of(name: str) -> str:
+    return name.removeprefix(name.rstrip("0123456789"))
 
 
 def running_statistics(names: Collection[str]) -> dict[str, str]:

@@ -305,6 +305,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **dict(_declared_rows()),
     # Methods.
     **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
+    **_part("method", "exact_diffusion", "decay gain warmup"),
     **_part("method", "local", "", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part("method", "flower", "app run_config config", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part(
@@ -466,7 +467,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_part(
         "topology",
         "file",
-        "path format directed",
+        "path format directed match_names",
         edges=PolicyRow(Values(bool, "a site reads no file that the server names")),
     ),
 }

@@ -130,6 +130,7 @@ _OTHER_WRAPPER = feature(
     lambda s: any(each.name != "ggeur" for each in s["training.wrappers"]),
     "training.wrappers",
 )
+_DIFFUSION = method("exact_diffusion")
 _RARE_INPUTS = part_is("aggregation.wrappers", "rare_inputs")
 _OTHER_NETWORKS = 'set model.networks = "dcgan28", "dcgan32" or "mlp"'
 _STALLS = (
@@ -158,7 +159,7 @@ TABLE: tuple[Combination, ...] = (
         (any_set("data.label"), f.NO_CUSTOM_SAMPLES, "the targets are the labels"),
         (_keys("model", "loss label_smoothing class_weights"), f.COMPUTE_LOSS,
          "that function computes the loss", "put it there, and leave {them} out"),
-        (any_set("gossip.self_weight"), f.METROPOLIS, "it gives each peer its own self-weight"),
+        (any_set("gossip.self_weight"), f.OWN_SELF_WEIGHTS, "it gives each peer its own self-weight"),
         (_keys("gossip", "hops signatures"), f.GOSSIP, f.MERGES_MODELS,
          "peers merge models, and forward nothing", 'set training.method = "spsa", or leave {them} out'),
         (any_set("virtual_time.training_ticks"), any_set("virtual_time.step_s"),
@@ -261,6 +262,13 @@ TABLE: tuple[Combination, ...] = (
         (f.GENERATIVE, f.NO_GAN, "the method trains a generator and a discriminator", 'set model.name = "gan"'),
         (method("scaffold"), f.NOT_PLAIN_SGD, "its control variates are gradients only under plain SGD",
          'set training.optimizer = "sgd" without momentum'),
+        (_DIFFUSION, f.NOT_PLAIN_SGD, "its correction is a gradient only under plain SGD",
+         'set training.optimizer = "sgd" without momentum'),
+        (_DIFFUSION, f.EVENTS, "it would take the lag of old messages for a difference of the data",
+         'set gossip.clock = "rounds"'),
+        (any_set("training.compression", "federation.server_optimizer") | f.RELEASE
+         | part_is("training.wrappers", "worker_momentum") | part_is("aggregation.wrappers", "delta_sum"), _DIFFUSION,
+         "the correction needs a merge that only mixes the trained models", _OTHER),
         (f.SPSA, f.NOT_PLAIN_SGD, "it takes plain steps with lr and weight_decay",
          'set training.optimizer = { name = "sgd", lr = ... } without momentum'),
         (_FEDNOVA, feature("an optimiser other than SGD", lambda s: not s.choices("training.optimizer", "sgd"),
@@ -444,7 +452,8 @@ TABLE: tuple[Combination, ...] = (
          'set federation.rounds to at least 1, or training.wrappers = [{ name = "ggeur", start = "ridge" }]'),
         (f.SENDS_CHANGE, f.STAR, "it corrects the merges of peers",
          'set federation.mode = "gossip", or raise federation.server_optimizer.lr instead'),
-        (f.METROPOLIS, f.SAMPLE_WEIGHTS, "it fixes the weights of the neighbours", 'set aggregation.weights = "equal"'),
+        (f.OWN_SELF_WEIGHTS, f.SAMPLE_WEIGHTS, "it fixes the weights of the neighbours",
+         'set aggregation.weights = "equal"'),
         (f.ROOT_SAMPLES, f.GOSSIP, "it needs samples at a server, and gossip has no server",
          "choose another rule, such as monna"),
         (f.REPLICATED, f.GOSSIP, _OTHER_WRAPPER | f.EVENTS | f.NOT_SPSA,

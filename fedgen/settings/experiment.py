@@ -165,6 +165,8 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "gossip.topology.edges": ((),),
     "gossip.topology.format": ("auto", "edges"),
     "gossip.topology.directed": (False,),
+    "gossip.topology.match_names": (True, False),
+    "byzantine.attack.boost_model": (False, True),
     "byzantine.stop": (None,),
     "byzantine.every": (1,),
     "byzantine.per_cohort": (None,),
@@ -185,6 +187,8 @@ LATER_OF_RULES = {
     ("history", "group", 2),
     ("history", "earlier_form", True),
     ("history", "tolerance", 1.5),
+    ("variance_correction", "norms_by_name", False),
+    ("variance_correction", "norms_by_name", True),
     ("voices", "radius", 1.0),
     ("voices", "rescale", False),
     ("voices", "spare_aligned", False),
@@ -428,7 +432,7 @@ class Experiment(SettingsInUse, Section):
             decisive["model"].pop("output_kind")
         for part in (decisive["aggregation"]["rule"], *decisive["aggregation"]["wrappers"]):
             for name, key, value in LATER_OF_RULES:
-                if part["name"] == name and part[key] == value:
+                if part["name"] == name and part.get(key, ABSENT) == value:
                     del part[key]
         of_other_parts = set[str]()
         for group in (LATER_OF_BACKDOORS, LATER_OF_GANS, LATER_OF_FEDSYN):

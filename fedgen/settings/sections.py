@@ -470,8 +470,10 @@ class GossipSection(ReadWhereTheyWere, Section):
     topology: Annotated[Choice, PartKind("topology", "k_regular")] = _component(
         "k_regular", "communication graph of gossip"
     )
-    mixing: Literal["uniform", "metropolis_hastings"] = Field(
-        "uniform", description="mixing weights: uniform, or Metropolis-Hastings, which preserves the mean of the models"
+    mixing: Literal["uniform", "metropolis_hastings", "average", "given"] = Field(
+        "uniform",
+        description="mixing weights: uniform; Metropolis-Hastings, which preserves the mean of the models; the plain "
+        "average of a peer and its messages; or those given with the graph's edges",
     )
     self_weight: float | None = Field(
         None, ge=0, lt=1, description="self-weight of a peer under uniform mixing; default: 0.5"

@@ -15,13 +15,9 @@ from fedgen.files.edge_lists import UNUSED, Format, read_edges
 from fedgen.machine.libraries import networkx as nx
 from fedgen.registry import register
 from fedgen.topology.base import Topology
+from fedgen.topology.nodes import number_nodes, sort_nodes
 
 Peer = Annotated[int, Field(ge=0, strict=True)]
-
-
-def _order(name: str) -> tuple[bool, int, str]:
-    """Sort numeric names by value, before all others."""
-    return (False, int(name), "") if name.isdecimal() else (True, 0, name)
 
 
 @register("topology", "file")
@@ -29,8 +25,8 @@ def _order(name: str) -> tuple[bool, int, str]:
 class File(Topology):
     """The graph of a file: an edge list ("0 1" a line), an adjacency list, or GraphML by the ending .graphml.
 
-    Peers are the file's nodes in the order of their names, numbers by value.  A directed edge i -> j means that peer i
-    contacts peer j (see gossip.protocol).
+    Nodes that have exactly the clients' names stand for those clients. Otherwise peers are the nodes in the order of
+    their names, numbers by value.  A directed edge i -> j means that peer i contacts peer j (see gossip.protocol).
     """
 
     path: Annotated[
@@ -46,6 +42,7 @@ class File(Topology):
     directed: Annotated[bool, Field(description="whether listed edges are directed; GraphML declares that itself")] = (
         False
     )
+    match_names: Annotated[bool, Field(description="match the nodes with the clients, if they have their names")] = True
 
     @property
     def _file(self) -> Path:
@@ -70,6 +67,13 @@ class File(Topology):
         return self._read(peers)[1] if self._file.is_file() else []
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
+        labelled = self.labelled(peers)
+        graph = nx.empty_graph(peers, type(labelled))
+        graph.add_edges_from(labelled.edges())
+        return graph
+
+    def labelled(self, peers: int) -> nx.Graph:
+        """Return the numbered graph with the file's weights and names. Raises SettingError."""
         if self.edges:
             if (last := max(map(max, self.edges))) >= peers:
                 raise SettingError(
@@ -79,7 +83,7 @@ class File(Topology):
             graph.add_edges_from(self.edges)
             return graph
         graph, _ = self._read(peers)
-        names = sorted(graph, key=_order)
+        names = list(map(str, sort_nodes(graph)))
         if not names:
             raise SettingError(f"{self.path!r} holds no edge; write one a line, such as `0 1`")
         if len(names) != peers:
@@ -89,4 +93,4 @@ class File(Topology):
                 f"{peers}; set data.clients = {len(names)}, or write one edge a line, such as `0 1`. An adjacency list "
                 'may need gossip.topology.format = "adjacency"; an adjacency matrix is not read'
             )
-        return nx.relabel_nodes(graph, {name: number for number, name in enumerate(names)})
+        return number_nodes(graph)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from numbers import Real
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -22,6 +23,9 @@ Matrix = Any
 """scipy's csr_array, which has no type of its own."""
 
 Contact = Literal["push", "pull", "push_pull"]
+
+ROW_SUM_TOLERANCE = 1e-5
+"""How far the mixing weights of a peer may sum from 1, as they do after rounding to float32."""
 
 
 def with_data(matrix: Matrix, data: Array) -> Matrix:
@@ -47,9 +51,18 @@ def entries(matrix: Matrix, rows: Array, columns: Array) -> Array:
 
 @dataclass(frozen=True, eq=False)
 class Graph:
-    """A directed graph: in_weights[i, j] = 1 if peer i receives from j. The diagonal is 0."""
+    """A directed graph: in_weights[i, j] = 1 if peer i receives from j. The diagonal is 0.
+
+    Attributes:
+        given: The user's mixing weights of these messages, csr[N, N], if they are to be used.
+        is_matrix: Whether the user gave a mixing matrix, whose weights are used whatever `gossip.mixing` says.
+        has_weights: Whether the user gave weights that differ from 1.
+    """
 
     in_weights: Matrix
+    given: Matrix | None = None
+    is_matrix: bool = False
+    has_weights: bool = False
 
     @classmethod
     def of(cls, contacts: nx.Graph, peers: int, protocol: Contact = "push") -> Graph:
@@ -68,7 +81,40 @@ class Graph:
         in_weights = sparse.csr_array((np.ones(len(source)), (target, source)), shape=(peers, peers))
         in_weights.sum_duplicates()
         in_weights.data[:] = 1
-        return cls(in_weights)
+        return cls(in_weights, has_weights=any(weight != 1 for *_, weight in contacts.edges(data="weight", default=1)))
+
+    @classmethod
+    def of_weighted(cls, contacts: nx.Graph, peers: int, protocol: Contact = "push") -> Graph:
+        """Convert contacts whose weights are mixing weights. A peer without a self-loop keeps what they leave of 1."""
+        if not all(isinstance(weight, Real) for *_, weight in contacts.edges(data="weight")):
+            raise SettingError(
+                'gossip.mixing = "given" needs a number as the `weight` of every edge of gossip.topology; add the '
+                "weights, or leave gossip.mixing out"
+            )
+        pulled = nx.to_scipy_sparse_array(contacts, nodelist=range(peers), dtype=np.float64)
+        weights = sparse.csr_array(pulled if protocol == "pull" else pulled.T)
+        if protocol == "push_pull":  # an edge without a reverse edge has its weight in both directions
+            weights = weights + pulled - pulled.multiply(weights != 0)
+        rest = np.where(weights.diagonal() == 0, np.maximum(1 - weights.sum(1), 0), 0)
+        return replace(cls.of_matrix(weights + sparse.diags_array(rest)), is_matrix=False)
+
+    @classmethod
+    def of_matrix(cls, mixing: Matrix) -> Graph:
+        """Convert csr[N, N], in which peer i gives the model of peer j the weight [i, j]. Raises SettingError."""
+        if not (np.isfinite(mixing.data) & (mixing.data >= 0)).all():
+            raise SettingError("the mixing weights of gossip.topology must be finite, and at least 0")
+        sums = mixing.sum(1)
+        worst = int(np.abs(sums - 1).argmax())
+        if abs(sums[worst] - 1) > ROW_SUM_TOLERANCE:
+            fix = "transpose the matrix" if np.allclose(mixing.sum(0), 1) else "divide each peer's weights by their sum"
+            raise SettingError(
+                f"the mixing weights of gossip.topology that peer {worst} gives itself and its neighbours sum to "
+                f"{sums[worst]:.6g} instead of 1; {fix}"
+            )
+        given = sparse.csr_array(mixing - sparse.diags_array(mixing.diagonal()))
+        given.eliminate_zeros()
+        given.sum_duplicates()
+        return cls(with_data(given, np.ones(given.nnz)), given, is_matrix=True, has_weights=True)
 
     @property
     def peers(self) -> int:
@@ -87,7 +133,8 @@ class Graph:
     @property
     def sha256(self) -> str:
         pairs = (self.in_weights.indptr, self.in_weights.indices)
-        return hashlib.sha256(b"".join(each.astype("<i8").tobytes() for each in pairs)).hexdigest()
+        weights = b"" if self.given is None else self.given.data.astype("<f8").tobytes()
+        return hashlib.sha256(b"".join(each.astype("<i8").tobytes() for each in pairs) + weights).hexdigest()
 
     def inbox(self, peer: int) -> Array:
         """Return the sorted peers int64[k] from which this peer receives."""
@@ -158,12 +205,41 @@ class MetropolisHastings:
         return received
 
 
-def mixing_of(name: Literal["uniform", "metropolis_hastings"], self_weight: float | None) -> Mixing:
-    return (
-        MetropolisHastings()
-        if name == "metropolis_hastings"
-        else UniformMixing(0.5 if self_weight is None else self_weight)
-    )
+@dataclass(frozen=True)
+class PlainAverage:
+    """w_ii = w_ij = 1 / (k + 1), where k is the number of messages that peer i has received.
+
+    Source: M. de Vos et al., Epidemic learning, arXiv 2310.01972 (2023), algorithm 1.
+    """
+
+    def weights(self, graph: Graph) -> Matrix:
+        return graph.in_weights
+
+    def share(self, received: Array) -> Array:
+        shares: Array = received / (received + 1)
+        return shares
+
+
+@dataclass(frozen=True)
+class GivenMixing:
+    """The user's weights. The weight of a message that does not arrive stays with the receiver's own model."""
+
+    def weights(self, graph: Graph) -> Matrix:
+        return graph.given
+
+    def share(self, received: Array) -> Array:
+        return received
+
+
+def mixing_of(name: str, self_weight: float | None) -> Mixing:
+    """Return the mixing that `gossip.mixing` names."""
+    mixings: dict[str, Mixing] = {
+        "uniform": UniformMixing(0.5 if self_weight is None else self_weight),
+        "metropolis_hastings": MetropolisHastings(),
+        "average": PlainAverage(),
+        "given": GivenMixing(),
+    }
+    return mixings[name]
 
 
 def normalise_rows(weights: Matrix) -> tuple[Matrix, Array]:

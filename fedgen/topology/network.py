@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -15,7 +16,10 @@ from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import FaultsSection
 from fedgen.streams import Streams
 from fedgen.topology.base import RandomTopology, Topology
-from fedgen.topology.graph import Contact, Graph, Matrix, Mixing, matrix, mixing_of
+from fedgen.topology.file import File
+from fedgen.topology.given import FunctionTopology
+from fedgen.topology.graph import Contact, GivenMixing, Graph, Matrix, Mixing, matrix, mixing_of
+from fedgen.topology.nodes import match_clients
 
 
 @dataclass(frozen=True)
@@ -54,7 +58,13 @@ DRAWN, DRAWN_PEERS = 32, 32_768
 
 @dataclass(frozen=True)
 class GossipNetwork:
-    """The communication graph of every round, as the tables [gossip] and [faults] describe it."""
+    """The communication graph of every round, as the tables [gossip] and [faults] describe it.
+
+    Attributes:
+        client_names: The peers' names, if they have any.
+        rounds: The planned rounds, beyond which a user's function is not asked for a graph.
+        other_weights: A setting of mixing weights that a matrix would override, or "".
+    """
 
     topology: Topology
     peers: int
@@ -65,6 +75,9 @@ class GossipNetwork:
     loss: float = 0.0
     late: float = 0.0
     churn: Churn = field(default_factory=lambda: Churn())
+    client_names: Sequence[str] = ()
+    rounds: int = DRAWN
+    other_weights: str = ""
     _last: dict[int, Graph] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
@@ -101,24 +114,58 @@ class GossipNetwork:
         """Return bool[N], the peers that are offline in a round."""
         return self.churn.gone(self.streams, self.peers, round)
 
+    def mixing_in(self, round: int) -> Mixing:
+        """Return the mixing of a round: that of `gossip.mixing`, unless the user has given a matrix."""
+        return GivenMixing() if self.graph(round).is_matrix else self.mixing
+
+    def weights(self, round: int) -> Matrix:
+        """Return the mixing weights of a round's messages, csr[N, N]. Raises SettingError for an unsupported graph."""
+        return self.mixing_in(round).weights(self.graph(round))
+
     def matrix(self, round: int) -> Matrix:
         """Return the mixing matrix of a round, csr float64[N, N]."""
-        return matrix(self.mixing, self.graph(round))
+        return matrix(self.mixing_in(round), self.graph(round))
 
     def course(self) -> list[Matrix]:
         """Return the mixing matrices of one period, or of enough random draws to estimate the mixing speed."""
         if self.static:
             return [self.matrix(0)]
         drawings = self.topology.period(self.peers) or max(2, min(DRAWN, DRAWN_PEERS // self.peers))
+        if isinstance(self.topology, FunctionTopology):
+            drawings = max(1, min(drawings, self.rounds))
         return [self.matrix(round) for round in range(drawings * self.topology.redraw)]
+
+    def contacts(self, drawing: int, generator: np.random.Generator | None = None) -> nx.Graph | Matrix:
+        """Ask the topology for a graph or a mixing matrix. Nodes with the clients' names get their numbers."""
+        if type(self.topology) is File:
+            contacts = self.topology.labelled(self.peers)
+        else:
+            contacts = self.topology.contacts(self.peers, drawing, generator or self._generator(drawing))
+        if isinstance(contacts, nx.Graph) and getattr(self.topology, "match_names", False):
+            return match_clients(contacts, self.client_names)
+        return contacts
+
+    def _generator(self, drawing: int) -> np.random.Generator:
+        return np.random.default_rng(self.streams.seed_for("topology", drawing))
+
+    def _graph_of(self, contacts: nx.Graph | Matrix) -> Graph:
+        if isinstance(contacts, nx.Graph):
+            convert = Graph.of_weighted if isinstance(self.mixing, GivenMixing) else Graph.of
+            return convert(contacts, self.peers, self.protocol)
+        if self.other_weights:
+            raise SettingError(
+                f"{self.other_weights} cannot be used with a matrix as gossip.topology, which sets all mixing weights; "
+                "leave it out, or give a graph"
+            )
+        return Graph.of_matrix(contacts)
 
     def _draw(self, drawing: int) -> Graph:
         if self.peers == 1:  # without neighbours, whatever the topology
-            return Graph.of(nx.empty_graph(1), 1)
-        generator = np.random.default_rng(self.streams.seed_for("topology", drawing))
+            return Graph.of_weighted(nx.empty_graph(1), 1)
+        generator = self._generator(drawing)
         again = 100 if self.static and isinstance(self.topology, RandomTopology) else 1  # until it connects everybody
         for _ in range(again):
-            graph = Graph.of(self.topology.contacts(self.peers, drawing, generator), self.peers, self.protocol)
+            graph = self._graph_of(self.contacts(drawing, generator))
             if not self.static or len(graph.parts()) == 1:
                 return graph
         parts = graph.parts()
@@ -132,7 +179,7 @@ class GossipNetwork:
         )
 
 
-def network_of(experiment: Experiment) -> GossipNetwork:
+def network_of(experiment: Experiment, client_names: Sequence[str] = ()) -> GossipNetwork:
     gossip, faults = experiment.gossip, experiment.faults
     choice = gossip.topology
     return GossipNetwork(
@@ -145,4 +192,16 @@ def network_of(experiment: Experiment) -> GossipNetwork:
         loss=faults.loss,
         late=faults.late,
         churn=Churn.of(faults),
+        client_names=client_names,
+        rounds=experiment.federation.rounds,
+        other_weights=_other_weights(experiment),
     )
+
+
+def _other_weights(experiment: Experiment) -> str:
+    gossip = experiment.gossip
+    if gossip.mixing not in ("uniform", "given"):
+        return f'gossip.mixing = "{gossip.mixing}"'
+    if gossip.self_weight is not None:
+        return "gossip.self_weight"
+    return 'aggregation.weights = "samples"' if experiment.merges_models and experiment.weighs_samples else ""

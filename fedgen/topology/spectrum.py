@@ -109,5 +109,18 @@ def effective_neighbours(mixing: Matrix | Sequence[Matrix], decay: float = DECAY
     return 1 / (1 - decay) / (variance + settled)
 
 
+def consensus_shares(matrix: Matrix, rounds: int = 200) -> Array:
+    """Return float64[N], the share of each peer's model in the mean of all models after some rounds of mixing by W.
+
+    >>> consensus_shares(np.array([[0.5, 0.5, 0], [0.25, 0.5, 0.25], [0, 0.5, 0.5]])).round(6).tolist()
+    [0.25, 0.5, 0.25]
+    """
+    shares: Array = np.full(len_of(matrix), 1 / len_of(matrix))
+    transposed = matrix.T
+    for _ in range(rounds):
+        shares = (shares + transposed @ shares) / 2  # which also converges if the graph is bipartite
+    return shares
+
+
 def len_of(matrix: Matrix) -> int:
     return int(matrix.shape[0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +40,7 @@ def draw_topology(network: GossipNetwork, target: Path, names: Sequence[str] = (
     if as_file is None:
         raise SettingError(f"--out {str(target)!r}: the file name must end in {' or '.join(drawing.FORMATS)}")
     facts = describe(network)
+    network = replace(network, client_names=names)
     canvas = drawing.graph(edges_of(network.graph(0)), network.peers, names=names)
     try:
         target.write_bytes(as_file(canvas, f"{network.name}, {network.peers} peers"))

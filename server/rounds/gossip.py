@@ -16,6 +16,7 @@ from fedgen.contracts import Broadcast
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
+from fedgen.federation.diffusion import check_diffusion
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
@@ -100,9 +101,10 @@ class Gossip(Loop):
         """Refuse an invalid graph too, and one in which a peer has fewer neighbours than the rule needs."""
         super().check(federation)
         network = federation.network
-        network.mixing.weights(network.graph(0))
+        network.weights(0)
         if network.peers > 1:
             check_inboxes(federation)
+        check_diffusion(federation.experiment, network)
 
     def initial_state(self, federation: Federation) -> Tensors:
         """Create the states {name: [N, ...]} of all peers. Names in the method's `common` have one shared tensor."""
@@ -164,7 +166,7 @@ class Gossip(Loop):
         messages = sending.sent
         received, late, links = arriving(session, sending, gone, time)
         if run_state.loop_state:  # late messages of the round before
-            mixing = federation.network.mixing.weights(federation.network.graph(round))
+            mixing = federation.network.weights(round)
             earlier = LateMessages.restore(run_state.loop_state, broadcast.start.device)
             messages, received = earlier.joined(messages, received, mixing, gone)
         note_inboxes(session, received, messages.senders)
@@ -282,7 +284,7 @@ def arriving(session: Session, sending: Sending, gone: Array, time: PeerClock) -
     messages and those to absent peers do not arrive.
     """
     network, round = session.federation.network, session.run_state.round
-    weights = network.mixing.weights(network.graph(round))
+    weights = network.weights(round)
     receivers = by_row(weights, np.arange(network.peers))
     sent = ~gone[weights.indices]
     if sending.silent:

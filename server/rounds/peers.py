@@ -357,7 +357,9 @@ def merge(
     federation, run_state = session.federation, session.run_state
     others = {name: value for name, value in run_state.state.items() if name not in federation.common_state | {"model"}}
     layout = federation.sent_layout(broadcast.reply_layout)
-    shared = Merge(run_state.round, layout, own_models, others, messages, own_seen if public is None else None, public)
+    seen = own_seen if public is None else None
+    mixing = federation.network.mixing_in(run_state.round)
+    shared = Merge(run_state.round, layout, own_models, others, messages, seen, public, mixing)
     before = {"model": columns(own_models, 0, broadcast.start.shape[1]), **others}
     everyone = sum(map(len, blocks)) == len(own_models)
     state = {

@@ -142,7 +142,7 @@ class VirtualTime(Gossip):
         # 3. Messages arrive; peers with a full inbox merge it and run `server_update`.
         now = now.deliver(tick, gone)
         arrived = int((now.deliveries[:, ARRIVAL] == tick).sum())
-        weights = network.mixing.weights(network.graph(tick))
+        weights = network.weights(tick)
         receivers, places = now.inboxes(tick, _inbox_sizes(federation, weights, gone), weights)
         deliveries = now.deliveries[places]
         received = _received_weights(federation, deliveries, weights, len(now.messages.senders), tick)

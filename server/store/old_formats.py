@@ -131,6 +131,12 @@ def _has_voices(resolved: Contents) -> bool:
     return bool(get(resolved, "aggregation.rule.name") == "voices")
 
 
+def _boosted_models(resolved: Contents) -> bool:
+    """Return whether a backdoor, or a subclass with all its parameters, scaled the models of gossip peers."""
+    is_backdoor = get(resolved, "byzantine.attack.name") == "backdoor" or get(resolved, "byzantine.attack.corner")
+    return bool(is_backdoor) and get(resolved, "federation.mode") == "gossip"
+
+
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
 
@@ -194,6 +200,8 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
     ),
     "gossip.topology.format": ("edges", lambda resolved: get(resolved, "gossip.topology.name") == "file"),
     "gossip.topology.directed": (True, lambda resolved: bool(get(resolved, "gossip.topology.edges"))),
+    "gossip.topology.match_names": (False, lambda resolved: get(resolved, "gossip.topology.name") == "file"),
+    "byzantine.attack.boost_model": (True, _boosted_models),
     "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),
     "byzantine.attack.raw": (True, lambda resolved: get(resolved, "byzantine.attack.name") == "backdoor"),
 }
@@ -205,7 +213,17 @@ def earlier_behaviour(resolved: Contents) -> dict[str, object]:
     earlier = {
         key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)
     }
-    return earlier | _earlier_history(get(resolved, "aggregation.wrappers", []))
+    wrappers = get(resolved, "aggregation.wrappers", [])
+    as_begun = [_earlier_correction(each, resolved) for each in wrappers]
+    return earlier | ({} if as_begun == wrappers else {"aggregation.wrappers": as_begun}) | _earlier_history(as_begun)
+
+
+def _earlier_correction(wrapper: Any, resolved: Contents) -> Any:
+    """Keep a stored variance correction from finding more normalised layers in a model than it did."""
+    if get(wrapper, "name") != "variance_correction":
+        return wrapper
+    has_no_more = get(resolved, "model.name") in ("cnn", "lenet", "logistic", "mlp")
+    return {"norms_by_name": has_no_more, **wrapper}
 
 
 def study_base(settings: Contents) -> Table:

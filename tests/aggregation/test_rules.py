@@ -177,6 +177,11 @@ def monna(rows: Array, f: int) -> Array:
     return np.asarray(np.mean(near[: len(rows) + 1 - f], axis=0))
 
 
+def cs_plus(rows: Array, f: int) -> Array:
+    radius = sorted((np.linalg.norm(row) for row in rows), reverse=True)[2 * f]
+    return np.asarray(np.mean([row * min(1, radius / np.linalg.norm(row)) for row in rows], axis=0))
+
+
 def sign_majority(rows: Array, f: int) -> Array:
     signs = np.array([np.sign(sum(1 if value > 0 else -1 for value in column if value)) for column in rows.T])
     return np.asarray(signs * np.median(np.linalg.norm(rows, axis=1)) / np.sqrt(rows.shape[1]))
@@ -261,6 +266,7 @@ REFERENCES: dict[str, Reference] = {
     "foolsgold": foolsgold,
     "centred_clipping": centred_clipping,
     "monna": monna,
+    "cs_plus": cs_plus,
     "sign_majority": sign_majority,
     "fltrust": fltrust,
     "voices": voices,

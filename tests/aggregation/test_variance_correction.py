@@ -210,6 +210,18 @@ def test_small_factors_are_skipped_until_their_product_is_worth_it() -> None:
     assert scales[4] == pytest.approx(0.0, abs=1e-4), "then all of it is made good"
 
 
+def block(*names: str) -> torch.nn.Module:
+    layers = {"conv": lambda: torch.nn.Conv2d(4, 4, 3, bias=False), "bn": lambda: torch.nn.BatchNorm2d(4)}
+    return torch.nn.ModuleDict({name: layers[name.rstrip("123")]() for name in names})
+
+
+def test_a_convolution_is_normalised_if_its_block_declares_its_norm_next() -> None:
+    as_in_torchvision = block("conv1", "bn1", "conv2", "bn2", "conv3")
+    assert scale_free(as_in_torchvision) == {"conv1.weight", "conv2.weight"}
+    assert not scale_free(as_in_torchvision, by_name=False)
+    assert not scale_free(block("conv1", "conv2", "bn1", "bn2"))
+
+
 def test_layers_followed_by_a_normalisation_are_not_rescaled() -> None:
     layout = replace(LAYOUT, scale_free=frozenset({"a.weight"}))
     graph, models = network("ring", 8).graph(0), strangers(8)

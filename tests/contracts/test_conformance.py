@@ -133,7 +133,7 @@ def test_a_name_is_registered_once(registered: Callable[..., Any]) -> None:
 RULES = wrapped("rule", "rule_wrapper")
 NOT_TRANSLATION_EQUIVARIANT = {
     **dict.fromkeys(("flag", "normalised_mean", "foolsgold"), "directions are seen from zero"),
-    **dict.fromkeys(("cge", "clip", "arc", "monna"), "lengths are seen from zero"),
+    **dict.fromkeys(("cge", "clip", "arc", "monna", "cs_plus"), "lengths are seen from zero"),
     **dict.fromkeys(("fltrust", "sign_majority"), "directions are seen from zero"),
     **dict.fromkeys(("flame", "robust_lr", "alignins", "signguard"), "directions are seen from zero"),
 }

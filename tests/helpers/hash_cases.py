@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from itertools import product
 
+import networkx as nx
+
 from fedgen import Experiment, registry
 from fedgen.native.library import missing
 
@@ -60,6 +62,10 @@ def rule(name, *wrappers, f=1):
 MOMENTUM = {"name": "sgd", "momentum": 0.5}
 KEPT = {"training": {"optimizer": MOMENTUM, "keep_optimizer": True}, "federation": {"server_optimizer": MOMENTUM}}
 GOSSIP = {"federation": {"mode": "gossip"}, "training": {"optimizer": MOMENTUM, "block": 5}}
+DIFFUSION = {
+    "federation": {"mode": "gossip"},
+    "training": {"method": {"name": "exact_diffusion", "warmup": 0}, "block": 5},
+}
 EVENTS = {"federation": {"mode": "gossip", "rounds": 20, "evaluate_every": 10}, "gossip": {"clock": "events"}}
 CORRECTED = {"aggregation": {"wrappers": ["variance_correction"]}}
 BATCH_NORM = {"model": {"norm": "batch"}}
@@ -149,6 +155,11 @@ PEERS = {
     "gossip, corrected median": case(GOSSIP, rule("median", "nnm", "variance_correction", f=0)),
     "gossip, lossy": case(GOSSIP, CORRECTED, faults={"loss": 0.3, "churn": 0.1, "away": 2}),
     "gossip, epidemic": case(GOSSIP, gossip={"topology": "epidemic", "protocol": "push_pull"}),
+    "exact diffusion": case(DIFFUSION, in_ci="serial processes ray"),
+    "exact diffusion, robust and lossy": case(
+        DIFFUSION, rule("auto", "variance_correction", f=1), faults={"loss": 0.2, "churn": 0.1, "away": 2}
+    ),
+    "gossip, given mixing": case(GOSSIP, gossip={"topology": nx.wheel_graph(12), "mixing": "average"}),
     "gossip, forged": case(GOSSIP, attacked("forged")),
 }
 

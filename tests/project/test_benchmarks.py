@@ -52,6 +52,10 @@ from paths import ROOT
             "gossip",
             (
                 "ring",
+                "ring of 32",
+                "a CNN on CIFAR-10",
+                "steady push",
+                "CS+",
                 "trimmed mean, auto",
                 "delta_sum, corrected",
                 "plain",

@@ -208,8 +208,7 @@ class Gate:
 
     def neighbours(self, round: int) -> tuple[list[int], dict[int, float]]:
         """Return the peers that receive this peer's model, and {sender: mixing weight} of those that it merges."""
-        network = self.federation.network
-        weights = network.mixing.weights(network.graph(round))
+        weights = self.federation.network.weights(round)
         by_sender = weights.tocsc()
         own_row = slice(weights.indptr[self.client], weights.indptr[self.client + 1])
         receivers = by_sender.indices[by_sender.indptr[self.client] : by_sender.indptr[self.client + 1]]

@@ -126,7 +126,8 @@ class Peer:
         excluded = federation.common_state | {"model"}
         others = self.expand_to_all_peers({name: value for name, value in before.state.items() if name not in excluded})
         own_rows = row.expand(federation.experiment.data.clients, -1)
-        merge = Merge(round, self.layout(before, round), own_rows, others, messages)
+        round_mixing = federation.network.mixing_in(round)
+        merge = Merge(round, self.layout(before, round), own_rows, others, messages, mixing=round_mixing)
         memories = Memories({self.client: before.memory} if before.memory else {})
         report = merge_peers(federation, merge, Delivery(torch.tensor([self.client]), inbox, before.stacked, memories))
         state = {**before.state, **{name: value[0] for name, value in report.state.items()}}

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from statistics import mean
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -123,10 +122,10 @@ def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False)
     if is_new_run:
         components.method.check_new_run()
     resolved = components.experiment
+    names = tuple(experiment.data.dataset.params["names"])
     overrides = {"runtime": RuntimeSection().model_dump(), "tracking": TrackingSection().model_dump()}
     if resolved.gossip.topology.name == "file":  # only the server has the file
-        network = network_of(resolved)
-        graph = network.topology.contacts(network.peers, 0, np.random.default_rng())
+        graph = network_of(resolved, names).contacts(0)
         edges = sorted(graph.to_directed().edges)
         overrides["gossip"] = {"topology": {"name": "file", "edges": edges, "directed": graph.is_directed()}}
     text = experiment_file.dump(resolved.replace(**overrides))
@@ -135,7 +134,7 @@ def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False)
         experiment=text,
         preparation=Preparation.of(dataset).record(),
         columns={} if schema is None else schema.record(dataset.scaling),
-        names=tuple(experiment.data.dataset.params["names"]),
+        names=names,
     )
 
 

@@ -68,7 +68,7 @@ class EncryptedGossip(Gossip):
         federation, run_state = session.federation, session.run_state
         round = run_state.round
         clock = Stopwatch()
-        weights = federation.network.mixing.weights(federation.network.graph(round))
+        weights = federation.network.weights(round)
         # 1. Peers train, and encrypt their models for their neighbours.
         models, reports = self._train_peers(session, weights.tocsc())
         trained = torch.tensor(sorted(models), dtype=torch.int64)

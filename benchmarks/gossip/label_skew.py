@@ -1,0 +1,141 @@
+"""Gossip with two shards of the sorted samples per peer: exact diffusion against plain gossip and a server."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from benchmarks.cifar.setting import SCRATCH, subset
+from benchmarks.gossip.setting import CORRECTED, Tables, experiment
+from benchmarks.harness import ROOT, spread, table
+from benchmarks.kept_runs import kept_run
+from fedgen import Result
+from fedgen.server.study.stress_suite import SUITE
+
+SHARDS: Tables = {
+    "data": {"clients": 16, "partition": {"name": "shards", "per_client": 2}, "standardise": True, "validation": 0.15},
+    "model": {"name": "mlp", "hidden": [24]},
+    "training": {"steps": 4, "batch_size": 16},
+    "federation": {"mode": "gossip", "rounds": 60, "evaluate_every": 10_000},
+    "runtime": {"backend": "serial", "checkpoint_every": 10_000},
+    "tracking": {"report": False},
+}
+RING: Tables = {"gossip": {"topology": "ring", "seed_agreement": True}}
+SERVER: Tables = {"federation": {"mode": "star", "cohort": 1.0}}
+METHODS: dict[str, Tables] = {"plain gossip": {}, "exact diffusion": {"training": {"method": "exact_diffusion"}}}
+DEFENDED: Tables = {
+    "gossip": {"topology": {"name": "k_regular", "degree": 6}, "seed_agreement": True},
+    "aggregation": {"rule": "auto", "f": 2},
+}
+UNTARGETED: dict[str, dict[str, Any]] = {
+    **{
+        name: {"name": entry.attack, **entry.parameters}
+        for name, entry in SUITE.items()
+        if "share" not in entry.parameters
+    },
+    "steady push": {"name": "benchmarks.gossip.steady_push:SteadyPush"},
+}
+RULES: dict[str, Any] = {
+    "`auto`": "auto",
+    "weighted Flag": {"name": "flag", "form": "weighted"},
+    "trimmed mean": "trimmed_mean",
+    "CS+": "cs_plus",
+}
+
+
+def tune(validated: Callable[[float], float], rate: float) -> float:
+    """Double or halve a learning rate for as long as the validation accuracy rises."""
+    for factor in (2, 0.5):
+        while validated(rate * factor) > validated(rate):
+            rate *= factor
+    return rate
+
+
+def tuned_runs(seeds: Sequence[int], tiny: bool, *changes: Tables, rate: float = 0.2) -> list[Result]:
+    """Run each seed with the learning rate that is best on the validation data of the first."""
+    home = Path(SCRATCH.name) if tiny else ROOT / "runs" / "gossip"
+    length: Tables = {"federation": {"rounds": 1}} if tiny else {}
+
+    @cache
+    def run(seed: int, lr: float) -> Result:
+        own: Tables = {"experiment": {"seed": seed}, "training": {"optimizer": {"lr": lr}}}
+        return kept_run(experiment(*changes, length, own, base=SHARDS), home)
+
+    best = rate if tiny else tune(lambda lr: run(seeds[0], lr).metrics.get("validation_accuracy") or 0, rate)
+    results = [run(seed, best) for seed in seeds]
+    print(f"rate {best}: {peers_accuracy(results)}", file=sys.stderr, flush=True)
+    return results
+
+
+def peers_accuracy(results: Sequence[Result]) -> str:
+    return spread([100 * each.metrics["accuracy"] for each in results])
+
+
+def with_mean_model(results: Sequence[Result]) -> str:
+    """Return the peers' mean accuracy, and in brackets that of their mean model."""
+    mean_model = sum(100 * (each.saved_metrics or each.metrics)["accuracy"] for each in results) / len(results)
+    return f"{peers_accuracy(results)} ({mean_model:.1f})"
+
+
+def against_server(seeds: list[int], tiny: bool, task: Tables, *network: Tables, rate: float = 0.2) -> list[str]:
+    """Return the cells of the server and of each method on a ring."""
+    server = tuned_runs(seeds, tiny, task, SERVER, rate=rate)
+    of_peers = [tuned_runs(seeds, tiny, task, RING, *network, method, rate=rate) for method in METHODS.values()]
+    return [peers_accuracy(server), *map(with_mean_model, of_peers)]
+
+
+def diffusion(seeds: list[int], tiny: bool) -> str:
+    """An MLP on digits, on a ring: the peers' mean accuracy in % (that of their mean model)."""
+    own_weights: Tables = {"gossip": {"seed_agreement": False}, "aggregation": CORRECTED}
+    cases: dict[str, tuple[Tables, Tables]] = {
+        "ring of 32": ({"data": {"clients": 32}}, {}),
+        "ring of 16, 20 % of the messages lost": ({}, {"faults": {"loss": 0.2}}),
+        "ring of 16, own initial weights, variance correction": ({}, own_weights),
+    }
+    rows = [[name, *against_server(seeds, tiny, *case)] for name, case in list(cases.items())[: 1 if tiny else None]]
+    return table(("setting", "server", *METHODS), rows)
+
+
+def diffusion_cifar(seeds: list[int], tiny: bool) -> str:
+    """A small CNN on 8,000 images of CIFAR-10, on a ring: the peers' mean accuracy in % (that of their mean model)."""
+    task: Tables = {
+        "data": {"dataset": subset(tiny, 800, 200), "validation": 0.1, "clients": 4 if tiny else 16},
+        "model": {"name": "cnn", "channels": [8, 16], "hidden": 32},
+        "federation": {"rounds": 150},
+    }
+    row = ["ring of 16, a CNN on CIFAR-10", *against_server(seeds, tiny, task, rate=0.05)]
+    return table(("setting", "server", *METHODS), [row])
+
+
+def attacked(name: str) -> Tables:
+    """Return the settings of two attackers that craft a model for each neighbour."""
+    if name not in UNTARGETED:
+        return {}
+    model = {"norm": "batch"} if name == "statistics" else {}
+    return {"byzantine": {"clients": 2, "per_neighbour": True, "attack": UNTARGETED[name]}, "model": model}
+
+
+def diffusion_attacked(seeds: list[int], tiny: bool) -> str:
+    """`auto` on a 6-regular graph, 2 of 16 peers attack: the honest peers' mean accuracy in % (their mean model's)."""
+    rows = []
+    for name in ["steady push"] if tiny else ["none", *UNTARGETED]:
+        runs = [tuned_runs(seeds, tiny, DEFENDED, attacked(name), method) for method in METHODS.values()]
+        rows.append([name, *map(with_mean_model, runs)])
+    return table(("attack", *METHODS), rows)
+
+
+def rules(seeds: list[int], tiny: bool) -> str:
+    """Plain gossip in the same setting, under optimised attacks: the honest peers' mean accuracy in %."""
+    attacks = ["alie"] if tiny else ["none", "alie", "ipm"]
+    rows = []
+    for name, rule in RULES.items():
+        defence: Tables = {"aggregation": {"rule": rule}}
+        runs = [tuned_runs(seeds, tiny, DEFENDED, defence, attacked(attack)) for attack in attacks]
+        rows.append([name, *map(peers_accuracy, runs)])
+    return table(("rule", *attacks), rows)
+
+
+PARTS = {part.__name__: part for part in (diffusion, diffusion_cifar, diffusion_attacked, rules)}

@@ -1,0 +1,88 @@
+"""Chooses the parameters of exact diffusion that an experiment leaves open, and refuses those that diverge."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import cycle, islice
+
+import numpy as np
+
+from fedgen.errors import SettingError
+from fedgen.settings.experiment import Experiment
+from fedgen.topology.graph import Matrix
+from fedgen.topology.network import GossipNetwork, network_of
+
+Parameters = Mapping[str, float]
+
+RELIABLE: Parameters = {"decay": 0.99, "gain": 1.0, "warmup": 0}
+"""For peers whose corrections sum to zero. The slight decay keeps rounding errors from adding up."""
+
+DISTURBED: Parameters = {"decay": 0.95, "gain": 0.5, "warmup": 5}
+"""For all other runs with the mean. The first merges mostly undo the differences of the initial weights."""
+
+ROBUST: Parameters = {"decay": 0.9, "gain": 0.3, "warmup": 5}
+"""For robust rules. A bias that passes the rule in every round grows at most 1 + gain / (1 - decay) times."""
+
+SIMULATED_ROUNDS, PROBES, GROWTH_LIMIT = 400, 4, 10.0
+
+
+def with_diffusion_defaults(experiment: Experiment) -> Experiment:
+    """Fill in the open parameters from the least damped defaults that suit the run and converge on its graph."""
+    method = experiment.training.method
+    if not _uses_diffusion(experiment) or None not in method.params.values():
+        return experiment
+    network = network_of(experiment)
+    given = {name: value for name, value in method.params.items() if value is not None}
+    candidates = [{**defaults, **given} for defaults in _suitable_defaults(experiment, network)]
+    matrices = network.course()
+    chosen = next((each for each in candidates if not diverges(matrices, each)), candidates[-1])
+    return experiment.replace(training={"method": {"name": method.name, **chosen}})
+
+
+def _uses_diffusion(experiment: Experiment) -> bool:
+    return experiment.training.method.name == "exact_diffusion" and experiment.federation.mode == "gossip"
+
+
+def _suitable_defaults(experiment: Experiment, network: GossipNetwork) -> list[Parameters]:
+    aggregation, faults = experiment.aggregation, experiment.faults
+    if aggregation.rule.name != "mean" or any(each.name != "variance_correction" for each in aggregation.wrappers):
+        return [ROBUST]
+    misses_messages = faults != type(faults)() or experiment.timed
+    has_fixed_mixing = network.static and network.graph(0).symmetric and not experiment.weighs_samples
+    clips = experiment.training.clip_norm is not None
+    if misses_messages or clips or aggregation.wrappers or not (has_fixed_mixing and experiment.gossip.seed_agreement):
+        return [DISTURBED, ROBUST]
+    return [RELIABLE, DISTURBED, ROBUST]
+
+
+def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
+    """Return whether differences between peers grow without any gradient, if these mixing matrices take turns.
+
+    On a fixed graph, the exact form needs real eigenvalues above -1/3. A directed graph has complex ones.
+
+    >>> swapping = np.array([[0.1, 0.9], [0.9, 0.1]])
+    >>> diverges([swapping], RELIABLE), diverges([(swapping + np.eye(2)) / 2], RELIABLE)
+    (True, False)
+    """
+    models = np.random.default_rng(0).normal(size=(matrices[0].shape[0], PROBES))
+    drifts = np.zeros_like(models)
+    limit = GROWTH_LIMIT * np.linalg.norm(models)
+    for matrix in islice(cycle(matrices), SIMULATED_ROUNDS):
+        trained = models - drifts
+        models = matrix @ trained
+        drifts = parameters["decay"] * drifts + parameters["gain"] * (trained - models)
+        models -= models.mean(0)
+        if np.linalg.norm(models) > limit:
+            return True
+    return False
+
+
+def check_diffusion(experiment: Experiment, network: GossipNetwork) -> None:
+    """Raise SettingError if the experiment uses exact diffusion with mixing weights under which it diverges."""
+    parameters = experiment.training.method.params
+    if _uses_diffusion(experiment) and diverges(network.course(), parameters):
+        raise SettingError(
+            f"training.method 'exact_diffusion' with decay = {parameters['decay']} and gain = {parameters['gain']} "
+            f"diverges on gossip.topology {network.name!r} with these mixing weights; use an undirected graph on which "
+            "each peer keeps at least half of its own model, or lower training.method.decay and gain"
+        )
