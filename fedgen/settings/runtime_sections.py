@@ -116,8 +116,7 @@ class RuntimeSection(Section):
     )
     worker_timeout_s: Literal["auto"] | Annotated[float, Field(gt=0)] = Field(
         "auto",
-        description="seconds after which the run fails if no worker responds; auto: 300, but no limit while other jobs "
-        "hold the cluster's resources",
+        description="seconds after which the run fails if no worker responds; auto: 300, unless the cluster is busy",
     )
 
     @property
