@@ -18,7 +18,8 @@ def classifier():
 
 
 def error_rate(model, batch):
-    return (model(batch[0]).argmax(1) != batch[1]).float().mean().item()
+    accuracy = (model(batch[0]).argmax(1) == batch[1]).float().mean().item()
+    return {"loss": 1 - accuracy, "accuracy": accuracy}
 
 
 def clients_of(x, y):

@@ -47,6 +47,8 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if remark := _compare_with_gaussian(metrics):
         return remark
+    if federation.alternates and len(federation.dataset.classes) == 1:  # a GAN on samples without labels
+        return ""
     y, is_personalised = federation.dataset.test_y, PERSONALISED in metrics and not federation.run_info.cross_silo
     if is_personalised:
         y = _local_test_targets(federation)

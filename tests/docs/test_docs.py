@@ -351,6 +351,32 @@ def test_custom_module_example_learns(tmp_path: Path) -> None:
     assert histories["train_loss"][-1] < histories["train_loss"][0]
 
 
+@pytest.mark.all_cases
+@pytest.mark.parametrize("page", ["fedsyn", "embeddings", "spsa", "robustness", "gossip"])
+def test_the_page_of_a_method_begins_with_a_short_program(page: str) -> None:
+    first = fences((ROOT / f"docs/howto/{page}.md").read_text())[0]
+    assert first.language == "python"
+    assert first.text.count("\n") <= 30
+
+
+@pytest.mark.slow
+def test_all_five_methods_learn_with_custom_modules(tmp_path: Path) -> None:
+    example = ROOT / "examples/own_five_methods.py"
+    assert example.read_text().count("\n") <= 80
+    accuracies = re.findall(r"completed, accuracy (\d+)", printed(example, tmp_path))
+    assert len(accuracies) == 4
+    assert min(map(int, accuracies)) > 60
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_flag_defends_distributed_data_parallel(tmp_path: Path) -> None:
+    example = ROOT / "examples/flag_ddp.py"
+    assert example.read_text().count("\n") <= 40
+    done = subprocess.run([sys.executable, example], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert int(re.findall(r"accuracy (\d+)", done.stdout)[0]) > 80
+
+
 @pytest.mark.slow
 def test_custom_gan_example_samples_the_requested_labels(tmp_path: Path) -> None:
     output = printed(ROOT / "examples/own_gan.py", tmp_path).splitlines()[-1]

@@ -18,6 +18,7 @@ from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.server.run import generator_module
+from fedgen.server.store.old_formats import earlier_behaviour
 
 
 @pytest.fixture(autouse=True)
@@ -206,6 +207,14 @@ def test_the_frechet_distance_uses_the_users_encoder():
     first, second = (encoder(x).detach().double() for x, _ in (real, synthetic))
     expected = ((first.mean() - second.mean()) ** 2 + (first.std() - second.std()) ** 2) / first.square().mean()
     assert found == pytest.approx(float(expected), rel=1e-3)
+
+
+def test_a_stored_run_keeps_judging_at_full_size_and_its_identity():
+    experiment = gan(**PAIR)
+    stored = experiment.model_dump()
+    del stored["training"]["method"]["judged_size"]
+    assert earlier_behaviour(stored)["training.method.judged_size"] == 0
+    assert gan(**PAIR, method={"judged_size": 0}).identity == experiment.identity
 
 
 def test_large_images_shrink_for_the_classifier_that_judges_them():

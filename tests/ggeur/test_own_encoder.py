@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 import fedgen
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.federation.samples import read_dataset
+from fedgen.models.hub.images import ImageEmbeddings, ImageFormat
 
 OPTIONS = {"power": 1}
 
@@ -129,6 +130,19 @@ def test_an_encoder_needs_no_source_file(monkeypatch):
 def test_an_encoder_that_does_not_fit_is_refused(encoder, fact):
     with pytest.raises(fedgen.SettingError, match=fact):
         read_dataset(ggeur(encoder))
+
+
+@pytest.mark.extra
+@pytest.mark.transformers
+@pytest.mark.parametrize("kind", ["CLIP", "Siglip"])
+def test_an_encoder_of_images_and_texts_takes_smaller_images(kind):
+    transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
+    tiny = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    vision = {**tiny, "image_size": 16, "patch_size": 4}
+    config = getattr(transformers, f"{kind}Config")(text_config=tiny, vision_config=vision)
+    form = ImageFormat((8, 8), (0.0,) * 3, (1.0,) * 3)
+    encoder = ImageEmbeddings(getattr(transformers, f"{kind}Model")(config), form, unpooled=False)
+    assert encoder(torch.rand(2, 3, 8, 8)).dim() == 2
 
 
 def test_frozen_layers_in_the_model_point_to_the_encoder(tmp_path):
