@@ -158,14 +158,22 @@ def introduction(federation: Federation) -> dict[str, str]:
     return {"processor": processor_name(), "GPU": gpu, **versions, **inputs}
 
 
+HASHED_VALUES = 4096
+"""The number of evenly spaced values that stand for a frozen tensor."""
+
+
 def _hash_frozen_weights(federation: Federation) -> str:
     """Hash the weights that every process makes for itself, and never receives. A pretrained model has a revision."""
-    if ":" not in federation.experiment.model.name or federation.declared.traits.own_data:
-        return ""
     model = federation.learner.model
+    if ":" not in federation.experiment.model.name or federation.declared.traits.own_data or not model.settled:
+        return ""
     changing = {*model.layout.shapes, *model.kept}
-    frozen = [each for name, each in model.skeleton.named_parameters() if name not in changing]
-    return fingerprint([each.detach() for each in frozen])[0][:12] if model.settled else ""
+    samples = []
+    for name, weights in model.skeleton.named_parameters():
+        is_plain = type(weights) is torch.nn.Parameter and weights.layout == torch.strided  # not quantised on a GPU
+        if name not in changing and is_plain:
+            samples.append(weights.detach().flatten()[:: max(1, weights.numel() // HASHED_VALUES)])
+    return fingerprint(samples)[0][:12]
 
 
 GROWTH_BYTES = 2 * BLOCK_BYTES_MOST

@@ -88,7 +88,7 @@ class _Adoption:
             except Exception as error:
                 reason = f"it cannot be unpickled there ({type(error).__name__})"
         if variable.identity not in self._objects and reason:
-            self.notes.append(f"{variable.name} keeps its initial value on workers, as {reason}")
+            self.notes.append(f"{variable.name} keeps its initial value in other processes, as {reason}")
         return variable.identity in self._objects
 
     def _merge(self, variable: Variable, old: Any) -> Any:

@@ -24,6 +24,9 @@ from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
 from fedgen.files.folders import RECEIVED
 
+NOTE_PREFIX = "snapshot of the project: "
+"""The beginning of notes that hold for all runs of a study."""
+
 
 @dataclass(frozen=True)
 class ProjectSnapshot:
@@ -83,7 +86,7 @@ class ProjectSnapshot:
         self._check_code()
         self._receive_inputs()
         self._receive_objects()
-        return [*_state.notes, *notes]
+        return [f"{NOTE_PREFIX}{note}" for note in (*_state.notes, *notes)]
 
     def install_files(self) -> None:
         """Install the files, the import path, the working directory, the arguments and the environment variables."""

@@ -95,8 +95,9 @@ def run(
         registry.search_in(search_path)
         if is_debugging():
             experiment = for_debugging(experiment)
-        with project_of_run(experiment, search_path, uses_cluster(experiment)):
-            return _run(experiment, folder, out is not None, text, observers, search_path, began)
+        with project_of_run(experiment, search_path, uses_cluster(experiment)) as notes:
+            notes = [*notes, DEBUG_NOTE] if is_debugging() else notes
+            return _run(experiment, folder, out is not None, text, observers, search_path, notes, began)
 
 
 def _run(
@@ -106,6 +107,7 @@ def _run(
     text: str | None,
     observers: Sequence[Observer],
     search_path: Sequence[str],
+    notes: Sequence[str],
     began: float,
 ) -> Result:
     interrupt = Interrupt()
@@ -126,8 +128,8 @@ def _run(
         text = text if text is not None else experiment_file.dump(experiment)
         _begin(folder, federation, environment, text, deployment)
         runner = Runner(folder, federation, tuple(search_path), watchers, interrupt, began, deployment)
-        if is_debugging():
-            runner.opening.add("note", DEBUG_NOTE)
+        for note in notes:
+            runner.opening.add("note", note)
         with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment):
             return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
 
@@ -181,13 +183,16 @@ def resume(
     observers = with_view(observers)
     watchers = build_observers(experiment, observers)
     code, found = recorded.accept_code(experiment, accept_code)
-    with run_folder.lock_folder(folder), project_of_run(experiment, recorded.search_path, uses_cluster(experiment)):
+    project = project_of_run(experiment, recorded.search_path, uses_cluster(experiment))
+    with run_folder.lock_folder(folder), project as notes:
         with show_progress(observers):
             deployment = deployment_of(experiment)
             federation = check_federation(experiment, make=deployment.resume(folder, experiment))
         recorded.check(federation)
         runner = Runner(folder, federation, recorded.search_path, watchers, interrupt, began, deployment)
         run_state = runner.restore()
+        for note in notes:
+            runner.opening.add("note", note)
         if run_state.round > experiment.federation.rounds:
             raise SettingError(
                 f"{folder / file_names.RESOLVED} plans {experiment.federation.rounds} rounds, but {run_state.round} "

@@ -12,14 +12,14 @@ import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Self
 
-from fedgen.clients.project.snapshot import ProjectSnapshot
+from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
@@ -31,7 +31,7 @@ from fedgen.server.pools.fork_server import fork_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
-from fedgen.server.pools.project.snapshot import use_in_next_run
+from fedgen.server.pools.project.snapshot import install_for_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.pools.ray_supervisor import WAITING
 from fedgen.server.pools.ray_workers import workers_kept
@@ -141,7 +141,7 @@ class Reporter(Observer):
         self._busy = True
 
     def note(self, message: str) -> None:
-        if message.startswith(WAITING):
+        if message.startswith((WAITING, NOTE_PREFIX)):
             self.connection.send(Message(self.name, message, is_note=True))
         elif self._busy:
             self.connection.send(Happened(self.name, message))
@@ -167,15 +167,13 @@ def leading(metrics: object, hides_test: bool = False) -> str:
     return "" if name is None else format_metric(name, known[name])
 
 
-def _prepare(job: RunJob) -> list[str]:
-    """Give this process the study's project and cluster, and return notes on what stays different."""
+def _prepare(job: RunJob) -> None:
+    """Give this process the study's project and cluster."""
     if job.cluster is not None:
         job.cluster.adopt()
     own_sources.OF_STUDY.update(job.sources)
-    if job.project is None:
-        return []
-    use_in_next_run(job.project)
-    return replace(job.project, has_baseline=False).install()  # this is the driver's machine
+    if job.project is not None:
+        install_for_next_run(job.project)
 
 
 def _count_fitting_runs(job: RunJob) -> int:
@@ -198,8 +196,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
 
     reporter = Reporter(job.name, connection, job.hides_test)
     try:
-        for note in _prepare(job):
-            connection.send(Happened(job.name, note))
+        _prepare(job)
         with (
             compared_by_study(job.variables),
             copying_output(reporter.on_output),
@@ -367,6 +364,7 @@ class RunPool:
         self.tries: Counter[str] = Counter()
         self._examiner = ForkExaminer()
         self._has_noted_forks = False
+        self._project_notes: set[str] = set()
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
         divides_gpus = gpus and self.at_once > 1
         # A fork of a process that has once been connected to Ray cannot connect again.
@@ -445,6 +443,10 @@ class RunPool:
     def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
         report = member.receive()
+        if isinstance(report, Message) and report.text.startswith(NOTE_PREFIX):
+            if report.text in self._project_notes:
+                return
+            self._project_notes.add(report.text)
         may_blame_fork = member.watch is not None and not member.has_begun and not stopped
         if may_blame_fork and _may_be_data_fault(report) and self._examiner.cannot_load(job.experiment, interrupt):
             self._restart(member, job, stopped)

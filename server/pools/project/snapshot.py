@@ -19,7 +19,7 @@ import numpy as np
 from fedgen import registry
 from fedgen.clients.project.files import InputFile, ProjectFile, hash_file
 from fedgen.clients.project.imports import has_other_code
-from fedgen.clients.project.snapshot import ProjectSnapshot
+from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
 from fedgen.custom import objects
 from fedgen.custom.origin import is_user_code
 from fedgen.custom.reach import Reach, find_reach
@@ -39,24 +39,25 @@ from fedgen.settings.experiment import Experiment
 INPUT_BYTES_MOST = 2_000_000_000
 """The largest file of start weights that is sent. Nodes need their own copy of a larger one."""
 
-_OF_STUDY: ContextVar[ProjectSnapshot | None] = ContextVar("project_of_study", default=None)
+_OF_STUDY: ContextVar[tuple[ProjectSnapshot | None, Sequence[str]]] = ContextVar("of_study", default=(None, ()))
 _OF_RUN: ContextVar[Callable[[], ProjectSnapshot] | None] = ContextVar("project_of_run", default=None)
 
 
-def use_in_next_run(snapshot: ProjectSnapshot) -> None:
-    """Let the next run of this process use the snapshot of its study."""
-    _OF_STUDY.set(snapshot)
+def install_for_next_run(snapshot: ProjectSnapshot) -> None:
+    """Install the snapshot of a study in one of its processes, whose next run then uses it."""
+    notes = replace(snapshot, has_baseline=False).install()  # this is the driver's machine
+    _OF_STUDY.set((snapshot, notes))
 
 
 @contextmanager
-def project_of_run(experiment: Experiment, search_path: Sequence[str], for_cluster: bool) -> Iterator[None]:
-    """Give a run one snapshot: that of its study, or its own.
+def project_of_run(experiment: Experiment, search_path: Sequence[str], for_cluster: bool) -> Iterator[Sequence[str]]:
+    """Give a run one snapshot, that of its study or its own, and yield notes on how this process differs from it.
 
     For a cluster, it is taken now, before trials fill the caches of the user's code for this machine. Otherwise it
     is taken when a process first needs it, which then begins with the state that a fork would have.
     """
-    of_study = _OF_STUDY.get()
-    _OF_STUDY.set(None)
+    of_study, notes = _OF_STUDY.get()
+    _OF_STUDY.set((None, ()))
     take = cache(lambda: of_study or take_snapshot([experiment], search_path, for_cluster))
     if for_cluster:
         take()
@@ -64,7 +65,7 @@ def project_of_run(experiment: Experiment, search_path: Sequence[str], for_clust
         _read_modules()  # before they can be edited for a later run
     token = _OF_RUN.set(take)
     try:
-        yield
+        yield notes
     finally:
         _OF_RUN.reset(token)
 
@@ -240,6 +241,6 @@ def size_limit_note(snapshot: ProjectSnapshot) -> str:
     if not names:
         return ""
     return (
-        f"too large to be sent to the nodes: {clip_text(join_words(names))}; if workers read these, put them on every "
-        "node at the same path, or name them in runtime.send"
+        f"{NOTE_PREFIX}a size limit leaves out {clip_text(join_words(names))}; if workers read these, put them on "
+        "every node at the same path, or name them in runtime.send"
     )

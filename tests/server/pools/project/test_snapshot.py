@@ -9,6 +9,7 @@ import pytest
 from isolated_cluster import write_files
 
 from fedgen import Experiment
+from fedgen.clients.project.snapshot import NOTE_PREFIX
 from fedgen.server.pools.project.snapshot import snapshot_for
 
 TAKE = """
@@ -146,7 +147,7 @@ def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
     transfer.take({"mine.py": mine}, script)
     value, notes = transfer.install()
     assert value == [None, None]
-    assert sorted(note.split()[0] for note in notes) == ["mine.LARGE", "mine.LOCK"]
+    assert sorted(note.removeprefix(NOTE_PREFIX).split()[0] for note in notes) == ["mine.LARGE", "mine.LOCK"]
 
 
 def test_a_kept_worker_keeps_what_its_code_has_filled(transfer):
@@ -297,7 +298,7 @@ def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
 def test_a_built_in_experiment_sends_no_files(tmp_path):
     (tmp_path / "notes.txt").touch()
     snapshot = snapshot_for(Experiment(), (str(tmp_path),), is_remote=True)
-    assert (snapshot.files, snapshot.variables, snapshot.environment) == ({}, (), {})
+    assert (snapshot.files, snapshot.variables, snapshot.environment) == ({}, [], {})
 
 
 def test_installed_modules_and_fedgen_itself_are_not_sent(transfer):
