@@ -102,8 +102,8 @@ class RuntimeSection(Section):
     )
     send: list[str] = Field(
         [],
-        description="further files, folders, environment variables and module variables that a cluster gets, such as "
-        "credentials; wildcards are allowed",
+        description="further files, environment variables and module variables to send to a cluster, such as "
+        "credentials",
     )
     checkpoint_every: Literal["auto"] | Count = Field(
         10,

@@ -12,10 +12,13 @@ from pydantic import Field
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.files.edge_lists import UNUSED, Format, read_edges
+from fedgen.files.folders import RECEIVED
 from fedgen.machine.libraries import networkx as nx
 from fedgen.registry import register
 from fedgen.topology.base import Topology
 from fedgen.topology.nodes import number_nodes, sort_nodes
+
+KEY = "gossip.topology.path"
 
 Peer = Annotated[int, Field(ge=0, strict=True)]
 
@@ -45,17 +48,19 @@ class File(Topology):
     match_names: Annotated[bool, Field(description="match the nodes with the clients, if they have their names")] = True
 
     @property
-    def _file(self) -> Path:
+    def file(self) -> Path:
+        if received := RECEIVED.get((KEY, self.path)):
+            return received
         places = [Path(self.path), *(Path(folder, self.path) for folder in registry.search_folders())]
         return next((place for place in places if place.is_file()), places[0])
 
     def _read(self, peers: int) -> tuple[nx.Graph, list[str]]:
         """Return the graph with the file's names of the nodes, and the remarks. Raises SettingError."""
         try:
-            if self._file.suffix.lower() != ".graphml":
-                edges, remarks = read_edges(self._file, peers, self.format)
+            if self.file.suffix.lower() != ".graphml":
+                edges, remarks = read_edges(self.file, peers, self.format)
                 return nx.from_edgelist(edges, nx.DiGraph if self.directed else nx.Graph), remarks
-            graph = nx.read_graphml(self._file)
+            graph = nx.read_graphml(self.file)
         except Exception as error:
             raise SettingError(f"no graph can be read from {self.path!r}: {error}") from error
         return graph, [UNUSED] if any(data for _, _, data in graph.edges(data=True)) else []
@@ -64,7 +69,7 @@ class File(Topology):
         """Say what was assumed about the file, and what of it is unused."""
         if self.edges:
             return [] if self.path == File.path else ["it is not read, because gossip.topology.edges is given"]
-        return self._read(peers)[1] if self._file.is_file() else []
+        return self._read(peers)[1] if self.file.is_file() else []
 
     def contacts(self, peers: int, drawing: int, generator: np.random.Generator) -> nx.Graph:
         labelled = self.labelled(peers)

@@ -39,11 +39,13 @@ def test_a_sweep_of_small_runs_trains_on_all_gpus_at_once_and_no_worker_loads_it
 def test_the_five_methods_and_a_stress_test_of_one_of_their_runs():
     with isolated_cluster(gpus_per_node=1) as cluster:
         example = ROOT / "examples/five_methods/run.py"
-        ended = cluster.python(str(example), "--quick", "--address", HEAD, "--set", "training.device=cuda")
+        settings = "--set", "training.device=cuda", "--set", "federation.rounds=1"  # emulated rounds are slow
+        ended = cluster.python(str(example), "--quick", "--address", HEAD, *settings)
         assert ended.returncode == 0, ended.stdout + ended.stderr
-        (classifier,) = cluster.project.glob("runs/five-methods/*classifier")
-        options = "--attacks", "sign_flip", "--rules", "auto", "--quick", "--address", HEAD, "--out", "stress"
-        ended = cluster.python("-m", "fedgen.server", "stress", str(classifier), *options)
+        (classifier,) = (run for run in cluster.project.glob("runs/*/classifier-*") if "baseline" not in run.name)
+        options = "--attacks", "sign_flip", "--rules", "auto", "--address", HEAD, "--out", "stress"
+        over_nccl = "--set", "runtime.transport=collective"
+        ended = cluster.python("-m", "fedgen.server", "stress", str(classifier), *options, *over_nccl)
         assert ended.returncode == 0, ended.stdout + ended.stderr
         results = [json.loads(path.read_text()) for path in cluster.project.glob("stress/runs/*/result.json")]
     assert {result["state"] for result in results} == {"completed"}

@@ -36,10 +36,16 @@ class IsolatedCluster:
         machines.environment |= {"HOME": str(self.private / "home"), "SHARED": str(self.shared), "HEAD": HEAD}
         machines.environment.pop("FEDGEN_CACHE_DIR", None)
 
-    def add_node(self, number, *words, **variables):
+    def add_node(self, number, gpus):
         """Start a worker node, whose processes have its number in the variable NODE."""
-        settings = [f"{name}={value}" for name, value in {"NODE": number, **variables}.items()]
-        prefix = ["unshare", "--mount", "sh", "-c", HIDE, str(self.private), "env", *settings]
+        prefix = ["unshare", "--mount", "sh", "-c", HIDE, str(self.private), "env", f"NODE={number}"]
+        words = [f"--num-cpus={max(1, gpus)}", f"--num-gpus={gpus}"]
+        if gpus:  # the emulated NCCL connects only different GPUs in one network namespace
+            visible = ",".join(str((number - 2) * gpus + each) for each in range(gpus))
+            prefix = inside(1, *prefix, f"EMULATED_GPUS={2 * gpus}", f"CUDA_VISIBLE_DEVICES={visible}")
+            first = 20000 + 1000 * number
+            words += [f"--node-ip-address=127.0.0.{number}", f"--min-worker-port={first}"]
+            words += [f"--max-worker-port={first + 900}"]
         self.machines.start(number, *words, prefix=prefix)
 
     def python(self, *arguments, **variables):
@@ -69,8 +75,7 @@ def isolated_cluster(gpus_per_node=0):
             started.environment["EMULATED_GPUS"] = "0"
         started.start(1, "--num-cpus=0", "--num-gpus=0")
         for number in (2, 3):
-            resources = [f"--num-cpus={max(1, gpus_per_node)}", f"--num-gpus={gpus_per_node}"]
-            cluster.add_node(number, *resources, EMULATED_GPUS=gpus_per_node)
+            cluster.add_node(number, gpus_per_node)
         yield cluster
 
 

@@ -35,6 +35,7 @@ from fedgen.server.store.file_names import CARD
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.words import clip_text, join_words
 from fedgen.settings.experiment import Experiment
+from fedgen.topology.file import KEY as GRAPH
 
 INPUT_BYTES_MOST = 2_000_000_000
 """The largest file of start weights that is sent. Nodes need their own copy of a larger one."""
@@ -199,6 +200,11 @@ def _input_files(experiments: Sequence[Experiment]) -> dict[tuple[str, str], lis
                     beside = [ADAPTER_CONFIG, CARD] if path.name == ADAPTER_WEIGHTS else []
                     paths = filter(Path.is_file, [path.absolute(), *map(path.absolute().with_name, beside)])
                     inputs[key, settings[key]] = [InputFile(each, hash_file(each)) for each in paths]
+        topology = experiment.gossip.topology
+        if topology.name == "file" and experiment.runtime.is_collective:  # only then do workers build the graph
+            graph = registry.build("topology", topology.name, topology.params)
+            paths = filter(Path.is_file, [graph.file.absolute()])
+            inputs[GRAPH, graph.path] = [InputFile(each, hash_file(each)) for each in paths]
     return {setting: files for setting, files in inputs.items() if files}
 
 

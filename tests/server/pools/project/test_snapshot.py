@@ -295,6 +295,18 @@ def test_start_weights_and_the_partition_replace_the_nodes_own(transfer):
     assert transfer.install(expression, {"runs/a/model.safetensors": "old"}, before) == [["new", "[]"], []]
 
 
+def test_the_graph_file_reaches_the_ranks_of_the_collective_transport(transfer):
+    tables = {
+        "data": {"clients": 3},
+        "federation": {"mode": "gossip"},
+        "gossip": {"topology": {"name": "file", "path": ".graph"}},
+        "runtime": {"transport": "collective"},
+    }
+    transfer.take({"mine.py": "def fit(*_): pass", ".graph": "0 1\n1 2\n"}, f"tables = {tables}")
+    before = "from fedgen.topology.file import File"
+    assert transfer.install("File(path='.graph').file.read_text()", before=before) == ["0 1\n1 2\n", []]
+
+
 def test_a_built_in_experiment_sends_no_files(tmp_path):
     (tmp_path / "notes.txt").touch()
     snapshot = snapshot_for(Experiment(), (str(tmp_path),), is_remote=True)
