@@ -125,7 +125,7 @@ def test_embeddings_are_cached_under_the_hash_of_their_source(
     assert first.x.norm(dim=1).mean() == pytest.approx(10, rel=1e-5)
     (kept,) = (tmp_path / "encoded").iterdir()
     with monkeypatch.context() as patched:
-        patched.setattr(Encoded, "_encode_samples", lambda *_: pytest.fail("encoded again"))
+        patched.setattr("fedgen.data.encoded._encode_samples", lambda *_: pytest.fail("encoded again"))
         assert source.load(tmp_path).sha256 == first.sha256
     wider = Encoded(dataset="digits", encoder="own_encoder:Halves", parameters={"width": 6}).load(tmp_path)
     assert wider.input_shape == (6,)

@@ -96,7 +96,8 @@ def test_losses_of_a_batch_are_those_of_its_samples(
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("networks", SHAPES)
-@pytest.mark.parametrize("objective", OBJECTIVES)
+# The gradient penalty calls autograd, which vmap does not support. test_plain_networks.py tests its engines.
+@pytest.mark.parametrize("objective", [name for name in OBJECTIVES if name != "wgan_gp"])
 def test_gradients_of_many_clients_at_once_are_those_of_a_loop(networks: str, objective: str) -> None:
     gan = gan_of(networks, objective=objective, augment=AUGMENT, vary=["affine"], diversity=0.1)
     batches = [batch_of(gan, 3, seed) for seed in range(2)]

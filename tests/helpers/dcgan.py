@@ -21,6 +21,10 @@ def plain_generator():
     return nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.Dropout(0.1), nn.Sigmoid())
 
 
+def plain_encoder():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 12), nn.Tanh())
+
+
 def plain_critic():
     return nn.Sequential(nn.utils.spectral_norm(nn.Linear(64, 8)), nn.Dropout(), nn.Tanh(), nn.Linear(8, 1))
 

@@ -275,6 +275,7 @@ GGEUR = {
     "ggeur, trimmed mean": case(
         ggeur(), rule("trimmed_mean"), attacked("ipm"), federation={"server_optimizer": "adam"}
     ),
+    "ggeur, own encoder": case(ggeur(), data={"encoder": "dcgan:plain_encoder"}, in_ci=""),
     "ggeur in gossip": case(ggeur(mode="code", minimum_count=1), RING),
     "ggeur in ticks": case(ggeur(minimum_count=1), RING, gossip={"clock": "events"}),
 }
@@ -298,6 +299,12 @@ GENERATORS = {
     "servergen": case(gan(MLP, "servergen"), *CLIPPED, in_ci="ray"),
     "servergen, absent clients": case(gan(MLP, "servergen", keep=0.5), federation={"cohort": 2}),
     "fedsyn, BatchNorm": case(gan("dcgan:Dcgan", "fedsyn", noise=1e-3), rule("median")),
+    "fedsyn, plain WGAN-GP": case(
+        gan("mlp", "fedsyn", discriminator_steps=2, generator_lr=0.002),
+        model={"generator": "dcgan:plain_generator", "discriminator": "dcgan:plain_critic", "objective": "wgan_gp"},
+        training={"optimizer": {"name": "torch.optim:RMSprop", "lr": 0.001}},
+        in_ci="",
+    ),
     "fedsyn, local BatchNorm": case(gan("dcgan:Dcgan", "fedsyn", sync="generator"), in_ci=""),
     "fedsyn in gossip, BatchNorm": case(gan("dcgan:Dcgan", "fedsyn"), RING, in_ci=""),
     "servergen, BatchNorm": case(gan("dcgan:Dcgan", "servergen", keep=0.5)),
