@@ -52,6 +52,10 @@ class BaseRule(Rule):
         the rows are finite floats and at least `minimum(f)`.
         """
         name = type(self).__name__
+        if isinstance(rows, list | tuple) and rows and all(isinstance(row, Tensor) for row in rows):
+            if len({row.shape for row in rows}) > 1:
+                raise ValueError(f"{name}: rows must have the same length, got {[tuple(row.shape) for row in rows]}")
+            rows = torch.stack(list(rows))
         data = rows.detach() if isinstance(rows, Tensor) else torch.from_numpy(np.array(rows))
         if data.dim() != 2 or not data.dtype.is_floating_point or 0 in data.shape:
             got = f"{tuple(data.shape)} of {data.dtype}"
@@ -127,7 +131,7 @@ class Weighing:
     def aggregation(self, combined: Tensor, largest_variance: float) -> Aggregation:
         """Build the rule's result from the rows combined[d] with these coefficients, and their `residual`."""
         diagnostics = Diagnostics(
-            scalars={"residual": torch.scalar_tensor(largest_variance)},
+            scalars={"residual": torch.tensor(largest_variance)},
             by_row={name: torch.from_numpy(values) for name, values in self.by_row.items()},
         )
         return Aggregation(combined, torch.from_numpy(self.coefficients), diagnostics=diagnostics)

@@ -86,6 +86,14 @@ def test_a_list_of_vectors_keeps_its_type(rule, dtype):
     torch.testing.assert_close(fedgen.aggregate(updates, rule, f=1).aggregate, expected.to(dtype), rtol=0.01, atol=0.01)
 
 
+def test_a_rule_called_directly_takes_a_list_of_vectors():
+    rule = registry.build("rule", "median", {})
+    rows = [torch.full((3,), value, requires_grad=True) for value in (1.0, 2.0, 9.0)]
+    assert rule(rows, f=1).aggregate.tolist() == [2, 2, 2]
+    with pytest.raises(ValueError, match="same length"):
+        rule([*rows, torch.ones(2)])
+
+
 def test_a_gradient_of_none_counts_as_zeros_unless_all_are_none():
     gradients = [[None, None, torch.ones(2)], [torch.ones(3), None, torch.ones(2)]]
     first, second, third = fedgen.aggregate(gradients).aggregate
