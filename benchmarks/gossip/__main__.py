@@ -2,8 +2,8 @@
 
 python -m benchmarks.gossip [--tiny] [SEED ...] [PART ...]
 
-Parts: topologies, delta, byzantine, events; example (writes docs/images/gossip-variance.svg); curves (MNIST, needs
-FEDGEN_DATA_DIR; writes docs/images/gossip.svg). The parts diffusion, diffusion_attacked and rules, and with
+Parts: topologies, delta, byzantine, events, speed; example (writes docs/images/gossip-variance.svg); curves (MNIST,
+needs FEDGEN_DATA_DIR; writes docs/images/gossip.svg). The parts diffusion, diffusion_attacked and rules, and with
 FEDGEN_DATA_DIR diffusion_cifar and diffusion_one_step, have the setting of `label_skew`.
 
 Standardised inputs, MLP 64-64-64-10, Xavier initialisation with a different seed at every peer, Dirichlet .5, SGD .01
@@ -18,6 +18,7 @@ from collections.abc import Callable
 from benchmarks.gossip import label_skew, rounds
 from benchmarks.gossip.byzantine import byzantine
 from benchmarks.gossip.curves import curves, example
+from benchmarks.gossip.speed import speed
 from benchmarks.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
@@ -26,6 +27,7 @@ PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "byzantine": byzantine,
     "example": example,
     "curves": curves,
+    "speed": speed,
 }
 SEEDED = {*label_skew.PARTS, *rounds.PARTS, "byzantine", "curves"}
 
