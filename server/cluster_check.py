@@ -99,9 +99,12 @@ def describe_snapshot(snapshot: ProjectSnapshot) -> Iterator[str]:
     """Yield the names, and never the values, of what travels and of what stays."""
     inputs = [file for files in snapshot.inputs.values() for file in files if file.contents is not None]
     changed = [variable for variable in snapshot.variables if variable.is_changed]
+    values = (each for each in snapshot.variables if each.members is None and not each.path[-1].startswith("__"))
+    others = [each for each in values if not each.is_changed and each.pickled is not None]
     groups: dict[str, Iterable[object]] = {
         "files that travel": sorted([*snapshot.files, *(file.path for file in inputs)]),
         "changed variables that travel": [each.name for each in changed if each.pickled is not None],
+        "other variables that travel": dict.fromkeys(f"{each.module}.{each.path[0]}" for each in others),
         "environment variables that travel": snapshot.environment,
     }
     unsent = {**snapshot.left_out, **{each.name: each.why_unsent for each in changed if each.why_unsent}}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Sequence
-from copy import copy
 from typing import Any
 
 from fedgen.clients.project.files import relocate
-from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, table_of
+from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, new_table, table_of
+from fedgen.errors import FedgenError
 
 Address = tuple[str, ...]
 
@@ -36,6 +36,9 @@ def adopt_variables(variables: Sequence[Variable], keeps_own: bool) -> list[str]
 
     Tables come before their members. With `keeps_own`, a variable that the driver has not changed keeps the value
     with which this machine has imported it.
+
+    Raises:
+        FedgenError: A class or function is defined otherwise here, and cannot be made equal.
     """
     unchanged = [each for each in variables if not each.is_changed and not is_adopted(each)]
     own = {each.address for each in unchanged if keeps_own and differs(each)}
@@ -48,7 +51,15 @@ def adopt_variables(variables: Sequence[Variable], keeps_own: bool) -> list[str]
         elif len(variable.path) == 1 or members_of(variable.local_owner()) is not None:
             adoption.adopt(variable)
     adoption.order_members()
+    adoption.verify_definitions()
     return adoption.notes
+
+
+def _defined_otherwise(variable: Variable) -> FedgenError:
+    return FedgenError(
+        f"{variable.name} is defined otherwise when its module is imported afresh, as it depends on what the script "
+        "has done before; choose it inside a function instead"
+    )
 
 
 class _Adoption:
@@ -59,6 +70,7 @@ class _Adoption:
         self._objects: dict[int, Any] = {}  # by the driver's identity
         self._tables: set[int] = set()  # the ids of the tables among them
         self._reshaped: dict[Address, Variable] = {}
+        self._definitions: list[Variable] = []
 
     def adopt(self, variable: Variable) -> None:
         value = old = variable.local_value()
@@ -67,7 +79,7 @@ class _Adoption:
             value = self._objects[variable.identity]
         else:
             if is_table and id(old) in self._tables and not is_user_definition(old):
-                value = copy(old)
+                value = new_table(type(old), table_of(old))
             if differs(variable):
                 if not self._receive(variable):
                     return
@@ -76,7 +88,10 @@ class _Adoption:
             self._objects[variable.identity] = value
             self._tables.add(id(value))
         if value is not old:
-            variable.set_local(value)
+            try:
+                variable.set_local(value)
+            except (TypeError, ValueError) as error:  # code with other free variables, or bases with another layout
+                raise _defined_otherwise(variable) from error
         _ADOPTED[variable.address] = variable.digest
 
     def _receive(self, variable: Variable) -> bool:
@@ -84,8 +99,12 @@ class _Adoption:
         reason = variable.why_unsent
         if variable.pickled is not None and variable.identity not in self._objects:
             try:
-                self._objects[variable.identity] = pickle.loads(variable.pickled)
+                value = pickle.loads(variable.pickled)
+                is_table = variable.members is not None and not variable.is_definition
+                self._objects[variable.identity] = new_table(value, {}) if is_table else value
             except Exception as error:
+                if variable.is_definition:
+                    raise _defined_otherwise(variable) from error
                 reason = f"it cannot be unpickled there ({type(error).__name__})"
         if variable.identity not in self._objects and reason:
             self.notes.append(f"{variable.name} keeps its initial value in other processes, as {reason}")
@@ -98,7 +117,8 @@ class _Adoption:
             return relocate(new) if type(new) is str else new
         for address in [each for each in _ADOPTED if each[: len(variable.address)] == variable.address]:
             del _ADOPTED[address]
-        if is_user_definition(new):
+        if variable.is_definition:
+            self._definitions.append(variable)
             return new
         self._reshaped[variable.address] = variable
         if type(old) is not type(new):
@@ -106,6 +126,12 @@ class _Adoption:
         for name in table_of(old).keys() - set(variable.members):
             del table_of(old)[name]
         return old
+
+    def verify_definitions(self) -> None:
+        for variable in self._definitions:
+            if hash_value(variable.local_value()) != variable.digest:
+                del _ADOPTED[variable.address]
+                raise _defined_otherwise(variable)
 
     def order_members(self) -> None:
         for variable in self._reshaped.values():

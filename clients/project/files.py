@@ -30,10 +30,14 @@ Name = TypeVar("Name", str, PurePath, Path)
 
 @dataclass(frozen=True)
 class ProjectFile:
-    """A file of the driver. It `is_needed` if it is code, or if the code or the command line mentions its name."""
+    """A file of the driver at the time `read_ns`.
+
+    It `is_needed` if it is code, or if the code or the command line mentions its name.
+    """
 
     contents: bytes = field(repr=False)
-    is_needed: bool = True
+    read_ns: int
+    is_needed: bool
 
 
 @dataclass(frozen=True)
@@ -104,16 +108,22 @@ def remove_copy() -> None:
 
 
 def differing_files(files: Mapping[Path, ProjectFile], folder: Path) -> list[Path]:
-    """Return the needed files below a folder that this machine lacks or, unless they are code, has otherwise."""
-    needed = (path for path, file in files.items() if file.is_needed and path.is_relative_to(folder))
-    return [path for path in needed if not _is_here(path, files[path])]
+    """Return the files below a folder that this machine has otherwise, and the needed ones that it lacks."""
+    return [path for path, file in files.items() if path.is_relative_to(folder) and _differs(path, file)]
 
 
-def _is_here(path: Path, file: ProjectFile) -> bool:
+def _differs(path: Path, file: ProjectFile) -> bool:
+    """Code is served from the snapshot anyway, and a log that has grown since is the same file."""
     try:
-        return path.is_file() and (path.suffix == ".py" or path.read_bytes() == file.contents)
+        status = path.stat()
+        if path.suffix == ".py":
+            return False
+        if status.st_mtime_ns <= file.read_ns:
+            return status.st_size != len(file.contents) or path.read_bytes() != file.contents
+        with path.open("rb") as opened:
+            return file.is_needed and opened.read(len(file.contents)) != file.contents
     except OSError:
-        return False
+        return file.is_needed
 
 
 def unpack(files: Mapping[Path, ProjectFile], folders: Mapping[Path, Sequence[Path]]) -> None:

@@ -80,20 +80,27 @@ def serve_modules(imported: Mapping[str, Path], sources: Mapping[Path, bytes]) -
     return is_outdated
 
 
+def has_plain_loader(module: ModuleType) -> bool:
+    """Return whether a module's code is that of its source. An import hook, such as pytest's, may rewrite it."""
+    return type(vars(module).get("__loader__")) in (SourceFileLoader, SnapshotLoader)
+
+
 def has_other_code(module: ModuleType, source: bytes) -> bool:
-    """Return whether a loaded module has functions that this source does not define."""
-    loader = vars(module).get("__loader__")
+    """Return whether a loaded module has functions that this source defines otherwise."""
+    if not has_plain_loader(module):
+        return False
+    loader: SourceFileLoader = vars(module)["__loader__"]
     if isinstance(loader, SnapshotLoader):
         return loader.source != source
-    if type(loader) is not SourceFileLoader:  # an import hook, such as pytest's, may rewrite the code
-        return False
     try:
         compiled = compile(source, loader.path, "exec", dont_inherit=True)
     except (SyntaxError, ValueError):
         return True
     hasher = Hasher(in_data=False)
     defined = {hasher.digest(code) for code in code_within(compiled)}
-    return any(hasher.digest(code) not in defined for code in _loaded_code(module) if code.co_filename == loader.path)
+    names = {code.co_qualname for code in code_within(compiled)}  # a reload leaves deleted functions in the module
+    loaded = (code for code in _loaded_code(module) if code.co_filename == loader.path and code.co_qualname in names)
+    return any(hasher.digest(code) not in defined for code in loaded)
 
 
 def _loaded_code(module: ModuleType) -> Iterator[CodeType]:

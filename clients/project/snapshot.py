@@ -34,7 +34,6 @@ class ProjectSnapshot:
 
     Attributes:
         id: Distinguishes the snapshot of one run or study from all others.
-        taken_ns: The time at which it was taken.
         import_path: The folders that go before this process's own `sys.path`.
         search_path: Those that go after it.
         roots: The folders from which the user's modules are imported.
@@ -42,7 +41,7 @@ class ProjectSnapshot:
         used: Those of the modules whose code the experiment uses.
         edited: Those whose files were edited after the driver had imported them.
         files: The code, and for a cluster the small files beside it.
-        left_out: The reason for each file, folder or environment variable that does not travel.
+        left_out: The reason for each file, folder or environment variable (without a slash) that does not travel.
         inputs: The files that settings name, by (key, value) of the setting.
         main: The definitions of the notebook or script that the experiment names, pickled by value.
         objects: The pickled Python objects of the experiment.
@@ -51,7 +50,6 @@ class ProjectSnapshot:
     """
 
     id: str = ""
-    taken_ns: int = 0
     argv: tuple[str, ...] = field(default=(), repr=False)
     working_directory: Path | None = None
     import_path: tuple[str, ...] = ()
@@ -99,6 +97,8 @@ class ProjectSnapshot:
             sys.argv[:] = self.argv
         _state.replaced_environment = {name: os.environ.get(name) for name in self.environment}
         os.environ.update(self.environment)
+        for name in sorted(name for name in self.left_out if os.sep not in name and name not in os.environ):
+            _state.notes.append(f"a node lacks {name}, which was not sent, as {self.left_out[name]}; see runtime.send")
         sys.path[:] = dict.fromkeys([*map(relocate, self.import_path), *sys.path])
         registry.search_in(map(relocate, self.search_path))
         modules = {name: relocate(path) for name, path in self.modules.items()}
@@ -133,7 +133,7 @@ class ProjectSnapshot:
         if not folder.is_dir():
             return False
         differing = [path for path in differing_files(self.files, folder) if path.suffix != ".py"]
-        if not all(path.is_file() and path.stat().st_mtime_ns >= self.taken_ns for path in differing):
+        if not all(path.is_file() and path.stat().st_mtime_ns > self.files[path].read_ns for path in differing):
             return False
         _state.notes += [
             f"{path} has changed since the start, and workers may read either version" for path in differing

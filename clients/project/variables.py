@@ -6,25 +6,28 @@ is then set in place, so that every name for its table sees it, and the other me
 
 from __future__ import annotations
 
+import os
 import sys
 from argparse import Namespace
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
 from functools import reduce
-from inspect import isdatadescriptor, ismethoddescriptor
+from inspect import isdatadescriptor, ismethoddescriptor, unwrap
 from pathlib import PurePath
-from types import FunctionType, SimpleNamespace
+from types import CellType, FunctionType, SimpleNamespace
 from typing import Any
 
 from fedgen.clients.project.files import driver_path
+from fedgen.clients.project.imports import has_plain_loader
 from fedgen.custom.fingerprint import Hasher
+from fedgen.custom.origin import is_user_code
 from fedgen.custom.variables import is_user_module
 
 MOST_MEMBERS = 256
 """A table with more members is data, such as a vocabulary, and is one variable."""
 
-DEFAULTS = ("__defaults__", "__kwdefaults__")
+OF_FUNCTION = ("__code__", "__defaults__", "__kwdefaults__")
 
 MISSING = object()
 
@@ -36,9 +39,10 @@ class Variable:
     Attributes:
         path: The name of the global, followed by the keys and attributes that lead to the member.
         name: How the user's code would write it.
-        pickled: The value, or for a table an empty one. None if it is not sent.
+        pickled: The value, or for a table its type. None if it is not sent.
         why_unsent: The reason for that; empty for a cache, about which there is nothing to report.
         members: The names of its members, if it is split into them.
+        is_definition: Whether it is a class or function of the user's modules, which is pickled by its name.
         identity: Equal for the variables that are one object in the driver.
         is_changed: False if a fresh import on the driver's machine gives the same value.
     """
@@ -50,6 +54,7 @@ class Variable:
     pickled: bytes | None = field(default=None, repr=False)
     why_unsent: str = ""
     members: tuple[str, ...] | None = None
+    is_definition: bool = False
     identity: int = 0
     is_changed: bool = True
 
@@ -66,18 +71,41 @@ class Variable:
         return reduce(_member_of, self.path[:-1], sys.modules.get(self.module, MISSING))
 
     def set_local(self, value: object) -> None:
-        owner = self.local_owner()
-        if isinstance(owner, type | FunctionType):
-            setattr(owner, self.path[-1], value)
+        owner, name = self.local_owner(), self.path[-1]
+        if isinstance(owner, FunctionType) and name in OF_FUNCTION:
+            setattr(unwrap(owner), name, value)
+        elif isinstance(owner, FunctionType) and name in _cells_of(owner):
+            _cells_of(owner)[name].cell_contents = value
+        elif isinstance(owner, type | FunctionType):
+            setattr(owner, name, value)
         else:
-            table_of(owner)[self.path[-1]] = value  # also of a frozen dataclass
+            table_of(owner)[name] = value  # also of a frozen dataclass
 
 
 def _member_of(owner: Any, name: str) -> Any:
-    if isinstance(owner, FunctionType) and name in DEFAULTS:
-        return getattr(owner, name)
+    if isinstance(owner, FunctionType) and name in OF_FUNCTION:
+        return getattr(unwrap(owner), name, MISSING)
+    if isinstance(owner, FunctionType) and name in _cells_of(owner):
+        return _cells_of(owner)[name].cell_contents
+    if isinstance(owner, type) and name == "__bases__":
+        return owner.__bases__
     table = owner if type(owner) is dict else getattr(owner, "__dict__", {})
     return table.get(name, MISSING)
+
+
+def _cells_of(function: FunctionType) -> dict[str, CellType]:
+    """Return the cells in which a decorator of the user's holds its options."""
+    if not function.__closure__ or not is_user_code(function.__code__.co_filename):
+        return {}
+    cells = zip(function.__code__.co_freevars, function.__closure__, strict=True)
+    return {f"<{name}>": cell for name, cell in cells if cell != CellType() and not callable(cell.cell_contents)}
+
+
+def new_table(kind: type, members: Mapping[str, object]) -> Any:
+    """Create a table without running the user's code, whose `__new__` might return an existing one."""
+    table: Any = kind() if kind in (dict, SimpleNamespace) else object.__new__(kind)
+    table_of(table).update(members)
+    return table
 
 
 def table_of(owner: Any) -> dict[str, Any]:
@@ -98,7 +126,8 @@ def members_of(value: Any) -> dict[str, Any] | None:
         return _members_of_definition(value)
     kind = type(value)
     is_plain_object = is_user_definition(kind) and kind.__bases__ == (object,) and not _has_own_pickling(kind)
-    has_attributes = kind in (Namespace, SimpleNamespace) or is_dataclass(kind) or is_plain_object
+    is_record = is_dataclass(kind) and not isinstance(value, dict | list)
+    has_attributes = kind in (Namespace, SimpleNamespace) or is_record or is_plain_object
     if kind is not dict and not (has_attributes and hasattr(value, "__dict__")):
         return None
     table = table_of(value)
@@ -110,13 +139,18 @@ def _has_own_pickling(kind: type) -> bool:
 
 
 def _members_of_definition(definition: type | FunctionType) -> dict[str, Any]:
-    """Return a function's defaults and attributes, or the methods and plain attributes of a class."""
+    """Return a function's code, defaults and attributes, or the bases, methods and plain attributes of a class.
+
+    Code and bases count, as an option that the script has set before the import may choose among definitions.
+    """
     if isinstance(definition, FunctionType):
-        attributes = {name: value for name, value in vars(definition).items() if not name.startswith("_")}
-        return {name: getattr(definition, name) for name in DEFAULTS} | attributes
+        names = [*OF_FUNCTION, *_cells_of(definition), *(name for name in vars(definition) if not name.startswith("_"))]
+        if not has_plain_loader(sys.modules[definition.__module__]):
+            names.remove("__code__")
+        return {name: value for name in names if (value := _member_of(definition, name)) is not MISSING}
     if issubclass(definition, Enum):
         return {}
-    members = {}
+    members: dict[str, Any] = {"__bases__": definition.__bases__}
     for name, value in vars(definition).items():
         is_internal = name.startswith(("__", "_abc_")) and not is_user_definition(value)
         if not (is_internal or isdatadescriptor(value) or ismethoddescriptor(value)):
@@ -129,7 +163,8 @@ def hash_value(value: Any) -> str:
     if value is MISSING:
         return "missing"
     if is_user_definition(value):
-        return f"{value.__module__}:{value.__qualname__}"
+        methods = [name for name, member in vars(value).items() if isinstance(member, FunctionType)]
+        return f"{value.__module__}:{value.__qualname__} {sorted(methods) if isinstance(value, type) else ''}"
     members = members_of(value)
     try:
         return _ValueHasher(in_data=False).digest(value if members is None else (type(value), *members)).hex()
@@ -148,6 +183,8 @@ class _ValueHasher(Hasher):
         return super().digest(value)
 
     def _parts(self, value: Any) -> Iterable[object]:
+        if value is os.environ:
+            return ["environ"]
         if not isinstance(value, type | FunctionType) and "__wrapped__" in getattr(value, "__dict__", {}):
             return type(value), value.__wrapped__  # such as a compiled function, whose own state varies
         return super()._parts(value)

@@ -6,13 +6,16 @@ import dis
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
 from types import FunctionType
 from typing import Any
 
 from fedgen.custom.fingerprint import code_within, globals_in
 from fedgen.custom.variables import READS_ANY_ATTRIBUTE, VariableReader, is_user_module
 
-FILLING_METHODS = {"append", "add", "setdefault"}
+FILLING_METHODS = ("append", "add", "setdefault")
+DYNAMIC_IMPORTS = {"import_module", "__import__"}
 
 
 @dataclass
@@ -80,8 +83,24 @@ class _Walker(VariableReader):
             self.reach.functions.append(function)
             self.reach.variables.update((module, name) for name in self._globals_of(function))
             self.reach.written.update((module, name) for name in _written_globals(function))
+            self._follow_computed_names(function, module)
         # Functions that were sent by value have globals of their own, although their names are equal.
         return super()._variables_of(function), self._globals_of(function)
+
+    def _follow_computed_names(self, function: FunctionType, module: str) -> None:
+        """Reach all that `globals()` may give, and the imported modules below the caller's top folder."""
+        codes = [*code_within(function.__code__)]
+        names = [module] if any("globals" in globals_in(code) for code in codes) else []
+        file = function.__globals__.get("__file__")
+        if file and any(DYNAMIC_IMPORTS.intersection(code.co_names) for code in codes):
+            folder = Path(file).absolute().parent.joinpath(*[".."] * module.count(".")).resolve()
+            files = {name: vars(sys.modules[name]).get("__file__") for name in self._importable & sys.modules.keys()}
+            names += [name for name, other in files.items() if other and folder in Path(other).resolve().parents]
+        for name in {*names} - {"__main__"}:
+            self.reach.modules.add(name)
+            members = {key: value for key, value in vars(sys.modules[name]).items() if not key.startswith("__")}
+            self.reach.variables.update((name, key) for key in members)
+            self._values |= {f"{name}.{key}": value for key, value in members.items()}
 
     def _add_attributes(self) -> None:
         super()._add_attributes()
@@ -92,9 +111,16 @@ class _Walker(VariableReader):
 
 
 def _written_globals(function: FunctionType) -> Iterator[str]:
-    """Yield the globals that a function assigns, and all that it reads if it fills any container."""
+    """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
     for code in code_within(function.__code__):
         steps = [*dis.get_instructions(code)]
-        yield from (step.argval for step in steps if step.opname == "STORE_GLOBAL")
-        if FILLING_METHODS.intersection(code.co_names) or any(step.opname == "STORE_SUBSCR" for step in steps):
-            yield from globals_in(code)
+        targets = {_start_of(step) for step in steps if step.opname == "STORE_SUBSCR"}
+        for step, following in pairwise(steps):
+            is_filled = _start_of(step) in targets or following.argval in FILLING_METHODS
+            if step.opname == "STORE_GLOBAL" or (step.opname == "LOAD_GLOBAL" and is_filled):
+                yield step.argval
+
+
+def _start_of(step: dis.Instruction) -> object:
+    """Return the line and column at which an instruction's expression begins."""
+    return step.positions and (step.positions.lineno, step.positions.col_offset)

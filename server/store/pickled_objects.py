@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 from collections.abc import Collection, Iterable
 from functools import lru_cache
@@ -63,6 +64,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
             is_dense = type(each) is np.ndarray or (isinstance(each, torch.Tensor) and each.layout == torch.strided)
             if buffer.tell() > most_bytes or (is_dense and most_bytes < sys.maxsize and each.nbytes > most_bytes):
                 raise TooLarge
+            if each is os.environ:  # every process has its own
+                return getattr, (os, "environ")
             if type(each) is type(Path()):
                 return _path_here, (str(each),)
             is_cached = is_function(each) and hasattr(each, "cache_parameters")  # which would be sent by its name

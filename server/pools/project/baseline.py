@@ -11,6 +11,7 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
+from time import monotonic
 
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.project.variables import hash_value
@@ -18,11 +19,11 @@ from fedgen.machine.linux import end_with_parent
 from fedgen.server.pools.fork_server import spawn
 from fedgen.server.pools.pool import Interrupt
 
-POLL_S = 0.25
+POLL_S, TIMEOUT_S = 0.25, 300.0
 
 
 def with_baseline(snapshot: ProjectSnapshot, interrupt: Interrupt) -> ProjectSnapshot:
-    """Return the snapshot with `Variable.is_changed`. If the import fails, every variable counts as changed."""
+    """Return the snapshot with `Variable.is_changed`. If the import fails or hangs, all count as changed."""
     if snapshot.has_baseline or not snapshot.variables:
         return snapshot
     addresses = [replace(each, pickled=None) for each in snapshot.variables]
@@ -42,9 +43,11 @@ def _ask_new_process(request: ProjectSnapshot, interrupt: Interrupt) -> list[str
     try:
         with Connection(ours.detach()) as connection, suppress(EOFError, OSError):
             connection.send(request)
-            while not connection.poll(POLL_S):
+            deadline = monotonic() + TIMEOUT_S
+            while monotonic() < deadline:
+                if connection.poll(POLL_S):
+                    return list(connection.recv())
                 interrupt.check()
-            return list(connection.recv())
         return []
     finally:
         with suppress(ProcessLookupError):

@@ -12,12 +12,20 @@ READS_ENVIRONMENT = re.compile(r"environ|getenv|expandvars")
 NAME_IN_TEXT = re.compile(r"""["'$]\{?([A-Za-z_]\w*)""")
 
 OF_MACHINE = re.compile(
-    r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|TEMP|TMP|VIRTUAL_ENV"
-    r"|(LOCAL_|GROUP_|NODE_)?RANK|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)|HF_HOME|HF_\w*CACHE|TORCH_HOME|MPLCONFIGDIR"
+    r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|VIRTUAL_ENV"
+    r"|(LOCAL|GROUP|NODE)_RANK|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)|HF_HOME|HF_\w*CACHE|TORCH_HOME|MPLCONFIGDIR"
     r"|\w+_VISIBLE_DEVICES|\w+_NUM_THREADS|(?i:\w+_proxy)|PYTHON[A-Z]+|CUDA_(HOME|PATH|DEVICE_ORDER)"
     r"|(RAY|FEDGEN|NCCL|GLOO|NVIDIA|SLURM|PBS|OMPI|PMI|KUBERNETES|CONDA|LD|DYLD|XDG|LC|SSH)_\w+"
 )
 """The variables that describe a machine or a job. Each node keeps its own."""
+
+
+def _describes_machine(name: str, value: str) -> bool:
+    if name in ("TEMP", "TMP"):  # or a temperature
+        return os.path.isdir(value)
+    if name == "RANK":  # or that of an adapter
+        return "WORLD_SIZE" in os.environ
+    return bool(OF_MACHINE.fullmatch(name))
 
 
 def read_variables(sources: Iterable[str], send: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
@@ -27,15 +35,16 @@ def read_variables(sources: Iterable[str], send: Sequence[str]) -> tuple[dict[st
     """
     text = "\n".join(sources)
     words = set(NAME_IN_TEXT.findall(text)) if READS_ENVIRONMENT.search(text) else set[str]()
+    words |= {word.upper() for word in words if ".upper()" in text}
     prefixes = tuple(word for word in words if word.endswith("_") and word.isupper())
     sent, left_out = {}, {}
     for name, value in sorted(os.environ.items()):
         is_read = name in words or name.startswith(prefixes)
-        if OF_MACHINE.fullmatch(name):
+        if _describes_machine(name, value):
             continue
         if credentials.is_requested(name, send):
             sent[name] = value
-        elif is_read and credentials.is_credential_variable(name, value):
+        elif is_read and credentials.is_credential(name, value):
             left_out[name] = credentials.WHY
         elif is_read:
             sent[name] = value

@@ -89,10 +89,10 @@ class Selection:
                 waiting.update(IMPORTED.findall(self.files[path].decode("utf-8", "replace")))
         self._add([path for path in sorted(root.glob("*.py")) if not self._is_excluded(path)], is_imported=True)
 
-    def add_neighbours(self, folders: Collection[Path]) -> None:
-        """Add the files of these folders, then their other subfolders: the smallest first, each whole or not at all."""
+    def add_neighbours(self, folders: Collection[Path], others: Iterable[Path]) -> None:
+        """Add the entries of these folders and the `others`: files first, then small folders, each as a whole."""
         groups = []
-        for entry in (entry for folder in sorted(folders) for entry in _entries(folder)):
+        for entry in sorted({*others, *(entry for folder in folders for entry in entries_of(folder))}):
             if entry not in folders and not self._is_excluded(entry):
                 groups.append((entry, self._small_tree(entry)))
         for entry, paths in sorted(groups, key=lambda group: (group[0].is_dir(), _size(group[1] or ()))):
@@ -126,7 +126,7 @@ class Selection:
         paths, size, waiting = [], 0, [top]
         for count, path in enumerate(waiting):
             if path.is_dir():
-                waiting += [entry for entry in _entries(path) if not self._is_excluded(entry)]
+                waiting += [entry for entry in entries_of(path) if not self._is_excluded(entry)]
             elif path.is_file() and path not in self.files:
                 paths.append(path)
                 size += _size([path])
@@ -149,7 +149,7 @@ class Selection:
         return path in self.left_out
 
 
-def _entries(folder: Path) -> list[Path]:
+def entries_of(folder: Path) -> list[Path]:
     """List a folder, but no further than is needed to see that it is too large."""
     with suppress(OSError), os.scandir(folder) as entries:
         return sorted(Path(entry.path) for _, entry in zip(range(10 * FEW_FILES), entries, strict=False))

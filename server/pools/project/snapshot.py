@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -28,7 +29,7 @@ from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.environment import read_variables
-from fedgen.server.pools.project.files import TOO_LARGE, Selection, root_of, source_of, user_module_files
+from fedgen.server.pools.project.files import TOO_LARGE, Selection, entries_of, root_of, source_of, user_module_files
 from fedgen.server.pools.project.variables import record_variables, without_credentials
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import CARD
@@ -39,6 +40,9 @@ from fedgen.topology.file import KEY as GRAPH
 
 INPUT_BYTES_MOST = 2_000_000_000
 """The largest file of start weights that is sent. Nodes need their own copy of a larger one."""
+
+WORDS = re.compile(r"""(?:^|(?<=["'/=]))[^"'/=\n]+(?=["'/]|$)""", re.MULTILINE)
+"""Finds what may be the name of a file: a string, an argument, or a part of a path in one."""
 
 _OF_STUDY: ContextVar[tuple[ProjectSnapshot | None, Sequence[str]]] = ContextVar("of_study", default=(None, ()))
 _OF_RUN: ContextVar[Callable[[], ProjectSnapshot] | None] = ContextVar("project_of_run", default=None)
@@ -92,7 +96,6 @@ def take_snapshot(experiments: Sequence[Experiment], search_path: Sequence[str],
     """Record the project of these experiments. Only for a cluster does it have other files than code."""
     snapshot = ProjectSnapshot(
         id=uuid4().hex,
-        taken_ns=time_ns(),
         argv=tuple(sys.argv),
         working_directory=Path.cwd(),
         import_path=tuple(map(os.path.abspath, sys.path)),
@@ -157,17 +160,19 @@ def _with_files(
         packages = {name.partition(".")[0] for name, path in code.items() if root_of(name, path) == home}
         selection.add_code(home, packages, script)
     texts = [script, *(selection.files.get(path, b"").decode("utf-8", "replace") for path in code.values())]
+    mentions = set(WORDS.findall("\n".join([*texts, *snapshot.argv])))
     if for_cluster:
         below = (
             folder for name, path in code.items() for folder in path.parents if root_of(name, path) in folder.parents
         )
-        selection.add_neighbours({*homes, *below})
+        named_here = [entry for entry in entries_of(Path.cwd()) if entry.name in mentions]
+        selection.add_neighbours({*homes, *below}, named_here)
         selection.add_requested([Path.cwd(), *homes])
     environment, unsent = read_variables(texts, selection.send) if for_cluster else ({}, {})
-    mentions = "\n".join([*texts, *snapshot.argv])
     roots = [*dict.fromkeys([*homes, *(root_of(name, path) for name, path in snapshot.modules.items())])]
+    tops = [*roots, Path.cwd()]
     files = {
-        path: ProjectFile(contents, path.suffix == ".py" or _is_mentioned(path, roots, mentions))
+        path: ProjectFile(contents, time_ns(), path.suffix == ".py" or _is_mentioned(path, tops, mentions))
         for path, contents in selection.files.items()
     }
     left_out = {str(path): reason for path, reason in selection.left_out.items()} | unsent
@@ -184,10 +189,13 @@ def _script_folders() -> list[Path]:
     return [root_of(name, path)] if is_user_code(str(path)) else []
 
 
-def _is_mentioned(path: Path, roots: Sequence[Path], text: str) -> bool:
-    """Return whether a text has the name of a file, or of a folder between it and the roots."""
-    folders = [folder for folder in path.parents if any(root in folder.parents for root in roots)]
-    return any(each.name in text for each in (path, *folders))
+def _below_roots(path: Path, roots: Sequence[Path]) -> list[Path]:
+    """Return a file, and the folders between it and the roots."""
+    return [path, *(folder for folder in path.parents if any(root in folder.parents for root in roots))]
+
+
+def _is_mentioned(path: Path, roots: Sequence[Path], mentions: Collection[str]) -> bool:
+    return path.stem in mentions or any(each.name in mentions for each in _below_roots(path, roots))
 
 
 def _input_files(experiments: Sequence[Experiment]) -> dict[tuple[str, str], list[InputFile]]:
@@ -212,7 +220,8 @@ def _for_nodes(snapshot: ProjectSnapshot, send: Sequence[str]) -> ProjectSnapsho
     """Add the contents of the input files, and remove the credentials and what describes this machine."""
     requested = Selection(send)
     requested.add_requested([*filter(None, [snapshot.working_directory]), *snapshot.roots])
-    secret = {path for path in snapshot.files if credentials.is_credential_file(path) and path not in requested.files}
+    unrequested = snapshot.files.keys() - requested.files.keys()
+    secret = {path for path in unrequested if _is_credential(path, snapshot.roots)}
     modules = {name: path for name, path in snapshot.modules.items() if path not in secret}
     library = (
         snapshot.import_path.index(stdlib) if (stdlib := sysconfig.get_path("stdlib")) in snapshot.import_path else 0
@@ -232,6 +241,11 @@ def _for_nodes(snapshot: ProjectSnapshot, send: Sequence[str]) -> ProjectSnapsho
         inputs={setting: [*map(_with_contents, files)] for setting, files in snapshot.inputs.items()},
         variables=without_credentials([each for each in snapshot.variables if each.module in modules]),
     )
+
+
+def _is_credential(path: Path, roots: Sequence[Path]) -> bool:
+    nearest = [root for root in path.parents if root in roots][:1]
+    return any(map(credentials.is_credential_file, _below_roots(path, nearest)))
 
 
 def _with_contents(file: InputFile) -> InputFile:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import io
+import marshal
 import pickle
 import sys
 from collections.abc import Iterator, Sequence
-from copy import copy
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from types import ModuleType
+from types import CodeType, FunctionType
 from typing import Any
 
-from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, table_of
+from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of
 from fedgen.custom.reach import Reach
 from fedgen.server.pools.project import credentials
 from fedgen.server.store.pickled_objects import TooLarge, dumps
@@ -38,6 +40,27 @@ def without_credentials(variables: Sequence[Variable]) -> list[Variable]:
     return [replace(each, pickled=None) if each.why_unsent else each for each in variables]
 
 
+class _PlainPickler(pickle.Pickler):
+    """Pickles only built-in values, code, and the classes and functions of modules."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is CodeType:
+            return marshal.loads, (marshal.dumps(value),)
+        if value is marshal.loads or (isinstance(value, type | FunctionType) and value.__module__ != "__main__"):
+            return NotImplemented
+        raise pickle.PicklingError
+
+
+def _pickle(value: object, most_bytes: int) -> bytes:
+    """Pickle a value, if possible without importing Ray, which takes a second and keeps a study from forking."""
+    buffer = io.BytesIO()
+    with suppress(pickle.PicklingError, AttributeError):  # also raised for a class or function without a global name
+        _PlainPickler(buffer).dump(value)
+        if buffer.tell() <= most_bytes:
+            return buffer.getvalue()
+    return dumps(value, most_bytes)
+
+
 @dataclass
 class _Recorder:
     send: Sequence[str]
@@ -47,8 +70,6 @@ class _Recorder:
 
     def record(self, variable: Variable, value: Any, is_cache: bool, is_secret: bool = False) -> Iterator[Variable]:
         """Yield a variable with its value, and its members unless they were recorded under another name."""
-        if isinstance(value, ModuleType) and len(variable.path) == 1 and value.__name__.endswith(variable.path[0]):
-            return  # an import
         members = members_of(value)
         is_requested = credentials.is_requested(variable.name, self.send)
         is_secret = not is_requested and (is_secret or credentials.is_credential(variable.path[-1], value))
@@ -71,15 +92,14 @@ class _Recorder:
 
     def _with_value(self, variable: Variable, value: Any, members: dict[str, Any] | None, whole: bool) -> Variable:
         names = None if members is None else tuple(members)
-        variable = replace(variable, digest=hash_value(value), members=names, identity=id(value))
+        is_definition = is_user_definition(value)
+        variable = replace(
+            variable, digest=hash_value(value), members=names, is_definition=is_definition, identity=id(value)
+        )
         try:
-            if members is not None and not is_user_definition(value):
-                value = copy(value)
-                table_of(value).clear()
-            if value is None or type(value) in (bool, int, float, str) or is_user_definition(value):
-                pickled = pickle.dumps(value)  # without importing Ray
-            else:
-                pickled = dumps(value, most_bytes=sys.maxsize if whole else self.bytes_left)
+            if members is not None and not is_definition:
+                value = type(value)
+            pickled = _pickle(value, most_bytes=sys.maxsize if whole else self.bytes_left)
         except TooLarge:
             limit = f"variables may have {SIZE_LIMIT_BYTES >> 20} MiB in all; name it in runtime.send to lift the limit"
             return replace(variable, why_unsent=limit)

@@ -92,6 +92,16 @@ CHANGES = {
     "derived before the change": ("import other\nD = other.RATE", "[D, other.RATE]", "mine.other.RATE = 2", [1, 2]),
     "one of two names replaced": ("A = B = {'x': 1}", "[A, B]", "mine.A = {'x': 2}", [{"x": 2}, {"x": 1}]),
     "two names joined": ("A, B = {'x': 1}, {'x': 2}", "[A is B, B]", "mine.B = mine.A", [True, {"x": 1}]),
+    "singleton": (
+        "class C:\n    one, lr = None, 1\n    def __new__(cls):\n        cls.one = cls.one or super().__new__(cls)\n"
+        "        return cls.one\nc = C()",
+        "C().lr",
+        "mine.c.lr = 2; snapshot_for(fedgen.Experiment(training={'fit': mine.fit}), (), False)",
+        2,
+    ),
+    "computed global": ("W = 1\ndef f(): return W", "globals()['f']()", "mine.W = 2", 2),
+    "computed import": ("N = 'other'", "__import__(N).RATE", "import other; other.RATE = 2", 2),
+    "module": ("import json as on", "on.__name__", "import pickle; mine.on = pickle", "pickle"),
     "lazy import": ("", "__import__('other').RATE and lazy()", "import other; other.RATE = 7", 7),
 }  # fmt: skip
 
@@ -104,6 +114,49 @@ def test_a_changed_variable_reaches_the_node(transfer, case):
     files = {"mine.py": f"{definition}\n{lazy}\ndef fit(*_): return {result}", "other.py": "RATE = 1"}
     transfer.take(files, f"import mine\n{change}")
     assert transfer.install() == [expected, []]
+
+
+CHOSEN_AT_IMPORT = {
+    "function": "if other.BIG:\n    def value(): return 2\nelse:\n    def value(): return 1",
+    "decorator": """
+        import functools
+        def scaled(factor):
+            return lambda function: functools.wraps(function)(lambda: factor * function())
+        @scaled(2 if other.BIG else 1)
+        def value(): return 1
+    """,
+    "base class": """
+        class Small: size = 1
+        class Big: size = 2
+        class Net(Big if other.BIG else Small): pass
+        def value(): return Net.size
+    """,
+    "method": """
+        class Net:
+            if not other.BIG:
+                def shrink(self): pass
+        def value(): return 2 - hasattr(Net, "shrink")
+    """,
+}
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize("case", CHOSEN_AT_IMPORT)
+def test_a_definition_that_an_option_has_chosen_is_adopted_or_named(transfer, case):
+    mine = f"import other\n{dedent(CHOSEN_AT_IMPORT[case])}\ndef fit(*_): return value()"
+    transfer.take({"mine.py": mine, "other.py": "BIG = False"}, "import other; other.BIG = True")
+    value, notes = transfer.install()
+    assert (value, ["mine.Net" in note for note in notes]) == (("refused", [True]) if case == "method" else (2, []))
+
+
+def test_a_module_may_be_reloaded_after_a_function_was_deleted(transfer):
+    script = """
+        import importlib, mine, pathlib
+        pathlib.Path("mine.py").write_text("def fit(*_): return 2")
+        importlib.reload(mine)
+    """
+    transfer.take({"mine.py": "def helper(): return 1\ndef fit(*_): return helper()"}, script)
+    assert transfer.install() == [2, []]
 
 
 def test_a_variable_may_be_set_before_a_module_that_needs_it_is_imported(transfer):
@@ -136,6 +189,8 @@ def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
         def fit(*_):
             global _HANDLE
             _HANDLE = _HANDLE or threading.Lock()
+            losses = {}
+            losses[0] = [].append(1)
             return LOCK, LARGE
     """
     script = """
@@ -158,15 +213,19 @@ def test_a_kept_worker_keeps_what_its_code_has_filled(transfer):
 def test_arguments_and_the_environment_variables_that_the_code_reads_travel(transfer):
     mine = """
         import os, sys
+        from os import environ
         def fit(*_):
             names = "RATE", "LAB_" + os.sep.strip("/") + "SIZE", "CUDA_VISIBLE_DEVICES", "HF_TOKEN", "NODE"
-            return sys.argv[1:], [os.environ.get(name) for name in names]
+            return sys.argv[1:], [environ.get(name) for name in names]
     """
     variables = {"RATE": "1", "LAB_SIZE": "2", "CUDA_VISIBLE_DEVICES": "7", "HF_TOKEN": "x", "UNREAD": "3"}
     snapshot = transfer.take({"mine.py": mine}, f"sys.argv[1:] = ['--lr=2']; os.environ.update({variables})")
     assert snapshot.environment == {"RATE": "1", "LAB_SIZE": "2"}
     before = "[os.environ.pop(name, None) for name in ('HF_TOKEN', 'CUDA_VISIBLE_DEVICES')]"
-    assert transfer.install(before=before) == [[["--lr=2"], ["1", "2", None, None, "1"]], []]
+    value, (note,) = transfer.install(before=before)
+    assert value == [["--lr=2"], ["1", "2", None, None, "1"]]
+    assert "HF_TOKEN" in note
+    assert b"UNREAD" not in pickle.dumps(snapshot)
 
 
 SECRETS = {
@@ -176,6 +235,7 @@ SECRETS = {
         def fit(*_): return API_KEY, HEADER, OPTIONS, os.environ.get("HF_TOKEN")
     """,
     "my_secrets.py": "VALUE = 'SECRET-in-module'",
+    "wandb_key.txt": "SECRET-in-text",
     "server.pem": "SECRET-in-pem",
     "configs/credentials.json": "SECRET-in-json",
     ".env": "SECRET-in-env",
@@ -184,7 +244,7 @@ SETS_SECRETS = """
     os.environ["HF_TOKEN"] = "SECRET-in-environment"
     import mine
     mine.API_KEY = "SECRET-in-variable"
-    mine.OPTIONS.update(lr=2, password="SECRET-in-options")
+    mine.OPTIONS.update(lr=2, password="SECRET-in-options", openai_key="SECRET-of-some-length")
 """
 
 
@@ -199,7 +259,7 @@ def test_credentials_travel_on_request(transfer):
     names = ["*.py", ".env", "HF_TOKEN", "mine.API_KEY"]
     snapshot = transfer.take(SECRETS, dedent(SETS_SECRETS) + f"tables = {{'runtime': {{'send': {names}}}}}")
     assert transfer.names(snapshot.files) == {"mine.py", "my_secrets.py", ".env"}
-    value, (note,) = transfer.install()
+    value, (note, _) = transfer.install()
     assert value == ["SECRET-in-variable", "SECRET-in-environment", {"lr": 2}, "SECRET-in-environment"]
     assert "mine.OPTIONS['password']" in note
 
@@ -264,6 +324,20 @@ def test_an_older_folder_on_the_node_only_supplies_the_omitted_files(transfer, o
     before = "[os.utime(entry, (0, 0)) for entry in list(os.scandir('../project'))]"
     expression = "[mine.fit(), (mine.HERE / '.big').read_text(), mine.Path('.big').read_text()]"
     assert transfer.install(expression, {**on_node, ".big": "own"}, before) == [[["new", "new"], "own", "own"], []]
+
+
+def test_a_log_that_has_grown_is_still_the_drivers_file(transfer):
+    files = {"mine.py": "def fit(*_): return __file__.replace('mine.py', 'log.csv')", "log.csv": "1"}
+    transfer.take(files)
+    assert transfer.install(on_node={**files, "log.csv": "12"}) == [str(transfer.project / "log.csv"), []]
+
+
+def test_a_file_of_the_working_directory_travels_if_the_command_names_it(transfer):
+    files = {"src/mine.py": "import sys, pathlib\ndef fit(*_): return pathlib.Path(sys.argv[1]).read_text()"}
+    script = "sys.path[0] = os.path.abspath('src'); sys.argv[1:] = ['configs/a.json']"
+    snapshot = transfer.take({**files, "configs/a.json": "sent", "diary.txt": ""}, script)
+    assert transfer.names(snapshot.files) == {"src/mine.py", "configs/a.json"}
+    assert transfer.install() == ["sent", []]
 
 
 @pytest.mark.parametrize("was_run", [False, True])
