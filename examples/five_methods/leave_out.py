@@ -36,7 +36,6 @@ VARIANTS = {
     "without FedSyn: GGEUR's Gaussians": Variant({"federation.rounds": 0}),
     "without both: no synthetic samples": Variant(None),
     "exact diffusion instead of both": Variant(None, DIFFUSION),
-    "all five, with exact diffusion in stage 2": Variant(classifier=DIFFUSION),
     "without variance correction": Variant(UNCORRECTED, UNCORRECTED),
     "the same initial weights instead, in stage 2": Variant(classifier={**UNCORRECTED, "gossip.seed_agreement": True}),
     "without Flag: the mean": Variant(MEAN, MEAN),
