@@ -45,6 +45,8 @@ CONSTANTS = {
 def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]) -> str:
     """Return a remark unless the last evaluation is known to beat a constant prediction, or a Gaussian."""
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
+    if federation.alternates and not getattr(federation.learner.model.skeleton, "conditional", True):
+        return ""  # its samples have no labels from which a classifier could learn
     if remark := _compare_with_gaussian(metrics):
         return remark
     if federation.alternates and len(federation.dataset.classes) == 1:  # a GAN on samples without labels

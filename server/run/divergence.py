@@ -34,4 +34,5 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
     outcome = "the model is worse than the given one" if is_slight else "the run has diverged"
     attack = federation.experiment.byzantine
     unless = f", unless the attack {attack.attack.name!r} is the cause" if attack.clients else ""
-    return f"{outcome}, as its {name} has risen from {before:.3g} to {after:.3g}; {LOWER_RATE}{unless}"
+    digits = 5 if f"{before:.3g}" == f"{after:.3g}" else 3
+    return f"{outcome}, as its {name} has risen from {before:.{digits}g} to {after:.{digits}g}; {LOWER_RATE}{unless}"

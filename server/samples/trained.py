@@ -169,7 +169,10 @@ class TrainedGenerator:
         seed = _check_integer("seed", seed, 0, 2**63 - 1)
         like_data = labels is None or (isinstance(labels, str) and labels == LIKE_DATA)
         if not (like_data or self.has_labels):
-            raise SettingError(f"no class can be asked for: {UNLABELLED}; train it with another model.objective")
+            raise SettingError(
+                f"no class can be asked for: {UNLABELLED}; train it with another model.objective, or with your own "
+                "modules that have forward(z, y) and forward(x, y)"
+            )
         conditions = registry.tables().conditions_of(where, self._columns) if where else ()
         sampler = self.sampler.condition_on(conditions) if conditions else self.sampler
         label_distribution = self._label_distribution(sampler, conditions)

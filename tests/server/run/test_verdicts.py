@@ -107,6 +107,7 @@ def test_the_verdicts_that_degrade_a_long_run(tested, tables, metrics, event, ou
         ([60, 0], {}, record(accuracy=1.0), "could not be tested: all test samples are of one class"),
         ([60], GAN, record(3, finite=1.0, spread=0.02), "has collapsed, or is not trained yet: its samples have 2.0 %"),
         ([30, 30], GAN, record(**tstr(0.8), baseline_gaussian_knn_accuracy=0.9), "loses to one Gaussian"),
+        ([30, 30], UNCONDITIONAL, record(**tstr(0.8), baseline_gaussian_knn_accuracy=0.9), ""),
         ([30, 30], GAN, record(**tstr(0.9), baseline_gaussian_knn_accuracy=0.8), ""),
         ([60], GAN, record(finite=1.0, spread=1.0), ""),
     ],
