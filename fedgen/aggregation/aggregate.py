@@ -17,7 +17,7 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
 from fedgen.aggregation.update_forms import Updates, state_of, updates_of
-from fedgen.aggregation.whole_models import WARNING, needs_differences
+from fedgen.aggregation.whole_models import WARNING, needs_differences, surround
 from fedgen.contracts import Aggregation, Context, Rows
 from fedgen.custom.arguments import CONVENTIONS, takes_keyword
 from fedgen.custom.origin import is_custom
@@ -108,7 +108,7 @@ def aggregate(
     result: Aggregation = BaseRule.__call__(
         part, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )
-    if start is None and model is None and _lacks_start(part, rows, f, root):
+    if start is None and _lacks_start(part, rows, f, root, model):
         warnings.warn(WARNING, stacklevel=2)
     row = result.aggregate if origin is None else result.aggregate + origin
     return Aggregated(**{**vars(result), "aggregate": flat.restored(row)})
@@ -133,12 +133,16 @@ def _like_row(values: Any, row: Tensor, what: str) -> Tensor:
     return converted
 
 
-def _lacks_start(part: Any, rows: Tensor, f: int, root: object) -> bool:
+def _lacks_start(part: Any, rows: Tensor, f: int, root: object, model: object) -> bool:
     """Return whether a built-in rule gets whole models, and needs differences. Custom code is not called again."""
+    if model is not None and not surround(rows, _like_row(model, rows[0], "model")):
+        return False
+    if part.uses_model:  # without the model, the rule itself warns
+        return model is not None
     inner = part
     while not is_custom(inner) and hasattr(inner, "inner"):
         inner = inner.inner
-    if is_custom(inner) or isinstance(inner, FunctionRule) or part.linear or part.uses_model:
+    if is_custom(inner) or isinstance(inner, FunctionRule) or part.linear:
         return False
 
     def apply(sample: Tensor) -> Tensor:

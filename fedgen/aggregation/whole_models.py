@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -26,9 +27,16 @@ WARNING = (
 )
 
 
+def surround(rows: Tensor, model: Tensor) -> bool:
+    """Return whether rows[n, d] lie close to the global model[d], which differences from it do not."""
+    sample, reference = _examined_columns(rows), _examined_columns(model)
+    distance = (sample - reference).norm(dim=1).quantile(0.5)
+    return len(reference) >= FEWEST_COLUMNS and bool(distance < CLOSE * reference.norm())
+
+
 def needs_differences(rule: Callable[[Tensor], Tensor], rows: Tensor) -> bool:
     """Return whether rows[n, d] look like whole models, and the rule's result changes if the origin moves to them."""
-    sample = rows[:, :: -(-rows.shape[1] // COLUMNS)].to("cpu", torch.float64)
+    sample = _examined_columns(rows)
     centre = sample.median(0).values
     spread = (sample - centre).norm(dim=1).quantile(0.5)
     if len(centre) < FEWEST_COLUMNS or not 0 < spread < CLOSE * centre.norm():
@@ -39,3 +47,7 @@ def needs_differences(rule: Callable[[Tensor], Tensor], rows: Tensor) -> bool:
     except ValueError:  # it needs more than rows, such as a root update
         return False
     return bool(change.norm() > NOTICEABLE * spread)
+
+
+def _examined_columns(values: Tensor) -> Tensor:
+    return values[..., :: ceil(values.shape[-1] / COLUMNS)].to("cpu", torch.float64)

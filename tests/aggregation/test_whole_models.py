@@ -48,6 +48,19 @@ def test_flag_is_robust_on_whole_models_with_start():
     fedgen.aggregate(states, "flag", f=2, start=0)
 
 
+@pytest.mark.parametrize(
+    ("rule", "wrappers"), [("flag", []), ("alignins", []), ("flame", []), ("mean", ["variance_correction"])]
+)
+def test_whole_models_are_noticed_if_the_global_one_is_passed_as_model(rule, wrappers):
+    start, _, states = models()
+    with pytest.warns(UserWarning, match="start"):
+        fedgen.aggregate(states, rule, f=2, wrappers=wrappers, model=start)
+    differences = [{name: state[name] - start[name] for name in start} for state in states]
+    with warnings.catch_warnings(action="error"):
+        fedgen.aggregate(differences, rule, f=2, wrappers=wrappers, model=start)
+        fedgen.aggregate(states, "median", f=2, model=start)
+
+
 def test_modules_count_as_their_state_dicts():
     nets = [nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)) for _ in range(4)]
     found = fedgen.aggregate(nets[1:], "flag", start=nets[0]).aggregate
