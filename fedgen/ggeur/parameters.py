@@ -7,19 +7,25 @@ from dataclasses import dataclass
 from math import prod
 from typing import Annotated, ClassVar, Literal
 
+import torch
 from pydantic import Field
 
+from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
+from fedgen.machine.generator import own_global_generators
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.settings.idle import unless, without
 from fedgen.training.learner import Learner
 
 Number = Annotated[int, Field(ge=0)]
+
+TRIED = 100
+"""The number of random samples on which a model is compared with a linear one. Two may differ, by rounding."""
 
 AS_ENCODER = "to work on the embeddings of frozen layers, pass these as data.encoder, and only the head as the model"
 
@@ -121,7 +127,7 @@ class GgeurParameters(MethodWrapper):
 
     def check_new_run(self) -> None:
         super().check_new_run()
-        if self.start != "none" and self._has_frozen_layers:
+        if self.start != "none" and self._has_frozen_layers and not self._is_linear():
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} fits the head to the model's inputs, and frozen "
                 f"layers change them; {AS_ENCODER}"
@@ -132,6 +138,27 @@ class GgeurParameters(MethodWrapper):
         parameters = self.learner.model.skeleton.parameters() if self.learner else ()
         return not all(parameter.requires_grad for parameter in parameters)
 
+    @skipped_when_debugging(None)
+    def _is_linear(self) -> bool | None:
+        """Return whether the model predicts the classes that its head alone would; None if that cannot be tried."""
+        classes = self.run_info.targets.classes
+        names = linear_names(self.layout, classes, self.features)
+        if names is None or self.learner is None:
+            return None
+        generator = torch.Generator().manual_seed(0)
+        x = torch.randn(TRIED, *self.run_info.input_shape, generator=generator)
+        weight = torch.randn(classes, self.features, generator=generator) / self.features**0.5
+        bias = torch.randn(classes, generator=generator) / 10
+        expected = (x.flatten(1) @ weight.T + bias).argmax(1)
+        device = self.learner.model.device
+        head = {names[0]: weight.to(device), names[1]: bias.to(device)}
+        try:
+            with torch.no_grad(), own_global_generators():
+                outputs = torch.func.functional_call(self.learner.model.fresh().eval(), head, (x.to(device),))
+            return int((outputs.argmax(1).cpu() != expected).sum()) <= 2
+        except Exception:  # a custom module may need other inputs
+            return None
+
     def notes(self) -> Sequence[str]:
         """Add the classes that every participant withholds. Under noise, none is withheld."""
         withheld = "" if self.epsilon is not None else describe_withheld(self.run_info, self.minimum_count)
@@ -141,8 +168,15 @@ class GgeurParameters(MethodWrapper):
             "lower minimum_count, which reveals more of single samples, or data.clients"
         )
         notes = [*super().notes(), *([note] if withheld else [])]
-        if self._has_frozen_layers and not self.run_info.embedded:
+        is_linear = self._is_linear()
+        if self._has_frozen_layers and not (is_linear or self.run_info.embedded):
             notes.append(f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {AS_ENCODER}")
+        elif self.start != "none" and is_linear is False:
+            notes.append(
+                f"training.wrappers 'ggeur': start = {self.start!r} fits a linear model to the samples, and the model "
+                "has other layers that change its predictions; pass those before the head as data.encoder, or set "
+                "start = 'none'"
+            )
         return notes
 
     def _check_privacy(self) -> None:

@@ -21,6 +21,8 @@ from fedgen.errors import SettingError
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.store import file_names
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
 
 Inputs = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -55,11 +57,12 @@ def embedding_factor(preparation: Preparation) -> float:
 
 def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
     """Load a model as `Result.model` describes."""
-    if like is not None:
-        return _loaded_into(snapshot(like), folder, client, best)
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
+    _check_objects(folder, experiment)
+    if like is not None:
+        return _loaded_into(snapshot(like), folder, experiment.model, client, best)
     if experiment.model.name == "gan":
         generator: nn.Module = registry.plugin("trained_generator")(folder, client, best)
         return generator
@@ -71,6 +74,19 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
     return EncoderAndHead.of(intake.module(trained.folder).requires_grad_(False), trained.module).eval()
 
 
+def _check_objects(folder: Path, experiment: Experiment) -> None:
+    """Refuse a GAN or an encoder whose Python objects this process lacks, as `like` cannot replace them."""
+    tables = experiment.model_dump(include={"data", "model"})
+    if experiment.model.name != "gan":
+        tables = {"data.encoder": tables["data"]["encoder"]}
+    for key, reference in objects.references_in(tables):
+        if objects.lookup(reference) is None:
+            raise SettingError(
+                f"{folder} needs the Python object that was passed as {key}, which run folders do not store and `like` "
+                "cannot replace; create the same Experiment first, or save result.model() in the script that runs it"
+            )
+
+
 def standardising(module: nn.Module, preparation: Preparation) -> AbstractContextManager[object]:
     """Make the module take raw inputs. Leaving the returned context undoes that."""
     if preparation.scaling is None and not preparation.unit_norm and embedding_factor(preparation) == 1:
@@ -78,11 +94,10 @@ def standardising(module: nn.Module, preparation: Preparation) -> AbstractContex
     return module.register_forward_pre_hook(Standardise(preparation), prepend=True, with_kwargs=True)
 
 
-def _loaded_into(module: nn.Module, folder: Path, client: str | int | None, best: bool) -> nn.Module:
+def _loaded_into(
+    module: nn.Module, folder: Path, section: ModelSection, client: str | int | None, best: bool
+) -> nn.Module:
     """Load a model with `module` in place of the object that the run was given."""
-    recorded = Recorded.read(folder)
-    registry.search_in(recorded.search_path)
-    section = recorded.experiment({}).model
     if not objects.is_reference(section.name):
         raise SettingError(f"{folder} builds its model from model.name {section.name!r}; leave `like` out")
     path = folder / file_names.MODEL

@@ -2,6 +2,7 @@
 
 import sys
 from functools import partial
+from weakref import WeakSet
 
 import pytest
 import torch
@@ -11,7 +12,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedgen
+from fedgen.custom import objects
 from fedgen.data.embeddings import EncodedInputReader
+from fedgen.federation import Federation
 from fedgen.federation.samples import read_dataset
 from fedgen.models.hub.images import ImageEmbeddings, ImageFormat
 
@@ -151,3 +154,36 @@ def test_frozen_layers_in_the_model_point_to_the_encoder(tmp_path):
         fedgen.run(experiment, tmp_path / "refused")
     without_start = experiment.replace(training={"wrappers": [{"name": "ggeur", "start": "none"}]})
     assert "data.encoder" in notes_of(fedgen.run(without_start, tmp_path / "noted"))
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "is_noted"),
+    [
+        (nn.ReLU(), nn.Identity(), True),
+        (nn.LayerNorm(4, elementwise_affine=False), nn.Identity(), True),
+        (nn.Dropout(), nn.LogSoftmax(1), False),
+    ],
+)
+def test_layers_without_weights_that_spoil_the_head_are_noted(first, last, is_noted):
+    federation = Federation(ggeur(None, model=nn.Sequential(first, nn.Linear(4, CLASSES), last)))
+    assert ("data.encoder" in " ".join(federation.method.notes())) == is_noted
+
+
+def test_a_frozen_parameter_that_leaves_the_predictions_unchanged_is_accepted(tmp_path):
+    class WithTemperature(nn.Linear):
+        def __init__(self):
+            super().__init__(4, CLASSES)
+            self.temperature = nn.Parameter(torch.tensor(2.0), requires_grad=False)
+
+        def forward(self, x):
+            return super().forward(x) / self.temperature
+
+    assert "data.encoder" not in notes_of(completed(ggeur(None, model=WithTemperature), tmp_path / "run"))
+
+
+def test_like_cannot_replace_the_encoder_and_says_what_can(tmp_path, monkeypatch):
+    folder = completed(ggeur(Encoder(), model=nn.Linear(5, CLASSES)), tmp_path / "run").folder
+    monkeypatch.setattr(objects, "_HELD", WeakSet())  # as in another process
+    with pytest.raises(fedgen.SettingError, match=r"data\.encoder.*same Experiment") as refusal:
+        fedgen.Result.open(folder).model(like=nn.Linear(5, CLASSES))
+    assert "like=" not in str(refusal.value)
