@@ -30,13 +30,13 @@ class OneClass(Dataset[Any]):
 
 
 def with_one_class(splits: Splits) -> Splits:
-    """Label the samples of all data sets if those for training have no labels."""
-    first = splits.train.sets[0]
-    if not is_indexed(first) or not len(first):
-        return splits
-    with RandomStates(first).borrow():  # reading a sample must not change the draws of its transforms
-        if _has_label(first[0]):
+    """Label the samples of all data sets if none of those for training has labels."""
+    for dataset in splits.train.sets:
+        if not is_indexed(dataset) or not len(dataset):
             return splits
+        with RandomStates(dataset).borrow():  # reading a sample must not change the draws of its transforms
+            if _has_label(dataset[0]):
+                return splits
 
     def label(split: Split) -> Split:
         return replace(split, sets=tuple(map(OneClass, split.sets)))

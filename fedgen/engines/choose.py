@@ -117,6 +117,8 @@ def _lockstep_obstacle(model: Model) -> str:
         return "it has running statistics"
     if getattr(model.skeleton, "mixes_samples", False):
         return "the loss of a sample depends on the rest of its batch"
+    if getattr(model.skeleton, "penalises_gradient", False):
+        return "its objective has a gradient penalty"
     if getattr(model.loss, "weigh_batch", None):
         return "its loss divides by the total weight of a batch, which model.class_weights does not"
     if model.remembers:

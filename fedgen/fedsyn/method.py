@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from math import ceil
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -94,6 +95,19 @@ class FedSyn(Generative):
             GENERATOR: Pace((self.generator_lr or lr) / lr, every=self.discriminator_steps),
             DISCRIMINATOR: Pace((self.discriminator_lr or lr) / lr),
         }
+
+    def notes(self) -> Sequence[str]:
+        trainer, counts = self.learner.trainer, self.run_info.class_counts
+        steps = trainer.steps
+        if steps is None and trainer.epochs and counts is not None and not self.run_info.private:
+            steps = trainer.epochs * ceil(int(counts.sum(1).median()) / trainer.batch_size)
+        if not steps or steps >= self.discriminator_steps:
+            return super().notes()
+        note = (
+            f"training.method.discriminator_steps = {self.discriminator_steps} acts like {steps}, the local steps of a "
+            "typical client, as every round has a generator step; set training.steps to a multiple of it"
+        )
+        return [*super().notes(), note]
 
     def initial_training_state(self, replica: int) -> Tensors:
         row = self.learner.model.initial(self.run_info.streams, replica)

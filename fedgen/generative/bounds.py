@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import torch
@@ -25,20 +25,40 @@ def output_range(module: nn.Module, call: Callable[[nn.Module], Tensor]) -> Outp
     >>> output_range(nn.Sequential(nn.Linear(2, 8), nn.Tanh()), lambda module: module(torch.zeros(2, 2)))
     'symmetric'
     """
+    found = _range_with_noise(module, call, _is_layer)
+    if found == "linear":  # a custom layer may apply the activation itself
+        with suppress(Exception):  # or refuse such weights
+            return _range_with_noise(module, call, _is_layer_of_torch)
+    return found
+
+
+def _range_with_noise(
+    module: nn.Module, call: Callable[[nn.Module], Tensor], is_replaced: Callable[[nn.Module], bool]
+) -> Output:
+    """Replace the outputs of some layers by noise, and magnify the parameters outside them."""
     copy = deep_copy(module).cpu()
-    layers = [layer for layer in copy.modules() if _is_layer(layer)]
+    layers = [layer for layer in copy.modules() if is_replaced(layer)]
+    inside = {parameter for layer in layers for parameter in layer.parameters()}
+    outside = [each for each in copy.parameters() if each not in inside and each.is_floating_point()]
     results = []
-    for sign in (1, -1):
+    for sign, factor in ((1, AMPLITUDE), (-1, -1)):
         with ExitStack() as hooks, torch.no_grad(), own_global_generators(), cuda_as_host():
             seed_global_generators(0)
+            for parameter in outside:
+                parameter.mul_(factor)
             for layer in layers:
                 hooks.enter_context(layer.register_forward_hook(partial(_noise_like, sign * AMPLITUDE)))
             results.append(call(copy).flatten())
-    values = torch.cat(results)
+    values = torch.cat(results) if layers or outside else torch.empty(0)
+    values = values[~values.isnan()]
     for output, (low, high) in RANGES.items():
-        if layers and values.min() >= low and high / 2 < values.max() <= high:
+        if len(values) and values.min() >= low and high / 2 <= values.max() <= high:
             return output
     return "linear"
+
+
+def _is_layer_of_torch(module: nn.Module) -> bool:
+    return _is_layer(module) and type(module).forward.__module__.startswith("torch.")
 
 
 def _is_layer(module: nn.Module) -> bool:

@@ -88,7 +88,7 @@ class Gan(nn.Module):
         self.widths = tuple(each.width(design.form.shape) for each in design.augmentations)
         latent = design.form.latent
         self.normals = 2 * latent if design.diversity else latent
-        self.uniforms = 2 * sum(self.widths) + isinstance(design.objective, HasGradientPenalty)
+        self.uniforms = 2 * sum(self.widths) + self.penalises_gradient
         self.generator = generator
         self.discriminator = discriminator
         self.head = design.objective.head(discriminator.features, design.classes)
@@ -97,6 +97,11 @@ class Gan(nn.Module):
     def conditional(self) -> bool:
         """Whether training teaches the generator to follow the labels: by the objective, or by both networks."""
         return self.design.objective.conditional or (_takes_labels(self.generator, True) and self.judges_labels)
+
+    @property
+    def penalises_gradient(self) -> bool:
+        """Whether the discriminator's loss contains a gradient, which only autograd computes."""
+        return isinstance(self.design.objective, HasGradientPenalty)
 
     @property
     def judges_labels(self) -> bool:

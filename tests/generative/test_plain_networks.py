@@ -1,6 +1,7 @@
 """`model.generator` and `model.discriminator`: the user's unchanged modules, and the generator that comes back."""
 
 from functools import partial
+from weakref import WeakSet
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 import fedgen
+from fedgen.custom import objects
 from fedgen.federation import Federation
 from fedgen.federation.notes import notes
 from fedgen.generative.bounds import output_range
@@ -62,6 +64,44 @@ def test_the_last_activation_is_found(last, expected):
     assert output_range(nn.Sequential(nn.Linear(2, 4), last), lambda module: module(torch.zeros(3, 2))) == expected
 
 
+class LinearWithActivation(nn.Linear):
+    def __init__(self, activation):
+        super().__init__(2, 1)
+        self.activation = activation
+
+    def forward(self, x):
+        return self.activation(super().forward(x))
+
+
+class WithOwnWeights(nn.Module):
+    def __init__(self, activation, bias):
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(2, 8), nn.Tanh())
+        self.weight = nn.Parameter(torch.full((8,), 0.01))
+        self.bias = nn.Parameter(torch.tensor(bias))
+        self.activation = activation
+
+    def forward(self, x):
+        return self.activation(self.body(x) @ self.weight + self.bias)
+
+
+@pytest.mark.parametrize(
+    "network", [LinearWithActivation, partial(WithOwnWeights, bias=0.6), partial(WithOwnWeights, bias=-1.0)]
+)
+@pytest.mark.parametrize(
+    ("activation", "expected"), [(torch.sigmoid, "unit"), (torch.tanh, "symmetric"), (torch.clone, "linear")]
+)
+def test_the_last_activation_is_found_after_weights_that_are_no_layer_of_torch(network, activation, expected):
+    torch.manual_seed(0)
+    assert output_range(network(activation), lambda module: module(torch.ones(3, 2))) == expected
+
+
+@pytest.mark.parametrize("patches", [2, 4, 16])
+def test_the_mean_of_the_probabilities_of_patches_is_a_probability(patches):
+    network = nn.Sequential(nn.Conv1d(1, 1, 1), Function(lambda x: x.sigmoid().mean((1, 2))))
+    assert output_range(network, lambda module: module(torch.zeros(3, 1, patches))) == "unit"
+
+
 class WithOneHot(nn.Linear):
     def forward(self, x, labels):
         return super().forward(torch.cat([x, labels], 1))
@@ -96,6 +136,20 @@ def test_samples_need_no_labels(form):
     assert notes(federation) == []
 
 
+def test_labels_are_not_dropped_because_the_first_client_has_none():
+    (first, second), test = batches((2, 8))
+    with pytest.raises(fedgen.SettingError, match="expected samples"):
+        Federation(gan(samples=([first[:1], second], test)))
+
+
+def test_another_process_is_told_how_to_load_the_generator(tmp_path, monkeypatch):
+    folder = completed(gan(), tmp_path).folder
+    monkeypatch.setattr(objects, "_HELD", WeakSet())
+    for like in (None, SignalGenerator()):
+        with pytest.raises(fedgen.SettingError, match="cannot replace; create the same Experiment"):
+            fedgen.Result.open(folder).model(like=like)
+
+
 @pytest.mark.parametrize(
     ("tables", "facts"),
     [
@@ -105,6 +159,7 @@ def test_samples_need_no_labels(form):
         ({"discriminator": nn.Linear(16, 2)}, ["model.discriminator", "one score"]),
         ({"generator": "mlp"}, ["model.generator", "torch.nn.Module"]),
         ({"model": {"objective": "acgan"}}, ["acgan", "wgan_gp"]),
+        ({"model": {"objective": "wgan_gp"}, "training": {"engine": "vmap"}}, ["gradient penalty", "'auto'"]),
         ({"model": {"networks": "dcgan28"}}, ["networks", "generator"]),
     ],
 )
@@ -132,6 +187,8 @@ PAIR = {"generator": None, "discriminator": None, "shape": (16,)}
         ({"generator": nn.Sequential(nn.Linear(6, 16), nn.Sigmoid())}, ["sigmoid", "0 .. 1", "take labels"]),
         ({"model": {"loss": nn.BCELoss()}}, ["model.loss", "no effect"]),
         ({"model": {"output": "symmetric"}}, ["output", "no effect"]),
+        ({"method": {"discriminator_steps": 5}}, ["discriminator_steps = 5", "acts like 3"]),
+        ({"method": {"discriminator_steps": 5}, "training": {"steps": None, "epochs": 1}}, ["acts like 2"]),
     ],
 )
 def test_what_would_go_wrong_silently_is_noted(tables, facts):
