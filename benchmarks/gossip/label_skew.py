@@ -99,26 +99,15 @@ def diffusion(seeds: list[int], tiny: bool) -> str:
     return table(("setting", "server", *METHODS), rows)
 
 
-def cifar_table(name: str, seeds: list[int], tiny: bool, side: int, steps: int) -> str:
-    """Train a small CNN for 600 steps on 8,000 images of this side length."""
-    size = {} if side == 32 else {"size": [side, side]}
-    task: Tables = {
-        "data": {"dataset": {**subset(tiny, 800, 200), **size}, "validation": 0.1, "clients": 4 if tiny else 16},
-        "model": {"name": "cnn", "channels": [8, 16], "hidden": 32},
-        "training": {"steps": steps},
-        "federation": {"rounds": 600 // steps},
-    }
-    return table(("setting", "server", *METHODS), [[name, *against_server(seeds, tiny, task, rate=0.05)]])
-
-
 def diffusion_cifar(seeds: list[int], tiny: bool) -> str:
-    """A small CNN on CIFAR-10, on a ring: the peers' mean accuracy in % (that of their mean model)."""
-    return cifar_table("ring of 16, a CNN on CIFAR-10", seeds, tiny, side=32, steps=4)
-
-
-def diffusion_one_step(seeds: list[int], tiny: bool) -> str:
-    """The same with a merge after every step, on images of half the side length."""
-    return cifar_table("the same at 16 x 16 pixels, one step per round", seeds, tiny, side=16, steps=1)
+    """A small CNN on 8,000 images of CIFAR-10, on a ring: the peers' mean accuracy in % (that of their mean model)."""
+    task: Tables = {
+        "data": {"dataset": subset(tiny, 800, 200), "validation": 0.1, "clients": 4 if tiny else 16},
+        "model": {"name": "cnn", "channels": [8, 16], "hidden": 32},
+        "federation": {"rounds": 150},
+    }
+    row = ["ring of 16, a CNN on CIFAR-10", *against_server(seeds, tiny, task, rate=0.05)]
+    return table(("setting", "server", *METHODS), [row])
 
 
 def attacked(name: str) -> Tables:
@@ -149,4 +138,4 @@ def rules(seeds: list[int], tiny: bool) -> str:
     return table(("rule", *attacks), rows)
 
 
-PARTS = {part.__name__: part for part in (diffusion, diffusion_cifar, diffusion_one_step, diffusion_attacked, rules)}
+PARTS = {part.__name__: part for part in (diffusion, diffusion_cifar, diffusion_attacked, rules)}
