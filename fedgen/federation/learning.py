@@ -59,7 +59,7 @@ from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.models.weight_files import fit_weights
 from fedgen.parameters import Tensors
 from fedgen.privacy.dp_sgd import unfused_attention
-from fedgen.settings.choice import Choice, name_of
+from fedgen.settings.choice import Choice, name_of, traits_of
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 from fedgen.streams import Streams
@@ -80,7 +80,7 @@ def build_model(
     if experiment.training.compute_loss:
         return _task_model(experiment, dataset, streams, probe, device)
     section = experiment.model
-    model = _for_custom_code(experiment, unprobed_model(section, dataset, streams, probe, device))
+    model = _for_custom_code(experiment, unprobed_model(experiment, dataset, streams, probe, device))
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
         model = model.but(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
     if probe is None or probe.untried:
@@ -110,7 +110,7 @@ def _task_model(
     experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None, device: torch.device
 ) -> Model:
     """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
-    model = _for_custom_code(experiment, _without_measures(experiment.model, dataset, streams, probe))
+    model = _for_custom_code(experiment, _without_measures(experiment, dataset, streams, probe))
     model = as_task_model(experiment, dataset, model.but(device=device))
     if probe is None or probe.untried:
         _check_module(experiment, model)
@@ -141,7 +141,6 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
     return model.but(
         policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
-        has_gradients=traits.gradients,
     )
 
 
@@ -172,15 +171,16 @@ def is_pretrained(section: ModelSection) -> bool:
 
 
 def unprobed_model(
-    section: ModelSection,
+    experiment: Experiment,
     example_data: Dataset,
     streams: Streams,
     probe: ProbeResult | None = None,
     device: torch.device = HOST,
 ) -> Model:
     """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
+    section = experiment.model
     loss = _loss(section, example_data, device)
-    return _without_measures(section, example_data, streams, probe).but(
+    return _without_measures(experiment, example_data, streams, probe).but(
         device=HOST if is_pretrained(section) else device,  # which is probed on the host, if need be without weights
         loss=loss,
         metrics={
@@ -191,11 +191,14 @@ def unprobed_model(
 
 
 def _without_measures(
-    section: ModelSection, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
+    experiment: Experiment, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
 ) -> Model:
+    section = experiment.model
+    traits = traits_of(experiment.training.method)  # None where a saved model is read without its custom method
+    has_gradients = traits is None or traits.gradients
     is_saved = is_pretrained(section)
     x = None if example_data.kind == "custom" else example_data.x[:2].clone()
-    last_layer = LastLayer(x, set(probe.last_layer if probe else ()), weightless=is_saved)
+    last_layer = LastLayer(x, set(probe.last_layer if probe else ()), weightless=is_saved, with_autograd=has_gradients)
     return (SavedModel if is_saved else Model)(
         _with_start_weights(maker_of(section, example_data, mapped=is_saved), section, last_layer),
         BatchScalar(lower_is_better=True),
@@ -205,6 +208,7 @@ def _without_measures(
         settled=is_saved,
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
+        has_gradients=has_gradients,
         frozen_dtype=torch.bfloat16 if section.frozen_dtype == "bfloat16" else torch.float32,
     )
 
@@ -426,7 +430,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
 def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors, where: str) -> nn.Module:
     """Build the module in evaluation mode from `tensors`, read from `where`. Missing ones keep their initial values."""
     if experiment.model.save_trained_only:
-        model = _without_measures(experiment.model, example_data, Streams(experiment.experiment.seed))
+        model = _without_measures(experiment, example_data, Streams(experiment.experiment.seed))
         if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
             tensors = model.state_dict(model.layout.flatten(tensors))
     with own_generator():

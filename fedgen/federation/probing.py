@@ -23,7 +23,6 @@ from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
 from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
 from fedgen.models.frozen import FrozenLayers
-from fedgen.models.graphs import without_activations
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.model import GradientReach, Model
 from fedgen.models.saved import SavedModel
@@ -140,7 +139,9 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     if count_parameters(model) > MANY:
         gc.collect()
         free_heap()
-    return model, frozen_in(model.module, x, still) if model.settled and not model.alternates else FrozenLayers()
+    if not model.settled or model.alternates:
+        return model, FrozenLayers()
+    return model, frozen_in(model.module, x, still, model.has_gradients)
 
 
 def count_parameters(model: Model) -> int:
@@ -157,7 +158,7 @@ def _probe_pretrained(
     if isinstance(model.skeleton, LanguageModel):
         few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
     try:
-        with model.trial_module() as module, own_generator(), free_layers(module) as free, without_activations():
+        with model.trial_module() as module, own_generator(), free_layers(module, model.has_gradients) as free:
             outputs = module(few_x)
         caches = is_worth_caching(module, free) and not (model.weightless or model.answers)
         paths = tuple(path for path, part in module.named_modules() if part in free and not model.weightless)
@@ -178,4 +179,6 @@ def _probe_pretrained(
         channels_last=takes_channels_last(model, x[:2], y[:2]),
         smallest_batch=smallest_batch(model, x, y) if normalises else 1,
     )
-    return model, frozen_in(model.module, x, still) if caches else FrozenLayers(uncached=paths if still else ())
+    if not caches:
+        return model, FrozenLayers(uncached=paths if still else ())
+    return model, frozen_in(model.module, x, still, model.has_gradients)

@@ -13,9 +13,10 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.frozen import Compute, FrozenLayers, LayerCall
-from fedgen.models.graphs import graph_leaves, without_activations
+from fedgen.models.graphs import nodes_up_to
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.tensor_kinds import measured_by
+from fedgen.models.tracing import tracing
 
 FEWEST = 1_000_000
 """The number of frozen parameters from which caching their outputs is faster than recomputing them."""
@@ -24,15 +25,15 @@ SHARE = 0.1
 """The share of a pretrained model's computation that its cached layers must have. Filling the cache costs a pass."""
 
 
-def frozen_in(module: nn.Module, x: Tensor, still: bool = False) -> FrozenLayers:
+def frozen_in(module: nn.Module, x: Tensor, still: bool = False, with_autograd: bool = True) -> FrozenLayers:
     """Find the cacheable layers by a trial on x[s, ...]; none if caching changes the outputs. `still`: no dropout."""
     paths = _frozen_paths(module)
     weights = {id(each): each.numel() for path in paths for each in module.get_submodule(path).parameters()}
     if len(x) < 2 or is_parametrized(module) or (sum(weights.values()) < FEWEST and not still):
         return FrozenLayers()
     try:
-        with own_generator(), without_activations():
-            frozen = _trace_frozen(module, x, paths, still)
+        with own_generator():
+            frozen = _trace_frozen(module, x, paths, still, with_autograd)
             frozen.still = still
             return frozen if _agrees(frozen, module, x, still) else FrozenLayers()
     except Exception:  # such as modules that cannot be copied
@@ -40,19 +41,20 @@ def frozen_in(module: nn.Module, x: Tensor, still: bool = False) -> FrozenLayers
 
 
 @contextmanager
-def free_layers(module: nn.Module) -> Iterator[set[nn.Module]]:
+def free_layers(module: nn.Module, with_autograd: bool) -> Iterator[set[nn.Module]]:
     """Collect the frozen layers whose inputs carry no gradient in a pass. Without any, nothing can be cached."""
     layers: set[nn.Module] = set()
 
     def note(layer: nn.Module, inputs: object, named: object) -> None:
-        if not any(isinstance(leaf, Tensor) and leaf.requires_grad for leaf in tree_leaves((inputs, named))):
+        if not any(map(tracer.is_followed, tree_leaves((inputs, named)))):
             layers.add(layer)
 
     hooks = [
         module.get_submodule(path).register_forward_pre_hook(note, with_kwargs=True) for path in _frozen_paths(module)
     ]
     try:
-        yield layers
+        with tracing(module, with_autograd) as tracer:
+            yield layers
     finally:
         for hook in hooks:
             hook.remove()
@@ -79,7 +81,9 @@ def _is_frozen(part: nn.Module) -> bool:
     return not (statistics or named or any(each.requires_grad for each in part.parameters()))
 
 
-def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: bool) -> FrozenLayers:
+def _trace_frozen(
+    module: nn.Module, x: Tensor, paths: Collection[str], still: bool, with_autograd: bool
+) -> FrozenLayers:
     tried = copy_module(module).eval()
     watching = FrozenLayers()
     watching.watch(tried, paths)
@@ -90,13 +94,13 @@ def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: b
 
         def note(call: LayerCall, compute: Compute, inputs: object) -> Any:
             outputs = compute()
-            trained = any(isinstance(leaf, Tensor) and leaf.requires_grad for leaf in tree_leaves(inputs))
+            trained = any(map(tracer.is_followed, tree_leaves(inputs)))
             tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
             if not trained and tensors and all(each.dim() and len(each) == count for each in tensors):
                 calls.append(call)
             return outputs
 
-        with watching.with_handler(note):
+        with tracing(tried, with_autograd) as tracer, watching.with_handler(note):
             tried(x[:count].clone())
         return calls
 
@@ -110,13 +114,13 @@ def _trace_frozen(module: nn.Module, x: Tensor, paths: Collection[str], still: b
             return compute()
         with torch.no_grad():
             leaves, spec = tree_flatten(compute())
-        own = [leaf.detach().requires_grad_() if _is_float_tensor(leaf) else leaf for leaf in leaves]
+        own = [tracer.follow(leaf.detach()) if _is_float_tensor(leaf) else leaf for leaf in leaves]
         cut_off[call] = own
         return tree_unflatten([leaf.clone() if _is_float_tensor(leaf) else leaf for leaf in own], spec)
 
-    with watching.with_handler(cut):
-        outputs = tried(x[:2].clone())
-    reached = graph_leaves(outputs.sum())
+    with tracing(tried, with_autograd) as tracer, watching.with_handler(cut):
+        nodes = nodes_up_to(tracer.node_of(tried(x[:2].clone()).sum()))
+    reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
     read = {
         call: any(not _is_float_tensor(leaf) or id(leaf) in reached for leaf in leaves)
         for call, leaves in cut_off.items()

@@ -17,7 +17,12 @@ def without_activations() -> AbstractContextManager[None]:
 
 def graph_nodes(tensor: Tensor) -> set[Any]:
     """Return the nodes of a tensor's autograd graph."""
-    nodes, level = set[Any](), {tensor.grad_fn}
+    return nodes_up_to(tensor.grad_fn)
+
+
+def nodes_up_to(last: Any) -> set[Any]:
+    """Return a node and all that it depends on; none for None."""
+    nodes, level = set[Any](), {last}
     while level := level - nodes - {None}:
         nodes |= level
         level = {before for node in level if node is not None for before, _ in node.next_functions}

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 
-import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
@@ -14,9 +13,9 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.moving import cuda_as_host
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
-from fedgen.models.graphs import without_activations
 from fedgen.models.stand_ins import fake_copy
 from fedgen.models.task_modules import LanguageModel
+from fedgen.models.tracing import tracing
 
 FindLastLayer = Callable[[nn.Module], set[str]]
 """module -> names of the parameters of its last layer."""
@@ -32,11 +31,13 @@ class LastLayer:
     x: Tensor | None
     names: set[str] = field(default_factory=set)
     weightless: bool = False
+    with_autograd: bool = True
 
     def __call__(self, module: nn.Module) -> set[str]:
         if not self.names:
             copy = fake_copy if self.weightless else deepcopy
-            self.names = _vocabulary_layer(module) or _trace_output(module, self.x, copy) or made_last(module)
+            found = _vocabulary_layer(module) or _trace_output(module, self.x, copy, self.with_autograd)
+            self.names = found or made_last(module)
         return self.names
 
 
@@ -61,8 +62,10 @@ def _of(module: nn.Module, owner: str) -> set[str]:
 
 
 @skipped_when_debugging(set())
-def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module], nn.Module]) -> set[str]:
-    """Find the parameters of the layer nearest to the output in the autograd graph; none if the trial on x fails."""
+def _trace_output(
+    module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module], nn.Module], with_autograd: bool
+) -> set[str]:
+    """Find the parameters of the layer nearest to the output in the traced graph; none if the trial on x fails."""
     if x is None:
         return set()
     layers: dict[Node, str] = {}
@@ -70,8 +73,8 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
     def make_hook(path: str) -> Callable[[nn.Module, object, object], None]:
         def note(layer: nn.Module, inputs: object, outputs: object) -> None:
             for tensor in _tensors(outputs):
-                if tensor.grad_fn is not None:
-                    layers[tensor.grad_fn] = path
+                if (node := tracer.node_of(tensor)) is not None:
+                    layers[node] = path
 
         return note
 
@@ -84,12 +87,12 @@ def _trace_output(module: nn.Module, x: Tensor | None, copy: Callable[[nn.Module
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
         on_host = cuda_as_host(device == HOST and copy is not fake_copy)
-        with own_generator(), torch.enable_grad(), without_activations(), on_host:
+        with own_generator(), tracing(tried, with_autograd) as tracer, on_host:
             outputs = tried(x.to(device, copy=True))
     except Exception:  # other checks say what is wrong with it
         return set()
     owners = {id(parameter): name.rpartition(".")[0] for name, parameter in tried.named_parameters()}
-    level: set[Node | None] = {tensor.grad_fn for tensor in _tensors(outputs)}
+    level: set[Node | None] = {tracer.node_of(tensor) for tensor in _tensors(outputs)}
     seen = set[Node | None]({None})
     while level := level - seen:  # as far from the output, one step at a time
         last = {layers[node] for node in level if node in layers}

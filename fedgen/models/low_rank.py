@@ -231,6 +231,7 @@ class Subspace(Subset):
         _adapt(module, {id(weight): Spread(weight, coordinates, generator) for weight in chosen})
 
 
+@torch.no_grad()
 def merge_adapters(module: nn.Module) -> nn.Module:
     """Add the adapters to the weights and remove them, in place. Copies that share weights are not affected."""
     adapted = _adapted_weights(module)

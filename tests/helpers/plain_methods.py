@@ -4,6 +4,7 @@ Each `compare_...` function runs both on a device. The plain loops get the rando
 """
 
 import copy
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -11,6 +12,7 @@ from plain_fedavg import assert_same_state
 from torch import nn
 from torch.nn.functional import binary_cross_entropy, binary_cross_entropy_with_logits, cross_entropy, one_hot
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
 import fedgen
@@ -312,3 +314,15 @@ def compare_flag(device, folder):
         with_aggregate.load_state_dict(fedgen.aggregate(states, rule, f=1, start=with_aggregate).aggregate)
     assert_same_weights(result.model(), plain)
     assert_same_weights(with_aggregate.cpu(), plain)
+
+
+@contextmanager
+def watching_graphs():
+    """Collect for each call of a module whether one of its outputs has a `grad_fn`."""
+    graphs = []
+
+    def note(module, inputs, outputs):
+        graphs.append(any(getattr(each, "grad_fn", None) is not None for each in tree_leaves(outputs)))
+
+    with nn.modules.module.register_module_forward_hook(note):
+        yield graphs

@@ -105,6 +105,7 @@ def test_outputs_and_gradients_are_those_of_the_module_itself(name: str) -> None
     make, samples, read = MODULES[name]
     module, x = make(), samples()
     kept = frozen_in(module, x)
+    assert frozen_in(module, x, with_autograd=False).calls == kept.calls
     assert sum(kept.calls.values()) == read, "what others read, and nothing between"
     assert kept.in_training
     keeping = copy_module(module)
@@ -200,6 +201,7 @@ def test_frozen_layers_with_dropout_are_cached_in_training_only_if_it_is_disable
     torch.manual_seed(0)
     module, x = trained(Texts(dropout=0.5), "layers.2", "head"), ids()
     kept = frozen_in(module, x)
+    assert frozen_in(module, x, with_autograd=False).calls == kept.calls
     assert kept.calls
     assert not kept.in_training
     dropping = copy_module(module).train()

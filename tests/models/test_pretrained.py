@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from plain_methods import watching_graphs
 from safetensors.torch import load_file
 from saved_models import TEXTS, save_models
 
@@ -73,6 +74,19 @@ def test_a_folder_is_trained_and_its_weights_go_back_into_it(
     ids = torch.tensor([[5, 6, 7, 5]])
     with torch.no_grad():
         torch.testing.assert_close(module.eval()(ids), tuned.eval()(ids).logits)
+
+
+@pytest.mark.parametrize(("name", "trained"), [("bert", "all"), ("bert", "head"), ("gpt", "biases"), ("gpt", "lora")])
+def test_spsa_records_no_graph_and_finds_the_same_layers(name: str, trained: str, folder: Path, tmp_path: Path) -> None:
+    chosen = experiment(folder, name, LABELLED, {"trained": trained}, "spsa")
+    with watching_graphs() as graphs:
+        run(chosen, tmp_path / "run")
+    assert set(graphs) == {False}
+    found = Federation(chosen).learner.model
+    expected = Federation(experiment(folder, name, LABELLED, {"trained": trained}, "sgd")).learner.model
+    assert found.layout.shapes == expected.layout.shapes
+    assert found.last_layer == expected.last_layer
+    assert (found.frozen.calls, found.frozen.uncached) == (expected.frozen.calls, expected.frozen.uncached)
 
 
 def test_every_text_ends_with_an_end_token(folder: Path) -> None:

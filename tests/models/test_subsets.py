@@ -206,6 +206,7 @@ def test_the_last_layer_is_the_one_whose_output_is_the_modules(kind: str, expect
     module, x = Order(kind), torch.rand(2, 64)
     state = torch.random.get_rng_state()
     assert LastLayer(x)(module) == expected
+    assert LastLayer(x, with_autograd=False)(module) == expected
     assert torch.equal(torch.random.get_rng_state(), state)
     assert all(each.grad is None for each in module.parameters())
 

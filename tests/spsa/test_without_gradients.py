@@ -4,12 +4,13 @@ import pytest
 import torch
 from messages import missing
 from plain_fedavg import notes_of, plain_fedavg
-from plain_methods import CLASSES, batches, experiment_of, negated_reward
+from plain_methods import CLASSES, batches, experiment_of, negated_reward, watching_graphs
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedgen
 from fedgen.federation import Federation
+from fedgen.models.last_layer import LastLayer
 
 
 def spsa(net, lr=0.01, samples=None, rounds=2, **training):
@@ -40,13 +41,63 @@ def test_no_pass_records_a_graph(compute_loss, tmp_path):
     assert set(graphs) == {False}
 
 
-def test_trials_of_frozen_layers_keep_no_activations():
-    saved = []
+@pytest.mark.parametrize("trained", ["all", "head", "biases", "lora"])
+def test_trials_of_the_last_and_the_frozen_layers_record_no_graph(trained, tmp_path):
     net = nn.Sequential(nn.Linear(4, 1024), nn.Linear(1024, 1024), nn.Tanh(), nn.Linear(1024, CLASSES))
-    experiment = spsa(net).replace(model={"trained": "head"})
-    with torch.autograd.graph.saved_tensors_hooks(saved.append, lambda nothing: nothing):
+    experiment = spsa(net).replace(model={"trained": trained})
+    with watching_graphs() as graphs:
+        fedgen.run(experiment, tmp_path)
+    assert set(graphs) == {False}
+    if trained == "head":
         assert Federation(experiment).learner.model.frozen.calls
-    assert not saved
+
+
+class Doubled(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x):
+        return 2 * x
+
+
+def written_into(net, x):
+    outputs = torch.zeros(len(x), 6)
+    outputs[:, :4] = net.first(net.second(x))
+    return outputs
+
+
+ENDINGS = {
+    "sum": lambda net, x: net.first(x) + net.second(x),
+    "uneven sum": lambda net, x: net.first(x).relu_() + net.second(x),
+    "detached": lambda net, x: net.first(x).tanh() + net.second(x).detach(),
+    "no_grad": lambda net, x: net.first(x).tanh() + torch.no_grad()(net.second)(x),
+    "shape only": lambda net, x: net.first(x).tanh().tanh() + torch.zeros_like(net.second(x)),
+    "mask": lambda net, x: net.first(x).tanh().tanh() * (net.second(x) > 0),
+    "function": lambda net, x: Doubled.apply(net.first(net.second(x))),
+    "functional": lambda net, x: net.second(x) @ net.first.weight.T,
+    "slice": written_into,
+    "attention": lambda net, x: net.attention(*[net.first(x)[None]] * 3)[0][0],
+}
+
+
+class Ending(nn.Module):
+    def __init__(self, name):
+        super().__init__()
+        self.name = name
+        self.attention = nn.MultiheadAttention(4, 2, batch_first=True)
+        self.first = nn.Linear(4, 4)
+        self.second = nn.Linear(4, 4)
+        self.unused = nn.Linear(4, 4)
+
+    def forward(self, x):
+        return ENDINGS[self.name](self, x)
+
+
+@pytest.mark.parametrize("weightless", [False, True])
+@pytest.mark.parametrize("name", ENDINGS)
+def test_the_last_layer_is_the_one_that_autograd_finds(name, weightless):
+    x = torch.ones(2, 4)
+    expected = LastLayer(x, weightless=weightless)(Ending(name))
+    assert weightless or "unused.weight" not in expected
+    assert LastLayer(x, weightless=weightless, with_autograd=False)(Ending(name)) == expected
 
 
 def test_a_method_with_gradients_refuses_a_float():
