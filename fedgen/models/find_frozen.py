@@ -90,7 +90,7 @@ def _trace_frozen(
 
     def free(count: int) -> list[LayerCall]:
         """The calls whose inputs follow from the samples alone, and which give a row for each."""
-        calls = []
+        calls: list[LayerCall] = []
 
         def note(call: LayerCall, compute: Compute, inputs: object) -> Any:
             outputs = compute()

@@ -68,7 +68,7 @@ class _OperationTracer(Tracer, TorchDispatchMode):
     """Links the operations that autograd would record, and keeps none of their tensors."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._nodes: Any = WeakIdKeyDictionary()
 
     @classmethod
