@@ -80,6 +80,7 @@ class RunStopped(Stopped):
 def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> tuple[State, str]:
     """Return (state, reason) of a run that has finished or ended early, from its events."""
     reasons: dict[str, list[str]] = {}
+    counted_rounds: set[tuple[str, str]] = set()
     early = spent = ""
     state: State = "completed"
     for event in events:
@@ -93,6 +94,10 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             spent = ""
             for outdated in ("collapsed", "not_learned", "hardly_learned"):
                 reasons.pop(outdated, None)
+        if kind in DEGRADING and DEGRADING[kind][0] == "round" and "round" in event:
+            if (kind, str(event["round"])) in counted_rounds:  # a round may have an event for each of its metrics
+                continue
+            counted_rounds.add((kind, str(event["round"])))
         # A run-level failure (without a round) that was later resumed does not degrade the run.
         if kind in DEGRADING and (kind != "failed" or "round" in event):
             named = f"{event['name']}: " if "name" in event else ""

@@ -261,3 +261,10 @@ def test_the_durability_of_a_backdoor(rates, skipped, words):
 
 def test_a_rule_that_excluded_nobody_gets_no_precision():
     assert not exclusion_sentence(SimpleNamespace(measured=lambda *names: {}))
+
+
+def test_a_round_with_several_events_counts_once():
+    logged = [{"event": "not_finite", "round": round, "reason": "why"} for round in (3, 3, 4, 4, 4)]
+    logged += [{"event": "skipped", "round": 4, "reason": "why"}]
+    logged += [{"event": "failed", "round": 4, "reason": "why"}] * 3
+    assert not missing(verdict(logged)[1], "2 rounds had metrics", "1 round skipped", "3 client runs failed")
