@@ -17,7 +17,7 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
 from fedgen.aggregation.update_forms import Updates, state_of, updates_of
-from fedgen.aggregation.whole_models import WARNING, needs_differences, surround
+from fedgen.aggregation.whole_models import CUSTOM_WARNING, WARNING, look_like_models, needs_differences, surround
 from fedgen.contracts import Aggregation, Context, Rows
 from fedgen.custom.arguments import CONVENTIONS, takes_keyword
 from fedgen.custom.origin import is_custom
@@ -72,7 +72,7 @@ def aggregate(
             FLDetector warn without it. A custom function or class with a parameter `model` gets it as it is.
         start: The global model, if the updates are whole models: in their form, or as a module. It is subtracted from
             them and from `root`, added to the aggregate, and is the default of `model`. A rule that depends on the
-            origin, such as Flag, warns if it seems to get whole models without it; 0 says that they are differences.
+            origin, such as Flag, and any custom rule warn if they seem to get whole models without it; 0 prevents that.
             A rule with a parameter `start` of its own gets it as that, a built-in rule only if it is a number.
         **parameters: The parameters of a function, or of a rule that is given by name.
 
@@ -93,7 +93,8 @@ def aggregate(
     """
     if model is not None and _has_parameter(rule, "model"):
         parameters, model = {**parameters, "model": model}, None
-    if start is not None and _is_own_start(rule, start):
+    has_start = start is not None
+    if has_start and _is_own_start(rule, start):
         parameters, start = {**parameters, "start": start}, None
     part = rule_of(rule, wrappers, parameters)
     flat = updates_of(updates)
@@ -108,8 +109,8 @@ def aggregate(
     result: Aggregation = BaseRule.__call__(
         part, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )
-    if start is None and _lacks_start(part, rows, f, root, model):
-        warnings.warn(WARNING, stacklevel=2)
+    if not has_start and (warning := _warning_about_start(part, rows, f, root, model)):
+        warnings.warn(warning, stacklevel=2)
     row = result.aggregate if origin is None else result.aggregate + origin
     return Aggregated(**{**vars(result), "aggregate": flat.restored(row)})
 
@@ -133,22 +134,22 @@ def _like_row(values: Any, row: Tensor, what: str) -> Tensor:
     return converted
 
 
-def _lacks_start(part: Any, rows: Tensor, f: int, root: object, model: object) -> bool:
-    """Return whether a built-in rule gets whole models, and needs differences. Custom code is not called again."""
+def _warning_about_start(part: Any, rows: Tensor, f: int, root: object, model: object) -> str:
+    """Return a warning if a rule seems to get whole models, and may need differences; otherwise ""."""
     if model is not None and not surround(rows, _like_row(model, rows[0], "model")):
-        return False
-    if part.uses_model:  # without the model, the rule itself warns
-        return model is not None
+        return ""
     inner = part
     while not is_custom(inner) and hasattr(inner, "inner"):
         inner = inner.inner
-    if is_custom(inner) or isinstance(inner, FunctionRule) or part.linear:
-        return False
+    if is_custom(inner) or isinstance(inner, FunctionRule):  # which may have a state, and is not called again
+        return CUSTOM_WARNING if look_like_models(rows) else ""
+    if part.uses_model:  # without the model, the rule itself warns
+        return "" if model is None else WARNING
 
     def apply(sample: Tensor) -> Tensor:
         return BaseRule.__call__(part, sample, f=f, root=None if root is None else sample[0]).aggregate
 
-    return needs_differences(apply, rows)
+    return WARNING if not part.linear and needs_differences(apply, rows) else ""
 
 
 def _why_filter_is_idle(flat: Updates) -> str:

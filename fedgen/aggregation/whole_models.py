@@ -26,6 +26,11 @@ WARNING = (
     "them; pass the global model as start, from which it takes the differences, or start=0 if they are differences"
 )
 
+CUSTOM_WARNING = (
+    "the updates are nearly parallel, as whole models are, and a rule that uses their norms or angles is not robust on "
+    "them; pass the global model as start, or start=0 if they are differences or your rule ignores the origin"
+)
+
 
 def surround(rows: Tensor, model: Tensor) -> bool:
     """Return whether rows[n, d] lie close to the global model[d], which differences from it do not."""
@@ -34,19 +39,29 @@ def surround(rows: Tensor, model: Tensor) -> bool:
     return len(reference) >= FEWEST_COLUMNS and bool(distance < CLOSE * reference.norm())
 
 
+def look_like_models(rows: Tensor) -> bool:
+    """Return whether rows[n, d] differ, but by much less than their norms."""
+    centre, spread = _centre_and_spread(_examined_columns(rows))
+    return len(centre) >= FEWEST_COLUMNS and bool(0 < spread < CLOSE * centre.norm())
+
+
 def needs_differences(rule: Callable[[Tensor], Tensor], rows: Tensor) -> bool:
     """Return whether rows[n, d] look like whole models, and the rule's result changes if the origin moves to them."""
-    sample = _examined_columns(rows)
-    centre = sample.median(0).values
-    spread = (sample - centre).norm(dim=1).quantile(0.5)
-    if len(centre) < FEWEST_COLUMNS or not 0 < spread < CLOSE * centre.norm():
+    if not look_like_models(rows):
         return False
+    sample = _examined_columns(rows)
+    centre, spread = _centre_and_spread(sample)
     try:
         with warnings.catch_warnings(action="ignore"):
             change = rule(sample) - (rule(sample - centre) + centre)
     except ValueError:  # it needs more than rows, such as a root update
         return False
     return bool(change.norm() > NOTICEABLE * spread)
+
+
+def _centre_and_spread(sample: Tensor) -> tuple[Tensor, Tensor]:
+    centre = sample.median(0).values
+    return centre, (sample - centre).norm(dim=1).quantile(0.5)
 
 
 def _examined_columns(values: Tensor) -> Tensor:

@@ -1,6 +1,7 @@
 """`fedgen.aggregate` in the user's own loop: whole models with `start`, and the lists that torch's functions give."""
 
 import warnings
+from functools import partial
 
 import pytest
 import torch
@@ -8,6 +9,8 @@ from torch import nn
 
 import fedgen
 from fedgen import registry
+from fedgen.aggregation.base import BaseRule
+from fedgen.contracts import Aggregation
 
 
 def models(scales=(-8, -8, 1, 1, 1, 1, 1, 1, 1, 1, 1)):
@@ -59,6 +62,32 @@ def test_whole_models_are_noticed_if_the_global_one_is_passed_as_model(rule, wra
     with warnings.catch_warnings(action="error"):
         fedgen.aggregate(differences, rule, f=2, wrappers=wrappers, model=start)
         fedgen.aggregate(states, "median", f=2, model=start)
+
+
+@pytest.mark.parametrize("wrappers", [[], ["nnm"]])
+@pytest.mark.parametrize("form", ["function", "function of the model", "object"])
+def test_a_custom_rule_warns_about_whole_models_and_is_called_once(form, wrappers):
+    calls = []
+
+    def clipped(updates):
+        calls.append(len(updates))
+        return (updates / updates.norm(dim=1, keepdim=True).clamp_min(0.1)).mean(0)
+
+    class Clipped(BaseRule):
+        def aggregate(self, updates, weights, context):
+            return Aggregation(clipped(updates.collect()))
+
+    rules = {"function": clipped, "function of the model": lambda updates, model=None: clipped(updates)}
+    aggregate = partial(fedgen.aggregate, rule=rules.get(form, Clipped()), f=2, wrappers=wrappers)
+    start, _, states = models()
+    with pytest.warns(UserWarning, match="start"):
+        aggregate(states)
+    assert len(calls) == 1
+    with warnings.catch_warnings(action="error"):
+        aggregate(states, start=start)
+        warnings.filterwarnings("ignore", ".* needs the global model")
+        aggregate(states, start=0)
+        aggregate(torch.randn(11, 100))
 
 
 def test_modules_count_as_their_state_dicts():
