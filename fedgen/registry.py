@@ -25,6 +25,7 @@ from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.custom import objects
 from fedgen.custom.origin import is_custom
+from fedgen.custom.paths import declares_path, with_paths
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, nearest, suggest
 from fedgen.old_facts import accept_facts, with_facts
@@ -391,7 +392,8 @@ def parameters(member: Maker) -> type[BaseModel]:
         hints = get_type_hints(member, include_extras=True)
         for each in dataclasses.fields(member):
             if each.name not in INJECTED and each.init:
-                fields[each.name] = (hints[each.name], _default(each))
+                hint = Any if declares_path(hints[each.name]) else hints[each.name]  # which the table holds as text
+                fields[each.name] = (hint, _default(each))
     elif inspect.isclass(member):
         for each_name, argument in inspect.signature(member).parameters.items():
             if argument.kind in (argument.POSITIONAL_OR_KEYWORD, argument.KEYWORD_ONLY) and each_name not in SUPPLIED:
@@ -436,6 +438,8 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
         return of_function(kind, member)
     if ":" in name:
         params = {key: argument_of(value) for key, value in params.items()}
+    if params and (":" in name or is_custom(member)):
+        params = with_paths(params, inspect.signature(member).parameters)
     if missing := sorted(getattr(member, "__abstractmethods__", ())):
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)

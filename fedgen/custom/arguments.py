@@ -15,6 +15,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.custom.objects import is_module
+from fedgen.custom.paths import with_paths
 from fedgen.errors import SettingError, suggest
 
 CHECKED_TYPES = {"float": (int, float), "int": (int,), "bool": (bool,), "str": (str,)}
@@ -117,7 +118,7 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
     second = _second_for_f(convention, accepted)
     fixed = {second, *settings, *(() if convention.legacy else fixed_keywords(function))}
     supplied = tuple(each for each in further if each in convention.optional and each not in fixed)
-    binding = Binding(values, supplied, second, further)
+    binding = Binding(with_paths(values, further), supplied, second, further)
     try:
         if (first := next(iter(accepted.parameters), "")) in convention.legacy_optional:
             raise TypeError(f"its first argument is named {first!r}")

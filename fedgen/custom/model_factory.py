@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from fedgen.custom.origin import is_function
@@ -35,4 +36,4 @@ def factory_of(maker: Any) -> Any:
 def _is_storable(default: object) -> bool:
     if isinstance(default, tuple | list):
         return all(map(_is_storable, default))
-    return default is inspect.Parameter.empty or isinstance(default, str | int | float | None)
+    return default is inspect.Parameter.empty or isinstance(default, str | int | float | Path | None)

@@ -55,10 +55,21 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
 
 
 def objects_of_results(value: object) -> tuple[Held, ...]:
-    """Return the objects of the results in nested tables, without which their generators could not be loaded."""
+    """Return the objects of the results in nested tables and sections, which loading their generators needs."""
     if type(value) is dict:
         return tuple(held for item in value.values() for held in objects_of_results(item))
-    return tuple(getattr(value, "objects", ())) if isinstance(value, os.PathLike) else ()
+    return tuple(getattr(value, "objects" if isinstance(value, os.PathLike) else "_objects_of_results", ()))
+
+
+def paths_as_text(value: Any, key: str) -> Any:
+    """Replace only the paths in nested tables and lists. `key` is the dotted key of `value`."""
+    if isinstance(value, os.PathLike):
+        return _path_text(key, value)
+    if type(value) is dict:
+        return {name: paths_as_text(item, f"{key}.{name}") for name, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(paths_as_text(item, key) for item in value)
+    return value
 
 
 def _path_text(key: str, path: os.PathLike[str]) -> str:

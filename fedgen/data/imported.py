@@ -141,7 +141,7 @@ def _count_open_files() -> int:
 
 def _is_plain(default: object) -> bool:
     """Whether an experiment file can hold an argument's value."""
-    return default is inspect.Parameter.empty or isinstance(default, str | int | float | None)
+    return default is inspect.Parameter.empty or isinstance(default, str | int | float | Path | None)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, is_dataclass
 from functools import partial
 from inspect import isclass
+from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import (
@@ -27,7 +28,7 @@ from pydantic_core import PydanticCustomError, core_schema
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.arguments import CONVENTIONS, check_settings, storable_settings
-from fedgen.custom.naming import is_json
+from fedgen.custom.naming import is_json, objects_of_results, paths_as_text
 from fedgen.custom.objects import is_reference
 from fedgen.errors import SettingError
 from fedgen.settings.explain import WrongParameters, also_wrong
@@ -40,6 +41,15 @@ class Section(BaseModel):
     """One table of the experiment file."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, defer_build=True)
+
+    __slots__ = ("_objects_of_results",)  # a slot is neither compared nor pickled
+
+    def __init__(self, /, **keys: Any) -> None:
+        table = type(self).__name__.removesuffix("Section").lower()
+        super().__init__(**paths_as_text(keys, table))
+        object.__setattr__(self, "_objects_of_results", objects_of_results(keys))
+
+    vars(__init__)["__pydantic_base_init__"] = True  # else pydantic validates nested tables by it, without a context
 
 
 class Choice(Section):
@@ -186,6 +196,7 @@ class PartKind:
         if info and info.context:
             return choice  # whose parameters have no defaults here
         params = checked.model_dump()
+        params = {key: value for key, value in params.items() if key in choice.params or not isinstance(value, Path)}
         if ":" in choice.name:  # a default such as a layer class stays in the user's code
             params = {key: value for key, value in params.items() if key in choice.params or is_json(value)}
         if is_reference(choice.name):  # TOML has no None, and a process without the object could not add it again
