@@ -41,7 +41,8 @@ class Backdoor(BaseAttack):
     y <- target;  g_i <- boost * g_i
 
     boost = 1 sends the trained update.  Model replacement takes boost = cohort / (Byzantine clients in it * server
-    learning rate): then the mean is the attackers' model. In gossip, attackers send start + boost * (model - start).
+    learning rate): then the mean is the attackers' model. In gossip, attackers send start + boost * (model - start);
+    with byzantine.per_neighbour, the receiver's model takes the place of their start.
 
     The `pattern` "checkerboard" has 0 in every second pixel of the square. "blended" mixes a fixed image of uniform
     noise between 0 and `value` into the whole sample: x <- (1 - opacity) x + opacity * noise. "optimized" gives

@@ -17,7 +17,7 @@ from fedgen.machine.libraries import networkx as nx
 from fedgen.machine.libraries import sparse
 from fedgen.topology.base import Topology
 from fedgen.topology.graph import Matrix
-from fedgen.topology.nodes import number_nodes
+from fedgen.topology.nodes import GIVEN_NAMES, number_nodes
 
 FORMS = "a networkx graph or a square matrix of mixing weights"
 
@@ -54,6 +54,7 @@ class FunctionTopology(Topology):
             ) from error
         if isinstance(given, nx.Graph) and all(node in range(peers) for node in given):
             given = given.copy()
+            given.graph[GIVEN_NAMES] = [str(node) for node in given]
             given.add_nodes_from(range(peers))  # those without an edge in this round
         return _contacts_of(given, peers)
 
@@ -66,6 +67,11 @@ def _contacts_of(given: Any, peers: int) -> nx.Graph | Matrix:
                 f"gossip.topology has {len(given)} nodes, and data.clients is {peers}; give it one node for each client"
             )
         return number_nodes(given)
+    if _has_labels(given):
+        raise SettingError(
+            "gossip.topology is a table with labels, but the rows and columns of a matrix stand for the clients in "
+            "their order; give frame.loc[names, names].to_numpy() with the clients' names in that order, or a graph"
+        )
     if isinstance(given, Tensor):
         given = given.detach().to_dense().cpu().double().numpy()
     try:
@@ -79,3 +85,10 @@ def _contacts_of(given: Any, peers: int) -> nx.Graph | Matrix:
             'list of edges as { name = "file", edges = [[0, 1], [1, 2]] }'
         )
     return sparse.csr_array(values, dtype=np.float64, copy=True)
+
+
+def _has_labels(given: Any) -> bool:
+    """Return whether a value is a data frame whose rows or columns are not simply numbered from 0."""
+    if not (hasattr(given, "index") and hasattr(given, "columns")):
+        return False
+    return any(list(labels) != list(range(len(labels))) for labels in (given.index, given.columns))

@@ -19,7 +19,7 @@ from fedgen.topology.base import RandomTopology, Topology
 from fedgen.topology.file import File
 from fedgen.topology.given import FunctionTopology
 from fedgen.topology.graph import Contact, GivenMixing, Graph, Matrix, Mixing, matrix, mixing_of
-from fedgen.topology.nodes import match_clients
+from fedgen.topology.nodes import check_round_names, match_clients
 
 
 @dataclass(frozen=True)
@@ -142,6 +142,8 @@ class GossipNetwork:
         else:
             contacts = self.topology.contacts(self.peers, drawing, generator or self._generator(drawing))
         if isinstance(contacts, nx.Graph) and getattr(self.topology, "match_names", False):
+            if isinstance(self.topology, FunctionTopology):  # a note would cover only the first round
+                check_round_names(contacts, self.client_names, drawing)
             return match_clients(contacts, self.client_names)
         return contacts
 

@@ -6,10 +6,14 @@ from collections.abc import Hashable, Sequence
 from numbers import Real
 from typing import Any
 
+from fedgen.errors import SettingError
 from fedgen.machine.libraries import networkx as nx
 
 NODE_NAMES = "fedgen.node_names"
 """The attribute of a numbered graph that lists the former names of its nodes, as text."""
+
+GIVEN_NAMES = "fedgen.given_names"
+"""The attribute that lists those names before fedgen added the peers without an edge, if it did."""
 
 
 def _order(node: Any) -> tuple[object, ...]:
@@ -47,6 +51,25 @@ def match_clients(graph: nx.Graph, clients: Sequence[str]) -> nx.Graph:
 
 
 def unmatched_nodes(graph: nx.Graph, clients: Sequence[str]) -> list[str]:
-    """Return the nodes of a numbered graph that have a name, other than a number, which none of the clients has."""
+    """Return the nodes of a numbered graph whose names no client has, unless the nodes just count from 0 or 1."""
+    names = graph.graph.get(NODE_NAMES, [])
+    if not clients or any(names == [str(first + place) for place in range(len(names))] for first in (0, 1)):
+        return []
     known = set(clients)
-    return [name for name in graph.graph.get(NODE_NAMES, ()) if known and name not in known and not name.isdecimal()]
+    return [name for name in names if name not in known]
+
+
+def check_round_names(graph: nx.Graph, clients: Sequence[str], round: int) -> None:
+    """Refuse the numbered graph of one round if its nodes seem to name clients, but would stand for other ones."""
+    names = graph.graph[NODE_NAMES]
+    known = set(clients)
+    if not clients or set(names) == known:
+        return
+    given = set(graph.graph.get(GIVEN_NAMES, names))
+    named = given & known
+    misplaced = [name for name, client in zip(names, clients, strict=True) if name in named and name != client]
+    if misplaced and (given <= known or unmatched_nodes(graph, clients)):
+        raise SettingError(
+            f"gossip.topology has a node {misplaced[0]!r} in round {round}, which is a client's name, but no node "
+            f"{min(known - given)!r}; return a graph with one node for each client, also for those without an edge"
+        )

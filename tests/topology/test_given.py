@@ -31,9 +31,9 @@ def zeros():
     return model
 
 
-def marked(topology, rounds=1, **gossip):
+def marked(topology, rounds=1, names=NAMES, **gossip):
     rows = torch.eye(4)
-    train = {name: TensorDataset(row[None], torch.zeros(1)) for name, row in zip(NAMES, rows, strict=True)}
+    train = {name: TensorDataset(row[None], torch.zeros(1)) for name, row in zip(names, rows, strict=True)}
     return Experiment(
         data={"train": train, "test": TensorDataset(rows, torch.linspace(0, 1, 4)), "validation": 0},
         model={"name": zeros, "loss": "mean_squared_error", "metrics": ["absolute_error"]},
@@ -146,3 +146,29 @@ def test_an_invalid_topology_is_refused(topology, gossip, words, run_in):
 def test_a_note_says_what_differs_from_the_settings(topology, gossip, words):
     notes = gossip_notes(Federation(marked(topology, **gossip)))
     assert [words in note for note in notes] == ([True] if words else [])
+
+
+def test_a_note_names_a_numeric_node_that_is_no_client():
+    names = ["40", "30", "20", "10"]
+    (note,) = gossip_notes(Federation(marked(nx.cycle_graph([10, 20, 30, 41]), names=names)))
+    assert "a node '41'" in note
+    assert gossip_notes(Federation(marked(nx.cycle_graph([1, 2, 3, 4]), names=names))) == []
+
+
+@pytest.mark.parametrize(
+    ("names", "later", "missing"),
+    [(["1", "2", "3", "4"], nx.Graph([(1, 2)]), "3"), (NAMES, nx.cycle_graph(["zuerich", *NAMES[1:]]), "zurich")],
+)
+def test_a_later_round_cannot_connect_other_clients_than_it_names(names, later, missing):
+    turns = [nx.cycle_graph(names), later, nx.cycle_graph(4), nx.Graph([(0, 1)])]
+    network = Federation(marked(lambda round: turns[round], names=names)).network
+    assert [network.graph(round).inbox(0).tolist() for round in (0, 2, 3)] == [[1, 3], [1, 3], [1]]
+    with pytest.raises(SettingError, match=f"in round 1, .* no node '{missing}'"):
+        network.graph(1)
+
+
+def test_the_labels_of_a_data_frame_are_not_ignored():
+    pandas = pytest.importorskip("pandas")
+    np.testing.assert_allclose(Federation(marked(pandas.DataFrame(MATRIX))).network.matrix(0).toarray(), MATRIX)
+    with pytest.raises(SettingError, match="table with labels"):
+        Federation(marked(pandas.DataFrame(MATRIX, sorted(NAMES), sorted(NAMES)))).network.matrix(0)
