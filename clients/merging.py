@@ -301,7 +301,7 @@ def _corrupt_inboxes(
 
     if isinstance(attack, SearchingAttack) and not has_custom_hook(attack, "corrupt") and batched_rule(components.rule):
         searches = [attack.search(rows(place, lazy=True), known) for place, known in attack_contexts.items()]
-        return run_searches(searches, list(attack_contexts.values()))
+        return run_searches(searches, list(attack_contexts.values()), attack.full_search)
     return (attack.corrupt(rows(place, lazy=False), known) for place, known in attack_contexts.items())
 
 

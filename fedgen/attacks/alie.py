@@ -55,7 +55,7 @@ class ALittleIsEnough(SearchingAttack):
     omniscient: ClassVar[bool] = True
 
     display_name = "ALIE"
-    classification = Classification("omniscient", free=("z", "optimize"))
+    classification = Classification("omniscient", free=("z", "optimize", "full_search"))
 
     def __post_init__(self) -> None:
         if self.optimize and self.z is not None:

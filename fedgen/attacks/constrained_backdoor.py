@@ -47,6 +47,7 @@ class ConstrainedBackdoor(SearchingAttack, Backdoor):
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         *Backdoor.ignored_settings,
+        *SearchingAttack.ignored_settings,
         unless("optimize", False, "radius", "noise", "boost"),
     )
     radius: Annotated[
@@ -60,7 +61,7 @@ class ConstrainedBackdoor(SearchingAttack, Backdoor):
     label: ClassVar[str] = "constrained_backdoor"
 
     classification = Classification(
-        "omniscient", free=(*Backdoor.classification.free, "boost", "radius", "noise", "optimize")
+        "omniscient", free=(*Backdoor.classification.free, "boost", "radius", "noise", "optimize", "full_search")
     )
 
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:

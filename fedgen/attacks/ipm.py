@@ -38,7 +38,10 @@ class InnerProductManipulation(SearchingAttack):
     optimal Byzantine ML under heterogeneity, arXiv 2302.01772 (2023), experiments.
     """
 
-    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("optimize", False, "epsilon"),)
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        *SearchingAttack.ignored_settings,
+        unless("optimize", False, "epsilon"),
+    )
     epsilon: Annotated[float, Field(gt=0, description="factor of the honest mean")] = 2.0
     optimize: Annotated[
         bool, Field(description="instead, search for the epsilon that displaces the aggregate of the chosen rule most")
@@ -46,7 +49,7 @@ class InnerProductManipulation(SearchingAttack):
     omniscient: ClassVar[bool] = True
 
     display_name = "IPM"
-    classification = Classification("omniscient", free=("epsilon", "optimize"))
+    classification = Classification("omniscient", free=("epsilon", "optimize", "full_search"))
 
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from dataclasses import replace
-from typing import TypeVar
+from dataclasses import dataclass, replace
+from typing import Annotated, ClassVar, TypeVar
 
 import torch
+from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.batches import batched_rule, group_alike, stack_in_batches
 from fedgen.attacks.base import BaseAttack
+from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors, canonical
+from fedgen.settings.idle import unless
 
 T = TypeVar("T")
 
@@ -27,18 +30,24 @@ Corrupted = tuple[Rows, Tensor, Tensors]
 """The result of `Attack.corrupt`."""
 
 
+@dataclass(frozen=True, kw_only=True)
 class SearchingAttack(BaseAttack):
-    """An attack that may try candidates on the rule before it chooses what to send."""
+    """An attack that may try candidates on the rule before it chooses what to send, if its `optimize` is set."""
+
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (unless("optimize", True, "full_search"),)
+    full_search: Annotated[
+        bool, Field(description="optimize: iterate a candidate's geometric median to the rule's limit, not 60 times")
+    ] = False
 
     @abstractmethod
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         """Do the work of `corrupt`, and yield whenever the rule has to weigh candidates."""
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> Corrupted:
-        return run_searches([self.search(updates, attack_context)], [attack_context])[0]
+        return run_searches([self.search(updates, attack_context)], [attack_context], self.full_search)[0]
 
 
-def run_searches(searches: Sequence[Search[T]], attack_contexts: Sequence[AttackContext]) -> list[T]:
+def run_searches(searches: Sequence[Search[T]], attack_contexts: Sequence[AttackContext], in_full: bool) -> list[T]:
     """Run searches against one rule to their ends, and return their results."""
     results: dict[int, T] = {}
     for places in group_alike([each.context for each in attack_contexts]):
@@ -50,12 +59,12 @@ def run_searches(searches: Sequence[Search[T]], attack_contexts: Sequence[Attack
                     requests[place] = next(searches[place]) if answer is None else searches[place].send(answer)
                 except StopIteration as end:
                     results[place] = end.value
-            answers = {**_weigh_requests(requests, attack_contexts)}
+            answers = {**_weigh_requests(requests, attack_contexts, in_full)}
     return [results[place] for place in range(len(searches))]
 
 
 def _weigh_requests(
-    requests: dict[int, Iterable[Tensor]], attack_contexts: Sequence[AttackContext]
+    requests: dict[int, Iterable[Tensor]], attack_contexts: Sequence[AttackContext], in_full: bool
 ) -> dict[int, list[Tensor]]:
     """Return the coefficients of the candidates of each search. All have the same number of rows and the same f."""
     answers: dict[int, list[Tensor]] = {place: [] for place in requests}
@@ -79,7 +88,7 @@ def _weigh_requests(
                 yield gram
 
     batches = stack_in_batches(candidates(), len(first.byzantine))
-    trial = replace(first.context, is_trial=True)
+    trial = replace(first.context, is_trial=not in_full)
     weighed = [row for batch in batches for row in rule.weigh_batch(batch, trial).coefficients]
     for place, coefficients in zip(owners, weighed, strict=True):
         answers[place].append(canonical(torch.from_numpy(coefficients)))

@@ -54,7 +54,7 @@ class Veiled(SearchingAttack):
     ] = False
     omniscient: ClassVar[bool] = True
 
-    classification = Classification("omniscient", free=("strength", "shared", "optimize"))
+    classification = Classification("omniscient", free=("strength", "shared", "optimize", "full_search"))
 
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine

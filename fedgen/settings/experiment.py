@@ -167,6 +167,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "gossip.topology.directed": (False,),
     "gossip.topology.match_names": (True, False),
     "byzantine.attack.boost_model": (False, True),
+    "byzantine.attack.full_search": (False, True),
     "byzantine.stop": (None,),
     "byzantine.every": (1,),
     "byzantine.per_cohort": (None,),

@@ -472,8 +472,8 @@ class GossipSection(ReadWhereTheyWere, Section):
     )
     mixing: Literal["uniform", "metropolis_hastings", "average", "given"] = Field(
         "uniform",
-        description="mixing weights: uniform; Metropolis-Hastings, which preserves the mean of the models; the plain "
-        "average of a peer and its messages; or those given with the graph's edges",
+        description="mixing weights: uniform, Metropolis-Hastings (keeps the mean model), a plain average, "
+        "or the edges' weights",
     )
     self_weight: float | None = Field(
         None, ge=0, lt=1, description="self-weight of a peer under uniform mixing; default: 0.5"

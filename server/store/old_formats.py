@@ -133,8 +133,15 @@ def _has_voices(resolved: Contents) -> bool:
 
 def _boosted_models(resolved: Contents) -> bool:
     """Return whether a backdoor, or a subclass with all its parameters, scaled the models of gossip peers."""
-    is_backdoor = get(resolved, "byzantine.attack.name") == "backdoor" or get(resolved, "byzantine.attack.corner")
-    return bool(is_backdoor) and get(resolved, "federation.mode") == "gossip"
+    parameters = ("target", "size", "corner", "value", "share", "boost")
+    has_all = all(get(resolved, f"byzantine.attack.{name}") is not None for name in parameters)
+    is_backdoor = has_all or get(resolved, "byzantine.attack.name") == "backdoor"
+    return is_backdoor and get(resolved, "federation.mode") == "gossip"
+
+
+def _searched_in_full(resolved: Contents) -> bool:
+    is_searching = get(resolved, "byzantine.attack.name") in ("alie", "constrained_backdoor", "ipm", "veiled")
+    return is_searching and bool(get(resolved, "byzantine.attack.optimize"))
 
 
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
@@ -202,6 +209,7 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
     "gossip.topology.directed": (True, lambda resolved: bool(get(resolved, "gossip.topology.edges"))),
     "gossip.topology.match_names": (False, lambda resolved: get(resolved, "gossip.topology.name") == "file"),
     "byzantine.attack.boost_model": (True, _boosted_models),
+    "byzantine.attack.full_search": (True, _searched_in_full),
     "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),
     "byzantine.attack.raw": (True, lambda resolved: get(resolved, "byzantine.attack.name") == "backdoor"),
 }
