@@ -136,7 +136,7 @@ def _boosted_models(resolved: Contents) -> bool:
     parameters = ("target", "size", "corner", "value", "share", "boost")
     has_all = all(get(resolved, f"byzantine.attack.{name}") is not None for name in parameters)
     is_backdoor = has_all or get(resolved, "byzantine.attack.name") == "backdoor"
-    return is_backdoor and get(resolved, "federation.mode") == "gossip"
+    return bool(is_backdoor and get(resolved, "federation.mode") == "gossip")
 
 
 def _searched_in_full(resolved: Contents) -> bool:
