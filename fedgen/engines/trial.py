@@ -65,14 +65,15 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
     Raises SettingError for a module that cannot be repeated. Without `is_checked`, a frozen parameter that changes
     counts as an attribute.
     """
+    expected = None if is_debugging() else _losses(model, model.fresh(), x, y)  # first, to hold one copy at a time
     module, is_checked = model.fresh(), model.policy.is_checked
     start, statistics = f"model.name {type(module).__name__}", measured_by(module)
     constants = [name for name, _ in module.named_buffers() if name not in statistics]
-    if is_debugging():  # without a trial, any of them may change
+    if expected is None:  # without a trial, any of them may change
         return [name for name in untrained_of(module) if name not in statistics] if is_checked else constants, "*"
     before = {name: module.get_buffer(name).clone() for name in constants}
     memory, frozen = memory_of(module), FrozenChecksums(module)
-    if not torch.allclose(_losses(model, module, x, y), _losses(model, model.fresh(), x, y), equal_nan=True):
+    if not torch.allclose(_losses(model, module, x, y), expected, equal_nan=True):
         raise SettingError(
             f"{start}: two modules from the same seed compute different outputs, so that no result could be repeated; "
             "keep what changes in buffers of the model, not in the loss, and draw with torch, such as torch.rand"

@@ -53,7 +53,7 @@ from fedgen.models.networks import Network, TokenNetwork
 from fedgen.models.peft_adapters import load_factors, load_saved_modules, merge_adapter
 from fedgen.models.pretrained import SavedNetwork
 from fedgen.models.recompute import blocks_of
-from fedgen.models.saved import SavedModel, SingleModel
+from fedgen.models.saved import SavedModel, as_single
 from fedgen.models.subsets import Subset, freeze_statistics, keep_evaluation_mode, reinitialised_parameters
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.models.weight_files import fit_weights
@@ -400,8 +400,8 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     device = HOST if on_host else device_of(training.device)
     model = model.but(device=device)
     has_gradients = registry.declared_class("method", training.method.name).gradients
-    if device != HOST and not has_gradients and model.settled and type(model) is Model:
-        model = model.as_a(SingleModel)
+    if device != HOST and not has_gradients and model.settled:
+        model = as_single(model)
     optimizer = experiment.federation.server_optimizer
     rounds = experiment.federation.rounds
     steps = client_optimizer(experiment, model, engine)

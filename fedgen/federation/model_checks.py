@@ -18,6 +18,7 @@ from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
+from fedgen.models.tensor_kinds import tensor_of
 from fedgen.settings.sections import ModelSection
 
 
@@ -33,10 +34,14 @@ def _was_flattened(x: Tensor, error: str) -> bool:
 
 def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
     """Return the outputs for x in evaluation mode, or else in training mode. Only a failure in both is refused."""
-    tensors = model.layout.view(model.row_of(model.module))
     try:
         for training in (False, True):
             model.module.train(training)
+            if model.policy.is_checked and not training:  # then `forward` copies them
+                names = [name for name in model.layout.shapes if name not in model.changed]
+                tensors = {name: tensor_of(model.module, name).detach() for name in names}
+            else:
+                tensors = model.layout.view(model.row_of(model.module))
             try:
                 with own_generator(), torch.no_grad():
                     outputs: object = model.forward(tensors, x)

@@ -96,6 +96,7 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
         )
     findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
     tried = with_findings(model.but(task=task), section, findings)
+    model.drop_module()
     return measure_model(tried, x[:TRIED], y[:TRIED]).but(task=model.task, channels_last=False)
 
 

@@ -202,6 +202,11 @@ class Model:
     def release(self) -> None:
         """Free the weights if they can be read from files again, for a process that only coordinates."""
 
+    def drop_module(self) -> None:
+        """Free the module of a model that another one has replaced. It is built again if it is needed."""
+        for name in ("module", "skeleton", "_shared"):
+            vars(self).pop(name, None)
+
     @lazy_property
     def places(self) -> TensorPlaces:
         """The locations of the tensors of `scratch`."""

@@ -18,6 +18,7 @@ from fedgen.data.hub import is_planning
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, on_host
 from fedgen.machine.memory import free_heap
+from fedgen.models.custom_task import TaskModel
 from fedgen.models.low_rank import detach_adapters
 from fedgen.models.mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
@@ -55,6 +56,18 @@ class SingleModel(Model):
 
     def state_dict(self, row: Tensor) -> Tensors:
         return self.as_a(Model, device=HOST).state_dict(on_host(row))
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SingleTaskModel(SingleModel, TaskModel):
+    """The `SingleModel` of `training.compute_loss`."""
+
+
+def as_single(model: Model) -> Model:
+    """Return the model with one module in place of two, if its class has such a form."""
+    if type(model) is TaskModel:
+        return model.as_a(SingleTaskModel, task=model.task, findings=model.findings)
+    return model.as_a(SingleModel) if type(model) is Model else model
 
 
 @dataclass(frozen=True, eq=False)

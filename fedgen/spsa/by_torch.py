@@ -24,8 +24,9 @@ def add_signs(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> N
         words = _words(stream, start // 32, -(-len(part) // 32), weights.device)
         indices = _pieces(words[-1], 1)
         for row in words[:-1].flip(0):
-            indices = 2 * indices + _pieces(row, 1)
+            indices.mul_(2).add_(_pieces(row, 1))
         part.add_(steps[indices[: len(part)]]).clamp_(-limit, limit)
+        del indices  # before those of the next chunk need memory
 
 
 def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
@@ -43,7 +44,7 @@ def _chunks(vector: Tensor) -> Iterator[tuple[int, Tensor]]:
 def _pieces(words: Tensor, width: int) -> Tensor:
     """Split 32-bit words [size] into numbers of `width` bits, least significant first."""
     shifts = torch.arange(0, 32, width, device=words.device)
-    pieces: Tensor = (words[:, None] >> shifts) & (2**width - 1)
+    pieces: Tensor = (words[:, None] >> shifts).bitwise_and_(2**width - 1)
     return pieces.flatten()
 
 

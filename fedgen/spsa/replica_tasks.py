@@ -126,6 +126,13 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerR
     return WorkerReplica(snapshot.version, state, fillings=None if home is None else _fillings(federation))
 
 
+def borrowed_initial_state(federation: Federation) -> Tensors:
+    """Return the initial state for use within one task, if possible in the module's parameters."""
+    if federation.run_info.gossip:  # whose initial state is rounded to the grid
+        return federation.method.initial_state(0)
+    return _restore_replica(federation, StateSnapshot(0, None)).state
+
+
 def _own_copy(federation: Federation, state: Tensors | None, home: Tensor | None) -> Tensors:
     method, learner = federation.method, federation.learner
     if state is not None:

@@ -51,6 +51,8 @@ def finish(
         loop.write_model(folder / file_names.MODEL, federation, run_state, {"sha256": result.sha256})
         recovery.best.write(run_state)
         if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
+            if federation.declared.traits.replicated and federation.experiment.training.on_gpu:
+                run_state.state = {}  # it is saved, and the scored module needs its memory
             result = _score(scorer, result, journal, observers)
         elif state in ("completed", "degraded") and has_custom_networks(federation.experiment):
             result = _with_mismatch(result, _check_generator(federation, run_state), journal)

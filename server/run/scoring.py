@@ -12,6 +12,7 @@ from typing import TypeVar
 import torch
 from torch import nn
 
+from fedgen import registry
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.clients.evaluate import SampleRange, evaluate_state
@@ -83,6 +84,8 @@ def score_initial_weights(session: Session) -> Metrics:
 
 def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -> Tensors:
     """A task that builds the initial state itself, so that a coordinator need not hold a large model."""
+    if federation.declared.traits.replicated:
+        return evaluate_state(federation, registry.plugin("borrowed_initial_state")(federation), part)
     return evaluate_state(federation, federation.method.initial_state(0), part)
 
 

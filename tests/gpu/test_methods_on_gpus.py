@@ -1,5 +1,7 @@
 """On a GPU too, FedSyn, GGEUR, SPSA and Flag take the user's own PyTorch, and equal plain loops."""
 
+import gc
+
 import pytest
 import torch
 from plain_methods import (
@@ -88,3 +90,20 @@ def test_spsa_needs_little_more_memory_than_a_forward_pass(tmp_path):
     before = torch.cuda.memory_allocated()
     fedgen.run(experiment_of(clients, test, "cuda", model={"name": net}, training=training), tmp_path)
     assert torch.cuda.max_memory_allocated() - before < 12 * clients[0][0].nbytes  # a graph keeps 40 activations
+
+
+@pytest.mark.parametrize("compute_loss", [None, lambda model, batch: cross_entropy(model(batch[0]), batch[1])])
+def test_spsa_holds_the_weights_at_most_twice(compute_loss, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedgen.spsa.by_torch.CHUNK", 1 << 17)  # so that scratch memory is small beside the weights
+    monkeypatch.setattr("fedgen.spsa.replica.PART", 1 << 16)
+    net = nn.Sequential(nn.Linear(4, 256), *(nn.Linear(256, 256) for _ in range(12)), nn.Linear(256, 3))
+    training = {"method": "spsa", "optimizer": {"lr": 1e-4}, "compute_loss": compute_loss}
+    experiment = experiment_of(
+        *batches((4,), sizes=(8,)), "cuda", model={"name": net}, training=training, federation={"rounds": 1}
+    )
+    nn.Linear(2, 2).cuda()(torch.ones(2, 2, device="cuda"))  # the workspaces of cuBLAS
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    assert fedgen.run(experiment, tmp_path).saved_metrics
+    assert torch.cuda.max_memory_allocated() - before < 2.5 * sum(weight.nbytes for weight in net.parameters())
