@@ -135,6 +135,7 @@ def test_a_worker_that_finds_no_memory_at_its_start_makes_room(monkeypatch: pyte
     hired: list[int] = []
     monkeypatch.setattr(pool, "_end_worker", lambda seat: [])
     monkeypatch.setattr(pool, "_start_workers", hired.append)
+    monkeypatch.setattr(pool, "_fetch_output", lambda slot: None)
     pool._greet(pool._slots[0])
     assert (pool._room.per_gpu, hired) == (2, [2])
     (note,) = reasons
@@ -199,6 +200,7 @@ def test_blocks_of_replaced_workers_are_requeued_once(monkeypatch: pytest.Monkey
     monkeypatch.setattr(pool, "_ready", lambda: {"first", "second"})
     monkeypatch.setattr(pool, "_send", lambda job: None)
     monkeypatch.setattr(pool, "_start_workers", lambda workers: None)
+    monkeypatch.setattr(pool, "_fetch_output", lambda slot: None)
     job = MapJob([0, 1], SharedInput(b"", {}), 0, deque())
     flights = deque(SentBlock(job, number, ref, []) for number, ref in enumerate(("first", "second")))
     pool._slots = [WorkerSlot("actor", None, running=flights)]
