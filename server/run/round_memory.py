@@ -148,9 +148,9 @@ class WorkerMemory:
         return recorded_bytes(self._model, self._block, (max(steps) > 1) + (len(steps) > 1))
 
     def _replica_phases(self) -> list[Parts]:
-        """SPSA perturbs the module's own weights. Without Triton, that takes about nine copies of a chunk."""
+        """SPSA perturbs the module's own weights. Without Triton, that takes about five copies of a chunk."""
         peers = _parts(peers=self.federation.run_info.gossip * 3 * self._own_clients * self._model)
-        perturbing = _parts(slice=self._on_gpu * 9 * min(self._model, PERTURBED_BYTES))
+        perturbing = _parts(slice=self._on_gpu * 5 * min(self._model, PERTURBED_BYTES))
         step = _parts(activations=self.passes.step_bytes if self.passes else 0)
         return [peers + phase for phase in (perturbing, step, self._evaluation(1))]
 

@@ -154,6 +154,7 @@ NEEDS: dict[str, Keys] = {
     "method.fedsyn": GAN,
     "method.servergen": GAN,
     "method.fedbn": {"model.norm": "layer"},
+    "method.exact_diffusion": GOSSIP,
     "method.marginals": {**TABLE, "federation.rounds": 0},
     "method.question": {**TABLE, "federation.rounds": 0},
     "rule_wrapper.delta_sum": GOSSIP,

@@ -22,7 +22,7 @@ from fedgen.tracking.result import Result
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
-OTHERS = ("spsa", "marginals", "question", "flower", "flower_app", "local")
+OTHERS = ("spsa", "marginals", "question", "flower", "flower_app", "local", "exact_diffusion")
 METHODS = [name for name in registry.members("method") if name not in OTHERS]
 
 QUICK = quick(METHODS, *(name for name in METHODS if name != "servergen"))
