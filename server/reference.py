@@ -42,16 +42,20 @@ def experiment_schema() -> Schema:
     return schema
 
 
-def _expand(node: object) -> None:
+def _expand(node: object, enclosing: frozenset[str] = frozenset()) -> None:
+    """Replace each kind by its components. Within itself, as for the networks of a GAN, it is any name or table."""
     if isinstance(node, dict):
-        kind = node.pop("x-fedgen-kind", None)
-        if kind is not None:
-            node.update(_choices(kind, node.pop("x-fedgen-default", None)))
+        kind, default = node.pop("x-fedgen-kind", None), node.pop("x-fedgen-default", None)
+        if kind in enclosing:
+            node["type"] = ["string", "object"]
+        elif kind is not None:
+            node.update(_choices(kind, default))
+            enclosing |= {kind}
         for value in list(node.values()):
-            _expand(value)
+            _expand(value, enclosing)
     elif isinstance(node, list):
         for value in node:
-            _expand(value)
+            _expand(value, enclosing)
 
 
 def _choices(kind: str, default: str | None) -> Schema:
