@@ -477,7 +477,7 @@ class Model:
     def evaluate_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         """Return what `evaluate` does, for a module of this architecture that has its own weights."""
         with torch.no_grad(), own_generator(), evaluating(module):
-            return self._measure(module, lambda x: module(self.own(x)), x, y)
+            return self._measure(module, lambda x, *more: module(self.own(x), *more), x, y)
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
         if len(rows) > 1 and takes(self.module, self.layout, x):
