@@ -43,6 +43,7 @@ class Traits:
         own_server: Its own code runs the rounds and holds the model, so a run cannot be resumed.
         implied: implied(parameters) returns the values {table: {key: value}} that settings have with this method.
         local: Its clients send nothing, so there is no global model, and their own models are evaluated instead.
+        resolves: The parameters whose value "auto" it replaces when it is built. A run stores what it has chosen.
     """
 
     alternating: bool = False
@@ -55,6 +56,7 @@ class Traits:
     own_server: bool = False
     implied: Callable[[Mapping[str, Any]], Mapping[str, Mapping[str, object]]] | None = None
     local: bool = False
+    resolves: tuple[str, ...] = ()
 
     @property
     def predicts(self) -> bool:

@@ -173,6 +173,7 @@ class Components:
         aggregation = experiment.aggregation
         attack = experiment.byzantine.attack
         self.method = _method_of(experiment, self.run_info, self.learner, counts)
+        self.experiment = _store_resolved_parameters(self.experiment, self.method, self.declared.traits.resolves)
         self.function_setup = function_setup(experiment, self.declared, self.method, self.learner, counts)
         of_functions = {"function_setup": self.function_setup}
         rule = registry.build("rule", aggregation.rule.name, aggregation.rule.params, **supplied, **of_functions)
@@ -378,6 +379,15 @@ def _method_of(experiment: Experiment, run_info: RunInfo, learner: Learner, coun
     inner = with_functions(experiment, inner, run_info, learner, counts)
     method: Method = _wrapped(inner, "wrapper", experiment.training.wrappers, supplied)
     return method
+
+
+def _store_resolved_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:
+    """Return the experiment with the values that the method has chosen for "auto", which a resumed run needs."""
+    choice = experiment.training.method
+    while hasattr(method, "inner"):
+        method = method.inner
+    chosen = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
+    return experiment.replace(training={"method": {**choice.model_dump(), **chosen}}) if chosen else experiment
 
 
 def _training_as(own: LocalTraining, learner: Learner) -> Learner:

@@ -29,6 +29,7 @@ from fedgen.registry import register
 from fedgen.rows import LocalRows
 from fedgen.settings.choice import Choice, PartKind, build_nested
 from fedgen.settings.idle import in_star
+from fedgen.spsa.default_eps import choose_eps
 from fedgen.spsa.exhibits import SECTION, last_step, limit_table, traffic, trust_table
 from fedgen.spsa.log import LogFormat, Record, records
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe
@@ -97,8 +98,9 @@ class Spsa(Method):
         BeforeValidator(_choose_code),
     ] = _DefaultCode("int8")  # type: ignore[assignment]
     eps: Annotated[
-        float, Field(gt=0, allow_inf_nan=False, description="size of the perturbation (finite-difference step)")
-    ] = 1e-3
+        Annotated[float, Field(gt=0, allow_inf_nan=False)] | Literal["auto"],
+        Field(description="size of the perturbation (finite-difference step); auto: 0.001 in float32, more in 16 bits"),
+    ] = "auto"
     eps_schedule: Annotated[Choice, PartKind("schedule"), Field(description="schedule of eps over the rounds")] = (
         CONSTANT
     )
@@ -151,7 +153,7 @@ class Spsa(Method):
         float, Field(gt=0, allow_inf_nan=False, description="commutative: magnitude that weights must stay below")
     ] = 16.0
 
-    traits: ClassVar[Traits] = Traits(gradients=False, replicated=True)
+    traits: ClassVar[Traits] = Traits(gradients=False, replicated=True, resolves=("eps",))
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         NoEffect(
             ("hash_every",), " in gossip, where peers agree only at the end", when=lambda values: not in_star(values)
@@ -164,6 +166,8 @@ class Spsa(Method):
     display_name = "SPSA"
 
     def __post_init__(self) -> None:
+        if self.eps == "auto":
+            object.__setattr__(self, "eps", choose_eps(self.learner.trainer))
         if self.clip is not None and self.code == "sign":
             raise SettingError(
                 f'training.method.clip = {self.clip}: with code = "sign" all directional derivatives have the same '
@@ -209,7 +213,7 @@ class Spsa(Method):
             counts=np.ones(1) if self.shared else self.run_info.weights.numpy(),
             code=CODES[self.code],
             lr=lambda step: _round_portably(trainer.optimizer_of(step).lr),
-            eps=lambda step: _round_portably(self.eps * schedule.factor(step)),
+            eps=lambda step: _round_portably(float(self.eps) * schedule.factor(step)),
             typical=self.slope,
             distribution=self.directions,
             samples=self.samples,
