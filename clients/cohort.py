@@ -33,6 +33,7 @@ from fedgen.clients.compressing import upload
 from fedgen.clients.reduction import KeepRows, Reduction, Sum
 from fedgen.contracts import Attack, AttackContext, Block, Broadcast, Context, Method, Rows, Update
 from fedgen.contracts.exchange import NOT_REPORTED
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.returns import check_return_type
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
@@ -238,6 +239,7 @@ def _sum_block(federation: Federation, inputs: ExchangeInputs, block_clients: Bl
     except FedgenError:
         raise
     except Exception as error:  # the usual path then finds the client that failed
+        raise_if_bug()
         raise_if_debugging(error)
         return None
     if weighted_sum is None:
@@ -397,6 +399,7 @@ def train_survivors(
     except FedgenError:
         raise
     except Exception as error:
+        raise_if_bug()
         raise_if_debugging(error)
     update, block, failed = _one_by_one(federation, broadcast, block)
     return update, block, failed, federation.noisy_steps - before
@@ -415,6 +418,7 @@ def _one_by_one(federation: Federation, broadcast: Broadcast, block: Block) -> t
         except FedgenError:
             raise
         except Exception as error:
+            raise_if_bug()
             check_machine(error)
             failed[client] = format_exception(error)
     reply_layout = broadcast.reply_layout

@@ -12,7 +12,6 @@ import os
 import pickle
 import signal
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from multiprocessing.reduction import ForkingPickler
@@ -25,6 +24,7 @@ from torch.utils.data import Dataset, default_collate
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import SampleReader, fetch
 from fedgen.basics.reading import Request, Uncollated
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
@@ -173,6 +173,7 @@ def _unpickle(contents: bytes) -> Packed | Failure:
     try:
         result: Packed = pickle.loads(contents)
     except Exception as error:  # the reader has died, or this process cannot open another file
+        raise_if_bug()
         return Failure.of(error)
     return result
 
@@ -225,6 +226,7 @@ class RequestedSamples(Dataset[Any]):
             with as_in_a_new_process():
                 return _Pickled(self._read(replace(request, source=self._sources[request.source])))
         except Exception as error:
+            raise_if_bug()
             return Failure.of(error)
 
     def _read(self, request: Request) -> Packed:
@@ -239,7 +241,7 @@ class RequestedSamples(Dataset[Any]):
         after = generators.state()
         if not self._collates:
             return Packed.of(Uncollated(samples), after != seeded)
-        with suppress(Exception):
+        with suppress_unless_bug():
             batch = (self._collate or default_collate)(samples)
             if generators.state() == after:
                 packed = Packed.of(batch, after != seeded)

@@ -17,6 +17,7 @@ from fedgen.basics.lazy_samples import reader_of
 from fedgen.basics.reading import Readers, ReadingReport, Request
 from fedgen.clients.reader_process import Failure, Modules, Packed, RequestedSamples, Source, read_afresh
 from fedgen.clients.request_loader import RequestLoader, RequestQueue, start_method
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.data.single_opening import HOLDERS
 from fedgen.data.snapshot import Snapshot
@@ -209,6 +210,7 @@ class ParallelReaders(Readers):
             self._stop_forking()
             return read_here()
         except Exception as error:
+            raise_if_bug()
             self._stop()
             values = [Failure(str(error))]
         if not any(value is None or isinstance(value, Failure) for value in values):
@@ -255,7 +257,7 @@ class ParallelReaders(Readers):
             with suppress(TimeoutError):
                 return loader.answer(self._patience_s)
             began = monotonic()
-            with suppress(Exception):  # as for a file that cannot be opened twice
+            with suppress_unless_bug():  # as for a file that cannot be opened twice
                 read_afresh(asked.source, asked.numbers)
             read_here()  # which includes `collate`
             allowed_s = PATIENCE_S + SLOWDOWN * (monotonic() - began)
@@ -319,6 +321,7 @@ class ParallelReaders(Readers):
                 pins = self._device.type == "cuda"
                 self._loader = RequestLoader(self._samples, self._queue, self._count, self._method, pins)
         except Exception as error:
+            raise_if_bug()
             self._give_up(f"readers cannot start ({Failure.of(error).reason})")
 
     def _count_failure(self, reason: str) -> None:

@@ -19,6 +19,7 @@ from fedgen.clients.placing import place_inputs
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.readers import add_readers
 from fedgen.clients.remote import resolve_remote
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.fingerprint import fingerprint
 from fedgen.custom.tracebacks import describe_exception, format_exception, keep_trace
 from fedgen.errors import FedgenError, StopRequested
@@ -99,6 +100,7 @@ class Worker:
                 self.federation.learner.trainer.release_graphs()
             return Greeting(os.getpid(), introduction=introduction(self.federation), notes=notes)
         except (Exception, SystemExit) as error:
+            raise_if_bug()
             return Greeting(os.getpid(), failure=_why(error), crowded=isinstance(error, OutOfMemory))
 
     def run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:

@@ -9,6 +9,7 @@ from importlib import import_module
 from numbers import Integral
 from typing import Any
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.old_names import with_new_abilities
@@ -73,6 +74,7 @@ class ExpectedResult:
         try:
             result = ability(*self.arguments)
         except Exception as error:
+            raise_if_bug()
             return f"has {name!r} that fails ({format_exception(error)})"
         right = isinstance(result, self.types) if self.types else result is None or callable(result)
         return "" if right else f"has {name!r} that returns {result!r}, not {self.words}"

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.files.folders import files_below
 from fedgen.machine import linux
@@ -55,6 +56,7 @@ def examine() -> list[Finding]:
         try:
             findings += list(check())
         except Exception as error:
+            raise_if_bug()
             name = check.__name__.strip("_").replace("_", " ")
             findings.append(Finding(name, "problem", f"{type(error).__name__}: {error}", "see the message"))
     return findings

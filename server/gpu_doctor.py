@@ -19,6 +19,7 @@ import torch
 from safetensors.torch import load_file
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.machine.device import gpu_model, gpus, peak_gpu_bytes
 from fedgen.machine.generator import drawing_on_host
@@ -131,6 +132,7 @@ def examine_gpu() -> GpuReport:
             with tempfile.TemporaryDirectory(prefix="fedgen-doctor-") as folder:
                 rows.append(_compare_devices(method, tables, Path(folder)))
         except Exception as error:  # the other methods may still work
+            raise_if_bug()
             rows.append(MethodCheck(method, error=f"{type(error).__name__}: {error}".partition("\n")[0]))
     return GpuReport("GPU 0", versions, tuple(rows), _setup())
 

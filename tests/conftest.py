@@ -22,10 +22,12 @@ import networks
 import pretended
 import pytest
 import torch
+from bug_log import ADVICE, BugLog
 from hypothesis import settings
 from paths import ROOT
 
 from fedgen import registry
+from fedgen.custom.bugs import BUG_LOG
 from fedgen.federation import Federation
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import drawing_on_host
@@ -162,6 +164,27 @@ def pytest_xdist_auto_num_workers() -> int:
 def process() -> None:
     """Threads and denormals as in every process of a run."""
     prepare_process(threads=1)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def bug_log(tmp_path_factory: pytest.TempPathFactory) -> BugLog:
+    """Make this process, and those that it starts, log and raise the bugs that their handlers would hide."""
+    log = BugLog(tmp_path_factory.mktemp("bugs") / "tracebacks.txt")
+    os.environ[BUG_LOG] = str(log.path)
+    return log
+
+
+@pytest.fixture(autouse=True)
+def no_hidden_bugs(bug_log: BugLog) -> Iterator[None]:
+    yield
+    if tracebacks := bug_log.take():
+        pytest.fail(f"{ADVICE}\n\n{tracebacks}", pytrace=False)
+
+
+@pytest.fixture
+def tolerating_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Handle errors as a user's run does, for a test whose wrong custom code makes a line of fedgen fail."""
+    monkeypatch.delenv(BUG_LOG)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedgen.clients.project.files import relocate
 from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, new_table, table_of
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 
 Address = tuple[str, ...]
@@ -103,6 +104,7 @@ class _Adoption:
                 is_table = variable.members is not None and not variable.is_definition
                 self._objects[variable.identity] = new_table(value, {}) if is_table else value
             except Exception as error:
+                raise_if_bug()
                 if variable.is_definition:
                     raise _defined_otherwise(variable) from error
                 reason = f"it cannot be unpickled there ({type(error).__name__})"

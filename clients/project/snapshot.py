@@ -19,6 +19,7 @@ from fedgen.clients.project.files import InputFile, ProjectFile, differing_files
 from fedgen.clients.project.imports import has_other_code, serve_modules
 from fedgen.clients.project.variables import Variable
 from fedgen.custom import objects
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.reach import find_reach
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
@@ -147,6 +148,7 @@ class ProjectSnapshot:
             try:
                 import_module(name)
             except Exception as error:
+                raise_if_bug()
                 errors[name] = describe_exception(error)
             except SystemExit as error:
                 raise FedgenError(

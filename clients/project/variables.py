@@ -20,6 +20,7 @@ from typing import Any
 
 from fedgen.clients.project.files import driver_path
 from fedgen.clients.project.imports import has_plain_loader
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
 from fedgen.custom.variables import is_user_module
@@ -169,6 +170,7 @@ def hash_value(value: Any) -> str:
     try:
         return _ValueHasher(in_data=False).digest(value if members is None else (type(value), *members)).hex()
     except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
+        raise_if_bug()
         return ""
 
 

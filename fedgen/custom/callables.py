@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fedgen.contracts import Context
 from fedgen.custom.arguments import CONVENTIONS, LIKE_F, bind, declared_by, fixed_keywords, layers_of
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.state_tree import read_tree, write_trees
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
@@ -218,6 +219,7 @@ def _snapshot(attributes: Mapping[str, object]) -> dict[str, object]:
         try:
             return pickle.dumps(value)
         except Exception:  # such as a lambda
+            raise_if_bug()
             return id(value)
 
     return {name: contents(value) for name, value in attributes.items()}

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.objects import is_data, is_graph
 from fedgen.custom.origin import is_function, is_importable, is_user_code
@@ -114,6 +115,7 @@ class Hasher:
         try:
             reduced = value.__reduce_ex__(4)
         except Exception:
+            raise_if_bug()
             return self._of_opaque(value)
         return [reduced] if isinstance(reduced, str) else [[*x] if isinstance(x, Iterator) else x for x in reduced]
 
@@ -178,7 +180,7 @@ class Hasher:
         self._sets_left -= 1
         if size and self._sets_left >= 0:
             generators, samples = RandomStates(data), []
-            with suppress(Exception), generators.borrow():  # the run explains a sample that cannot be read
+            with suppress_unless_bug(), generators.borrow():  # the run explains a sample that cannot be read
                 generators.seed(0)
                 samples = [data[place] for place in sorted({0, size // 2, size - 1})]
             yield samples

@@ -12,6 +12,7 @@ from pathlib import Path
 from traceback import TracebackException, walk_tb
 
 from fedgen.basics.debugging import raise_if_debugging
+from fedgen.custom.bugs import IS_BUG, is_bug
 from fedgen.custom.origin import cell_of, is_user_code
 from fedgen.errors import FedgenError
 
@@ -149,6 +150,7 @@ def keep_trace(error: BaseException) -> None:
     if not hasattr(error, TRACE):
         trace = trace_of(error) or Trace.of(error)
         vars(error)[TRACE] = trace
+        vars(error)[IS_BUG] = is_bug(error)
         if trace.user or not isinstance(error, FedgenError):
             error.add_note(trace.user or trace.full)
 

@@ -7,13 +7,13 @@ import os
 import sys
 from argparse import Namespace
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
 from importlib import import_module
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.fingerprint import Hasher, code_within, globals_in
 from fedgen.custom.origin import is_user_code
 
@@ -92,6 +92,7 @@ class VariableReader(Hasher):
         try:
             return self.digest(self._values[name]).hex()[:12]
         except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
+            raise_if_bug()
             self._unknown.add(f"{name} cannot be hashed")
             return ""
 
@@ -135,7 +136,7 @@ class VariableReader(Hasher):
             homes = name, name.partition(".")[0], f"{package}.{name}".strip(".")
             wanted = {*homes, *(f"{home}.{member}" for home in homes for member in code.co_names)}
             for module in sorted(wanted & self._importable):
-                with suppress(Exception):  # the run reports it
+                with suppress_unless_bug():  # the run reports it
                     self._user_modules[module] = import_module(module)
 
     def _of_opaque(self, value: object) -> Iterable[object]:

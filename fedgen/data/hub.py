@@ -21,6 +21,7 @@ from pydantic import Field
 from fedgen import registry
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.json_types import Json
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
 
@@ -122,7 +123,7 @@ class HubSnapshot:
         """Return the model's name, revision, licence and weight hashes."""
         card = self.folder / "README.md"
         licence: Json = None
-        with suppress(Exception):  # the card is missing or malformed
+        with suppress_unless_bug():  # the card is missing or malformed
             licence = package("huggingface_hub").metadata_load(card)["license"]
         return {"name": self.name, "revision": self.revision, "licence": licence, "sha256": self.weights}
 
@@ -225,6 +226,7 @@ def _of_hub(name: str, revision: str | None, weights: bool) -> HubSnapshot:
     try:
         folder, weights = _download(name, revision, weights)
     except Exception as error:  # from the hub, the network or the disk
+        raise_if_bug()
         if (cached := _find_cached(name, revision)) is None:
             raise SettingError(f"{name!r} {explain_failure(error, name, revision)}") from error
         folder = cached
@@ -247,7 +249,7 @@ def _download(name: str, revision: str | None, weights: bool, is_local: bool = F
     folder = Path(fetch(revision=revision, allow_patterns=["*.json", "README.md"], ignore_patterns=["*/*"]))
     fetch = partial(fetch, revision=folder.name)
     if not is_local:
-        with suppress(Exception), quiet():  # a model of images has no tokenizer
+        with suppress_unless_bug(), quiet():  # a model of images has no tokenizer
             package("transformers").AutoTokenizer.from_pretrained(name, revision=folder.name, trust_remote_code=False)
     modules: Any = settings_in(str(folder), "modules.json")  # further layers of a sentence encoder
     others = [f"{module['path']}/{pattern}" for module in modules if module["path"] for pattern in FILES]

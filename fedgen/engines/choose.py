@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.engines import native, stacked, vmap
 from fedgen.engines.deferred import all_linear
 from fedgen.engines.lockstep import StepGradients
@@ -142,6 +143,7 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
     except KeyError:
         return "some parameters of its layers are not trained"
     except Exception as error:
+        raise_if_bug()
         return _line(error)
 
 
@@ -185,6 +187,7 @@ def _draws(model: Model, x: Tensor, y: Tensor) -> bool:
     except SettingError:
         raise
     except Exception:  # training reports a module that fails
+        raise_if_bug()
         return False
 
 
@@ -198,12 +201,14 @@ def _vmap_fails(draws: bool, precision: str, model: Model, x: Tensor, y: Tensor)
             warnings.simplefilter("always")
             reason = _fails(model, x, y, vmap.gradients_of, tries_length=True)
     except Exception as error:
+        raise_if_bug()
         return f"vmap cannot take it: {_line(error)}"
     if not reason and precision == "bf16":
         try:  # only whether it runs counts, as bfloat16 is too coarse to compare gradients
             with computing_in(precision, HOST), warnings.catch_warnings(action="ignore"):
                 _fails(model, x, y, vmap.gradients_of, tries_length=False)
         except Exception as error:
+            raise_if_bug()
             return f'vmap cannot take it with training.precision = "bf16": {_line(error)}'
     slow = any("batching rule" in str(each.message) for each in warned)
     return reason or ("vmap would take it client by client, and slower" if slow else "")
@@ -279,5 +284,6 @@ def _sum_over_layers(
                 few = x[:TRIED_ALONE].to(model.device), None if y is None else y[:TRIED_ALONE].to(model.device)
                 model.run(module, *few)
         except Exception:  # training reports a module that fails
+            raise_if_bug()
             return 0.0
     return total

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 from inspect import getclosurevars, isclass, isfunction, ismethod, ismodule
 from typing import Any
@@ -12,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.machine.generator import own_generator
 from fedgen.models.attributes import OF_EVERY_MODULE
 from fedgen.models.graphs import graph_leaves
@@ -38,7 +38,7 @@ def gradient_reach(model: Model, x: Tensor, y: Tensor) -> GradientReach:
     outside = [leaf for key, leaf in first.items() if key in second and key not in trained]
     names: dict[int, str] = {}
     for root in (model.objectives[0].losses, module) if outside else ():
-        with suppress(Exception):  # the names only make a note clearer
+        with suppress_unless_bug():  # the names only make a note clearer
             names = {id(tensor): name for name, tensor in _named_tensors("", root, DEPTH, set())} | names
     return GradientReach(
         unused=tuple(name for key, name in trained.items() if key not in first and key not in second),
@@ -48,7 +48,7 @@ def gradient_reach(model: Model, x: Tensor, y: Tensor) -> GradientReach:
 
 def parameters_named_by(function: object) -> list[str]:
     """Return the names of the trainable parameters that a function refers to, for code that no trial can call."""
-    with suppress(Exception):  # the search meets any object of the user's
+    with suppress_unless_bug():  # the search meets any object of the user's
         found = _named_tensors("", function, DEPTH, set())
         return sorted({name for name, tensor in found if isinstance(tensor, nn.Parameter) and tensor.requires_grad})
     return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 import numpy as np
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.debugging import is_debugging, skipped_when_debugging
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.engines.reach import gradient_reach
 from fedgen.errors import SettingError
@@ -48,6 +49,7 @@ def measure_model(model: Model, x: Tensor, y: Tensor) -> Model:
     except SettingError:
         raise
     except Exception:
+        raise_if_bug()
         return model
 
 
@@ -82,7 +84,7 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
         kept = [name for name in constants if not _same(module.get_buffer(name), before[name])]
         return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
     if _may_change_later(module, before, memory, frozen):
-        with suppress(Exception):  # training reports a module that fails
+        with suppress_unless_bug():  # training reports a module that fails
             _losses(model, module, x[:2], y[:2], COUNTED_PASSES)
     for name in sorted(before.keys() - unsaved_buffers(module)):
         if (buffer := module.get_buffer(name)).numel() != before[name].numel():
@@ -91,7 +93,7 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
                 f"{[*buffer.shape]}; call the module once in training mode before you pass or return it, or register "
                 "the buffer with persistent=False"
             )
-    with suppress(Exception), own_generator(), torch.no_grad():  # a module may work in one mode only
+    with suppress_unless_bug(), own_generator(), torch.no_grad():  # a module may work in one mode only
         model.run(module.eval(), x, y)
     resized = [name for name in constants if module.get_buffer(name).numel() != before[name].numel()]
     changed = [name for name in constants if name not in resized and not _same(module.get_buffer(name), before[name])]
@@ -144,6 +146,7 @@ def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
         with model.trial_module() as module, own_generator(), torch.no_grad():
             _first_results(model.but(channels_last=True), module, x, y)
     except Exception:
+        raise_if_bug()
         return False
     return True
 
@@ -172,6 +175,7 @@ def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
             with model.trial_module() as module, own_generator():
                 return bool(_training_losses(model, module, x[:count], y[:count]).isfinite().all())
         except Exception:
+            raise_if_bug()
             return False
 
     return 2 if len(x) > 1 and works(2) and not works(1) else 1

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts import Attack, AttackContext, Context, Rule
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.federation.components import Components
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Layout
@@ -48,5 +49,6 @@ def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int
         with own_global_generators():
             first, again, other = sent(1), sent(1), sent(2)
     except Exception:  # the run reports what is wrong with the attack
+        raise_if_bug()
         return False
     return torch.equal(first, again) and not torch.equal(first, other)

@@ -7,6 +7,7 @@ import torch
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
@@ -77,5 +78,6 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
                 with cuda_as_host(model.device == HOST):
                     outputs.append(module(sample.to(model.device))[:, :half].float())
             except Exception:  # it may reject the changed tokens; other checks report a module that always fails
+                raise_if_bug()
                 return False
     return bool(half) and float((outputs[0] - outputs[1]).abs().max()) > 1e-4 * float(outputs[0].abs().max())

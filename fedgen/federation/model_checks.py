@@ -11,6 +11,7 @@ from torch import Tensor
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.engines.choose import TRIED
 from fedgen.errors import SettingError
@@ -47,6 +48,7 @@ def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
                     outputs: object = model.forward(tensors, x)
                 break
             except Exception as error:
+                raise_if_bug()
                 why = format_exception(error).partition("\n")[0]
         else:
             remedy = f"; for a model with other inputs, {OWN_LOSS}" if ":" in section.name else ""
@@ -135,6 +137,7 @@ def _finish_problem(measure: PerSample, outputs: Tensor, y: Tensor) -> str:
             return f"it gave {tuple(values.shape)}"
         finish_metric(measure, values.double())
     except Exception as error:
+        raise_if_bug()
         return format_exception(error)
     return ""
 
@@ -144,4 +147,5 @@ def _shape_of(call: Callable[[], Tensor]) -> object:
     try:
         return tuple(call().shape)
     except Exception as error:
+        raise_if_bug()
         return format_exception(error)

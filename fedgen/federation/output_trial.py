@@ -11,6 +11,7 @@ from torch import Tensor
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
 from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
@@ -74,6 +75,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
             try:
                 values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
+                raise_if_bug()
                 continue
     found = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
     return bool(found.min() >= 0 and 0 < found.max() <= 1 + 1e-6)

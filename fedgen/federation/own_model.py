@@ -14,6 +14,7 @@ from fedgen import registry
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import ByteForm
 from fedgen.contracts.targets import IGNORED, Targets
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.embeddings import encoder_of
 from fedgen.data.images import pixels
 from fedgen.data.own_encoder import EncoderAndHead
@@ -110,6 +111,7 @@ class OwnModel:
                 with _trying():
                     return self._module.train(training)(x[[0, 0]])
             except Exception:
+                raise_if_bug()
                 continue
         return None
 
@@ -223,6 +225,7 @@ class OwnModel:
             try:
                 self._losses(outputs, tried)
             except Exception:
+                raise_if_bug()
                 return False
             return True
 
@@ -242,6 +245,7 @@ class OwnModel:
         try:
             return None if self._losses(outputs + 0.5, (outside[0],) * 2).any() else outside[0]
         except Exception:  # the trial of the model reports it
+            raise_if_bug()
             return None
 
     def _renumbered(self, labels: tuple[int, ...], ignored: int | None, width: int) -> Numbering:

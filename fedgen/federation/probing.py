@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
@@ -165,6 +166,7 @@ def _probe_pretrained(
     except SettingError:
         raise
     except Exception as error:
+        raise_if_bug()
         if model.weightless and needs_values(error):  # as the routing of experts does; the first round checks the rest
             return model, FrozenLayers()
         if model.weightless:

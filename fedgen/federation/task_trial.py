@@ -15,6 +15,7 @@ from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import KINDS, Targets
 from fedgen.custom.arguments import declared_by
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.custom_samples import CustomSamples
@@ -144,6 +145,7 @@ def _with_metrics(
             if len(values) != size or (is_mean(metric) and values.dim() != 1):
                 raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
     except Exception as error:
+        raise_if_bug()
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
         if section.metrics != ModelSection(name=section.name).metrics:
             raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.module_copy import deep_copy
 from fedgen.custom.moving import cuda_as_host
 from fedgen.generative.gan import RANGES, Output
@@ -27,7 +28,7 @@ def output_range(module: nn.Module, call: Callable[[nn.Module], Tensor]) -> Outp
     """
     found = _range_with_noise(module, call, _is_layer)
     if found == "linear":  # a custom layer may apply the activation itself
-        with suppress(Exception):  # or refuse such weights
+        with suppress_unless_bug():  # or refuse such weights
             return _range_with_noise(module, call, _is_layer_of_torch)
     return found
 

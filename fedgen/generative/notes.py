@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 
 import torch
 from torch import Tensor
 
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import RANGES, Gan, Output
 from fedgen.generative.plain import PlainGenerator
@@ -51,13 +51,13 @@ def _range_notes(output: Output, x: Tensor) -> Iterator[str]:
 
 def _generator_range(gan: Gan) -> Output:
     z = torch.zeros(2, gan.design.form.latent)
-    with suppress(Exception):  # a network may refuse such values
+    with suppress_unless_bug():  # a network may refuse such values
         return output_range(gan.generator, lambda generator: generator(z, torch.zeros(2, dtype=torch.int64)))
     return "linear"
 
 
 def _gives_probabilities(gan: Gan) -> bool:
     x = torch.zeros(2, *gan.design.form.shape)
-    with suppress(Exception):
+    with suppress_unless_bug():
         return output_range(gan.get_submodule("discriminator"), lambda module: module(x)[0]) == "unit"
     return False

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host, made_anywhere
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
@@ -139,6 +140,7 @@ class PlainNetworks(GanNetworks):
                 with torch.no_grad(), own_global_generators(), cuda_as_host():
                     result: object = self._try(inputs, module)
             except Exception as error:
+                raise_if_bug()
                 problems.append(f"{given}, it raised {format_exception(error)}")
                 continue
             if isinstance(result, Tensor) and fits(tuple(result.shape)):

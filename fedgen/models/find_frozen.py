@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.frozen import Compute, FrozenLayers, LayerCall
 from fedgen.models.graphs import nodes_up_to
@@ -37,6 +38,7 @@ def frozen_in(module: nn.Module, x: Tensor, still: bool = False, with_autograd: 
             frozen.still = still
             return frozen if _agrees(frozen, module, x, still) else FrozenLayers()
     except Exception:  # such as modules that cannot be copied
+        raise_if_bug()
         return FrozenLayers()
 
 

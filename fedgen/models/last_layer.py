@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
@@ -90,6 +91,7 @@ def _trace_output(
         with own_generator(), tracing(tried, with_autograd) as tracer, on_host:
             outputs = tried(x.to(device, copy=True))
     except Exception:  # other checks say what is wrong with it
+        raise_if_bug()
         return set()
     owners = {id(parameter): name.rpartition(".")[0] for name, parameter in tried.named_parameters()}
     level: set[Node | None] = {tracer.node_of(tensor) for tensor in _tensors(outputs)}

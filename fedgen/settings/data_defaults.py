@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import STREAM_LIMIT_MB, limiting_streams
 from fedgen.settings.choice import Choice, PartKind
@@ -21,7 +21,7 @@ def with_data_defaults(tables: Mapping[str, object]) -> Table:
     if not isinstance(data, Mapping) or "dataset" not in data or {"clients", "partition"} <= data.keys():
         return dict(tables)
     defaults: Table = {}
-    with suppress(Exception):  # validation and loading report what is wrong, with its setting
+    with suppress_unless_bug():  # validation and loading report what is wrong, with its setting
         choice = PartKind("dataset").complete(Choice.model_validate(data["dataset"]))
         source = registry.build("dataset", choice.name, choice.params)
         is_custom = source.has_custom_samples and _value(tables, "training", "compute_loss")

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
 from fedgen.machine.gpu_notes import add_gpu_note
@@ -140,6 +141,7 @@ def gpu_implementation(device: torch.device) -> Implementation:
             return fused
         reason = "it gave other bits than the CPU"
     except Exception as error:  # no Triton, no C compiler, or a GPU that Triton does not support
+        raise_if_bug()
         reason = f"{type(error).__name__}: {error}".partition("\n")[0]
     add_gpu_note(f"SPSA runs without its Triton kernel, more slowly and with the same results ({reason})")
     return _module("by_torch")

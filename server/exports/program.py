@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.json_types import Json
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.objects import is_reference
 from fedgen.data.preparation import Preparation
 from fedgen.server.exports.alone import sequence
@@ -47,6 +48,7 @@ def program_of(module: nn.Module, *inputs: Tensor) -> tuple[bytes, bool] | None:
                 if torch.allclose(again(*batch), module(*batch), atol=1e-5 if batch[0].is_floating_point() else 1e-3):
                     return buffer.getvalue(), alone
         except Exception:  # torch names many causes by many types
+            raise_if_bug()
             continue
     return None
 
@@ -75,6 +77,7 @@ def layers_of(module: nn.Module, x: Tensor) -> list[Json] | None:
             again.load_state_dict({name: value.clone() for name, value in module.state_dict().items()})
             same = torch.equal(again.eval()(x), module(x))
     except Exception:  # whatever a layer raises that has settings of another form
+        raise_if_bug()
         return None
     return layers if same else None
 

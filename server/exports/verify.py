@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.conversations import Conversation
 from fedgen.data.preparation import Preparation
@@ -63,6 +64,7 @@ def verify_network(folder: Path, trained: TrainedModel) -> None:
     try:
         expected = _call_seeded(trained.module, x)
     except Exception:  # a custom module may accept only some values
+        raise_if_bug()
         x = trained.preparation.example_data.x
         expected = _call_seeded(trained.module, x)
     compare(f"the outputs of {CODE}", _call_seeded(Model(folder).outputs, x), expected)

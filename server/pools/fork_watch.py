@@ -12,6 +12,7 @@ from collections.abc import Callable
 from math import inf
 from time import monotonic, sleep
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.machine.linux import available_bytes, cpu_time_s, lock_waits, resident_bytes
 from fedgen.server.pools.forks import can_fork, fork
 from fedgen.server.pools.pool import Interrupt
@@ -109,6 +110,7 @@ def _succeeds(work: Callable[[], object]) -> bool:
     try:
         work()
     except Exception:
+        raise_if_bug()
         return False
     return True
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 from typing import Any
@@ -16,6 +15,7 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.project.snapshot import provide_working_directory
 from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import sendable
 from fedgen.errors import FedgenError
 from fedgen.federation.client_split import ClientSplit
@@ -76,6 +76,7 @@ class RayWorker(Worker, Receiver):
             with RECORDER.recording():
                 return _for_this_job(setup).project.has_differing_variables()
         except Exception:  # `greet` reports it
+            raise_if_bug()
             return False
 
     def load(self, setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
@@ -87,7 +88,7 @@ class RayWorker(Worker, Receiver):
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
         setup = replace(_for_this_job(setup), spare_cores=spare_cores)
         for handle in shared_data:
-            with RECORDER.recording(), suppress(Exception):  # then it reads the data itself, or says why it cannot
+            with RECORDER.recording(), suppress_unless_bug():  # then it reads the data itself, or says why it cannot
                 setup.install()
                 data, client_split = ray.get(handle)
                 setup = replace(setup, data=keep_received(setup.experiment, data), client_split=client_split)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from fedgen.custom.bugs import raise_unless_custom
 from fedgen.evaluation.metric_names import MetricName, Statistic, baselines_of, in_words
 from fedgen.server.drawing.canvas import OUTCOME_COLOURS, PHASE_COLOURS, Canvas
 from fedgen.server.drawing.chart import Chart
@@ -245,6 +246,7 @@ def _exhibit_figures(run: RunFolder) -> Iterator[Chart]:
         try:
             canvas = draw_exhibit(shown.exhibit)
         except Exception as error:
+            raise_unless_custom()
             run.notices.append(f"{EXHIBITS}: {shown.exhibit.name!r} cannot be drawn: {printable(error)}.")
             continue
         if canvas:

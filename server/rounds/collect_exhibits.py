@@ -9,6 +9,7 @@ from torch import Tensor
 
 from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Block, ReportContext
+from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
@@ -73,6 +74,7 @@ def _ask_exhibits(part: str, ask: Ask, context: ReportContext) -> Iterator[Repor
     except WorkLost:
         raise
     except Exception as error:
+        raise_unless_custom()
         yield f"{part}: its exhibits are left out ({format_exception(error)})"
         return
     kinds = ", ".join(kind.__name__ for kind in KINDS.values())

@@ -23,6 +23,7 @@ from fedgen.clients.cohort import (
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
 from fedgen.clients.reduction import reduction_of
 from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -336,6 +337,7 @@ def _root(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
     except FedgenError:
         raise
     except Exception as error:
+        raise_if_bug()
         reason = format_exception(error)
     raise FedgenError(
         f"{round_name(inputs.round)}: the server could not train on its root samples: {reason}"

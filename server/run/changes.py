@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.variables import Variables, is_user_module, variables_read_by
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import SettingError
@@ -167,7 +168,7 @@ def _hash_all(samples: CustomSamples, seconds: float) -> str:
     if seconds not in known and samples.is_repeatable:
         known[seconds] = ""
         digest, began = sha256(), monotonic()
-        with suppress(Exception):  # the run explains a sample that cannot be read, if it needs it
+        with suppress_unless_bug():  # the run explains a sample that cannot be read, if it needs it
             for done, contents in samples.all_contents():
                 digest.update(contents)
                 if monotonic() - began > max(TRIAL_S, seconds * done):

@@ -12,6 +12,7 @@ from pathlib import Path
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import EvalData
+from fedgen.custom.bugs import raise_unless_custom
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
@@ -211,6 +212,7 @@ def try_report(folder: Path, observers: Observers) -> Path | None:
     except Unwritable:
         raise
     except Exception as error:
+        raise_unless_custom()
         observers.note(f"the report could not be written ({error}); try `fedgen report {folder}`")
         return None
 

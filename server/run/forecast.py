@@ -7,6 +7,7 @@ from math import ceil
 from time import perf_counter
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.custom.bugs import raise_unless_custom
 from fedgen.engines.choose import ALONE
 from fedgen.federation import Federation
 from fedgen.models.saved import SavedModel
@@ -42,6 +43,7 @@ def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
         blocks = blocks_a_round(federation)
         alone_s = _alone_s(federation, rounds, blocks)
     except Exception:
+        raise_unless_custom()
         return 0.0
     given = experiment.runtime.workers
     workers = 1 if backend.name == "serial" else default_workers() if given == "auto" else given

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.scaling import Scaling
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.module_copy import deep_copy
 from fedgen.custom.moving import cuda_as_host
 from fedgen.custom.tracebacks import format_exception
@@ -66,6 +67,7 @@ def generator_mismatch(federation: Federation, run_state: RunState) -> str:
         with torch.no_grad(), own_global_generators(), cuda_as_host(federation.experiment.training.on_gpu):
             returned = inner.inputs.call(module, z, y) if isinstance(inner, PlainGenerator) else module(z, y)
     except Exception as error:
+        raise_if_bug()
         return f"result.model() fails on latent vectors ({format_exception(error)})"
     if _is_close(returned.reshape(evaluated.shape), evaluated):
         return ""

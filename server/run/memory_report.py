@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from contextlib import suppress
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.federation import Federation
 from fedgen.federation.step_memory import PassMemory, memory_plan, pass_memory
 from fedgen.machine.device import OutOfMemory, gpus
@@ -101,7 +101,7 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
     experiment = federation.experiment
     parts: Parts = Counter()
     memory = WorkerMemory(federation, {}, assumed_broadcast(federation), workers)
-    with suppress(Exception):  # this builds a state, for which there may be no memory either
+    with suppress_unless_bug():  # this builds a state, for which there may be no memory either
         memory = worker_memory(federation, loop, workers)
     if (place == "GPU") == (experiment.training.on_gpu):
         parts += memory.device()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from fedgen import registry
 from fedgen.conformity import conforming
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception, trace_in
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
@@ -178,6 +179,7 @@ class Observers:
         except KeyboardInterrupt:  # a second Ctrl-C
             raise
         except BaseException as error:  # includes SystemExit and cancellation errors of libraries
+            raise_if_bug()
             self._drop(observer, error)
             return False
         return True

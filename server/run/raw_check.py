@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.contracts.dataset import Dataset, RawTest
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.own_encoder import embed
@@ -53,6 +54,7 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
         try:
             inputs = _head_inputs(federation, preparation, raw, x)
         except Exception as error:
+            raise_if_bug()
             return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
         problem = _compare_outputs(TrainedModel(module, preparation, Path()), inputs, prepared)
     return RawCheck(problem, is_repeatable)
@@ -66,6 +68,7 @@ def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tens
             first = model.evaluate_module(module, x, y)["loss"][:count]
             again = model.but(seed=model.seed ^ 1).evaluate_module(module, x[:count], y[:count])["loss"]
     except Exception:  # the module has been scored, so it needs batches of another size
+        raise_if_bug()
         return False
     return bool(torch.allclose(first, again, rtol=_tolerance(federation) / 10, atol=1e-5))
 

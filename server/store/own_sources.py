@@ -16,6 +16,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.custom import objects
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code, notebook
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.archive import weights_file
@@ -268,6 +269,7 @@ def _origin(name: str) -> str | None:
     try:
         spec = _spec_of(name)
     except Exception:  # a failing finder; reported when the module is imported
+        raise_if_bug()
         return None
     if spec is None:
         return None

@@ -20,6 +20,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Self
 
 from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
@@ -221,10 +222,11 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     except KeyboardInterrupt:  # a request to stop, before the first round
         return Ended(job.name, "stopped")
     except Exception as error:  # a component failed in a way that the run cannot explain
+        raise_if_bug()
         traceback.print_exc()
         return Ended(job.name, "failed", format_exception(error))
     if job.drawn:
-        with suppress(Exception):  # `fedgen report` draws it again, and says what is wrong
+        with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
     return Ended(job.name, result.state, result.message, leading(result.metrics, job.hides_test))
 

@@ -51,7 +51,10 @@ SYSTEM = "fedgen.machine.linux"
 OUTWARD = "fedgen.tracking."
 REACHED = {"socket", "time", "datetime"}
 
-READERS = ("fedgen.registry", "fedgen.files.", "fedgen.tables.", "fedgen.data.", OUTWARD, SYSTEM)
+# It appends to a log, and only under test.
+BUGS = "fedgen.custom.bugs"
+
+READERS = ("fedgen.registry", "fedgen.files.", "fedgen.tables.", "fedgen.data.", OUTWARD, SYSTEM, BUGS)
 
 OPENERS = re.compile(
     r"(np|numpy|torch)\.(load|save)|(.*\.)?(open|read_text|read_bytes|write_text|write_bytes|fromfile|tofile|memmap"

@@ -15,6 +15,7 @@ from typing import cast
 from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation
 from fedgen.flower import private
@@ -49,6 +50,7 @@ def handle_message(federation: Federation, run_id: int, delivery: NodeMessage) -
     try:
         return pickle.dumps(call(app, message, context, delivery.seed)), pickle.dumps(context.state), ""
     except (Exception, SystemExit) as error:
+        raise_if_bug()
         reason = format_exception(error)
         return pickle.dumps(error_reply(message, reason)), delivery.state, reason
 

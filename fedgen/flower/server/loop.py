@@ -16,6 +16,7 @@ import torch
 from flwr.app import Array, Context, Message, RecordDict
 
 from fedgen.contracts import Broadcast
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
@@ -93,6 +94,7 @@ class AppLoop(StarLoop):
             except FedgenError:
                 raise
             except (Exception, SystemExit) as error:
+                raise_if_bug()
                 recorder.raise_failure()
                 if not isinstance(error, SystemExit) or error.code:
                     raise FedgenError(f"the ServerApp failed: {format_exception(error)}{recorder.hint}") from error

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from fedgen.basics.wire import Malformed
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -84,6 +85,7 @@ class Site:
             repeated = {"answered_before": True} if isinstance(refusal, AnsweredBefore) else {}
             return Answer({"refused": str(refusal), **repeated})
         except Exception as error:
+            raise_if_bug()
             return self._report_failure(
                 str(error) if isinstance(error, FedgenError | Failed) else format_exception(error)
             )

@@ -13,6 +13,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.reach import Reach
 from fedgen.server.pools.project import credentials
 from fedgen.server.store.pickled_objects import TooLarge, dumps
@@ -104,6 +105,7 @@ class _Recorder:
             limit = f"variables may have {SIZE_LIMIT_BYTES >> 20} MiB in all; name it in runtime.send to lift the limit"
             return replace(variable, why_unsent=limit)
         except Exception as error:
+            raise_if_bug()
             return replace(variable, why_unsent=f"it cannot be pickled ({type(error).__name__})")
         self.bytes_left -= 0 if whole else len(pickled)
         return replace(variable, pickled=pickled)
