@@ -12,11 +12,18 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedgen.custom.tracebacks import format_exception
+from fedgen.custom.weight_copies import (
+    check_supported,
+    contains_hugging_face,
+    converted_weights,
+    is_hugging_face,
+    remember_gpu_weights,
+)
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_global_generators
 
 
-def deep_copy(module: nn.Module, given: Mapping[int, Tensor] | None = None) -> nn.Module:
+def deep_copy(module: nn.Module, given: Mapping[int, object] | None = None) -> nn.Module:
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
 
     `given` are the copies of some tensors, by the ids of the originals.
@@ -71,13 +78,17 @@ def unshared(make: Callable[[], object]) -> object:
 
 def snapshot(module: nn.Module) -> nn.Module:
     """Copy a module to the host, without gradients and in training mode. Raises SettingError."""
+    check_supported(module)
     copy = _copy_to_host(module)
+    if is_hugging_face(module):
+        remember_gpu_weights(module)
     return copy if copy.training else copy.train()
 
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
     try:
-        return deep_copy(module).cpu()
+        weights = [*module.parameters()] if contains_hugging_face(module) else []  # a GPU may lack room for a copy
+        return deep_copy(module, converted_weights(module, weights, lambda weight: weight.to("cpu", copy=True))).cpu()
     except Exception as error:
         name = type(module).__name__
         raise SettingError(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from fedgen.custom.weight_copies import has_part_of
 from fedgen.files.edge_lists import UNUSED
 from fedgen.topology.file import File
 from fedgen.topology.graph import GivenMixing
@@ -87,6 +88,8 @@ def _equal_start_note(federation: Federation) -> str:
     is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
     is_custom = ":" in experiment.model.name and not experiment.model.weights
     if experiment.gossip.seed_agreement or not (is_corrected or is_custom):
+        return ""
+    if has_part_of("peft", model.skeleton):  # whose adapters always start equal
         return ""
     if not torch.equal(model.initial(federation.streams, 0), model.initial(federation.streams, 1)):
         return ""

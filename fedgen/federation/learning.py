@@ -17,6 +17,7 @@ from fedgen.basics.lazy_samples import is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.moving import criterion_on, made_anywhere
 from fedgen.custom.tracebacks import format_exception
+from fedgen.custom.weight_copies import check_supported, contains_hugging_face, converted_weights, load_4_bit_weights
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import load_adapters, load_weights
 from fedgen.data.hub import HUGE, LARGE, is_planning
@@ -36,6 +37,7 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
+from fedgen.federation.hugging_face_objects import check_dtypes, dataset_kind, prepared
 from fedgen.federation.measures import KEYS, build_measure
 from fedgen.federation.model_checks import check_tokens, first_samples
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
@@ -54,8 +56,10 @@ from fedgen.models.peft_adapters import load_factors, load_saved_modules, merge_
 from fedgen.models.pretrained import SavedNetwork
 from fedgen.models.recompute import blocks_of
 from fedgen.models.saved import SavedModel, as_single
+from fedgen.models.shared_weights import MadeAhead, SharedWeights
+from fedgen.models.stand_ins import copy_module
 from fedgen.models.subsets import Subset, freeze_statistics, keep_evaluation_mode, reinitialised_parameters
-from fedgen.models.task_modules import LanguageModel, Pretrained
+from fedgen.models.task_modules import LanguageModel, Pretrained, without_wrapper
 from fedgen.models.weight_files import fit_weights
 from fedgen.parameters import Tensors
 from fedgen.privacy.dp_sgd import unfused_attention
@@ -86,6 +90,8 @@ def build_model(
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
+        if model.shared_weights is not None:
+            check_dtypes(experiment, model.skeleton)
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
         # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
@@ -115,7 +121,7 @@ def _task_model(
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
-        _check_float32(experiment.model, model.skeleton)
+        check_dtypes(experiment, model.skeleton)
         model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
     else:
         model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], experiment.model, probe.task)
@@ -142,15 +148,6 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
         policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
     )
-
-
-def _check_float32(section: ModelSection, module: nn.Module) -> None:
-    for name, parameter in module.named_parameters():
-        if parameter.requires_grad and parameter.dtype != torch.float32:
-            raise SettingError(
-                f"model.name {section.name!r} trains {name!r} in {parameter.dtype}, and trained weights are always "
-                'float32; call .float() on the model and its inputs, or set training.precision = "bf16"'
-            )
 
 
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:
@@ -199,12 +196,16 @@ def _without_measures(
     is_saved = is_pretrained(section)
     x = None if example_data.kind == "custom" else example_data.x[:2].clone()
     last_layer = LastLayer(x, set(probe.last_layer if probe else ()), weightless=is_saved, with_autograd=has_gradients)
+    seed = streams.seed_for("initial_model", 0)
+    maker = maker_of(experiment, example_data, mapped=is_saved)
+    make = _with_start_weights(maker, section, last_layer)
     return (SavedModel if is_saved else Model)(
-        _with_start_weights(maker_of(section, example_data, mapped=is_saved), section, last_layer),
+        make,
         BatchScalar(lower_is_better=True),
         {},
         xavier=section.init == "xavier",
-        seed=streams.seed_for("initial_model", 0),
+        seed=seed,
+        shared_weights=SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None,
         settled=is_saved,
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
@@ -255,12 +256,21 @@ def _has_frozen_dropout(section: ModelSection) -> bool:
     return not registry.is_pretrained(section.name) if section.frozen_dropout is None else section.frozen_dropout
 
 
-def maker_of(section: ModelSection, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
+def maker_of(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
     """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
+    section = experiment.model
+    build = partial(registry.build, "model", section.name, section.params)
     with own_generator():
-        network = made_anywhere(partial(registry.build, "model", section.name, section.params, targets=dataset.targets))
+        seed_generator(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
+        before = torch.get_rng_state()
+        network = made_anywhere(partial(build, targets=dataset.targets))
+        after = torch.get_rng_state()
     if isinstance(network, nn.Module):
-        return partial(made_anywhere, partial(registry.build, "model", section.name, section.params))
+        check_supported(network)
+        if not contains_hugging_face(network):
+            return partial(made_anywhere, build)
+        prepare = partial(prepared, section, dataset_kind(experiment, dataset))
+        return MadeAhead(lambda: prepare(made_anywhere(build)), prepare(network), before, after)
     if not isinstance(network, Network):
         raise SettingError(
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
@@ -435,8 +445,12 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
             tensors = model.state_dict(model.layout.flatten(tensors))
     with own_generator():
         seed_generator(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
-        module = maker_of(experiment.model, example_data)()
+        maker = maker_of(experiment, example_data)
+        module = maker()
+    if isinstance(maker, MadeAhead):  # `Module.cpu` would leave the scales of quantised weights on their GPU
+        module = copy_module(module, converted_weights(module, module.parameters(), torch.Tensor.cpu))
     try:
+        tensors = load_4_bit_weights(without_wrapper(module), tensors)
         further = module.load_state_dict(tensors, strict=False).unexpected_keys
     except RuntimeError as error:
         why = " ".join(str(error).split())

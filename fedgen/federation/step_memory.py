@@ -18,11 +18,13 @@ from fedgen.basics.amounts import human_bytes, human_count
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples
 from fedgen.custom.moving import cuda_as_host
+from fedgen.data.hub import HUGE
 from fedgen.engines.sequential import Sequential
 from fedgen.engines.vmap_on_gpu import AsProducts
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
+from fedgen.federation.probing import count_parameters
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import evaluating, own_generator, own_global_generators
 from fedgen.models.frozen import FrozenLayers
@@ -107,7 +109,8 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
 def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory | None:
     """Take the activations from a pretrained model's plan, or count them in a trial. Return None if it cannot run."""
     if plan is None:
-        return _try_passes(federation)
+        is_too_slow = federation.experiment.training.on_gpu and count_parameters(federation.learner.model) >= HUGE
+        return None if is_too_slow else _try_passes(federation)
     if plan.step_bytes is None or plan.evaluation_bytes is None:
         return None
     if not federation.declared.traits.gradients:
@@ -128,6 +131,8 @@ def optimizer_rows(federation: Federation) -> int:
 
 def _frozen_bytes(model: Model) -> int:
     frozen = (weight for weight in model.skeleton.parameters() if not weight.requires_grad)
+    if not isinstance(model, SavedModel):
+        return sum(weight.nbytes for weight in frozen)
     return sum(weight.numel() * stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen)
 
 
@@ -218,8 +223,9 @@ def _train(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> N
 
 def _forward(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     training = federation.experiment.training
+    count = min(training.batch_size, training.micro_batch_size or training.batch_size)
     with torch.no_grad(), own_generator(), evaluating(model.module), computing_in(training.precision, HOST):
-        model.batch_loss(model.module, _repeat_sample(x, training.batch_size), _repeat_sample(y, training.batch_size))
+        model.batch_loss(model.module, _repeat_sample(x, count), _repeat_sample(y, count))
 
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:

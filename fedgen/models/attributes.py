@@ -12,6 +12,9 @@ from fedgen.models.frozen_guard import checksum
 
 OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
+IGNORED = OF_EVERY_MODULE | {"_kernels_mode", "compute_dtype", "compute_type_is_set"}
+"""Also the attributes in which transformers and bitsandbytes record how a pass computes, which is no state."""
+
 RECOMPUTED_FROM = ("_orig", "_g")
 """The suffixes of the parameters from which torch's hooks for pruning and norms compute an attribute in every pass."""
 
@@ -29,7 +32,7 @@ def memory_of(module: nn.Module) -> dict[str, object]:
     for path, part in module.named_modules():
         prefix = path and f"{path}."
         for name, value in vars(part).items():
-            if name not in OF_EVERY_MODULE and not any(name + end in part._parameters for end in RECOMPUTED_FROM):
+            if name not in IGNORED and not any(name + end in part._parameters for end in RECOMPUTED_FROM):
                 marks[prefix + name] = _mark(value, depth=4)
         marks |= {prefix + name: buffer is None for name, buffer in part._buffers.items()}
     return marks

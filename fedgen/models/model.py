@@ -31,6 +31,7 @@ from fedgen.models.low_rank import merge_adapters
 from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
 from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place
 from fedgen.models.recompute import checkpoint_blocks
+from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
 from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, tensor_of, tensors_of
@@ -84,6 +85,7 @@ class Model:
         checkpoints: Whether modules checkpoint their activations.
         form: What the outputs mean, if a trial has found that out. `loss` and `metrics` are adapted to it.
         given_targets: Converts targets y[b, ...] back to the user's labels, if `training.fit` needs that.
+        shared_weights: The source of the modules, if `make` loads a custom model of transformers or peft.
     """
 
     make: Callable[[], nn.Module]
@@ -108,6 +110,7 @@ class Model:
     copies_inputs: bool = False
     reach: GradientReach = field(default_factory=GradientReach)
     has_gradients: bool = True
+    shared_weights: SharedWeights | None = None
 
     @lazy_property
     def skeleton(self) -> nn.Module:
@@ -230,7 +233,7 @@ class Model:
         """Return the model whose modules have these constant buffers. The same tensors give the same model again."""
         held, model = vars(self).get("_with_buffers", ({}, self))
         if held.keys() != buffers.keys() or any(held[name].data_ptr() != buffers[name].data_ptr() for name in held):
-            model = self.as_a(type(self), make=partial(_make_with_buffers, self.make, buffers))
+            model = self.as_a(type(self), make=partial(_make_with_buffers, self.make, buffers), shared_weights=None)
             vars(self)["_with_buffers"] = buffers, model
         return cast(Model, model)
 
@@ -246,7 +249,29 @@ class Model:
         if self.settled and "module" in vars(self):
             with suppress(Exception):  # not all can be copied
                 return copy_module(self.module)
-        return self._prepare_module(self._place_module(self._build(self.seed)))
+        return self._prepare_module(self._place_module(self._new_module(self.device, self.frozen_dtype)))
+
+    def _new_module(self, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
+        """Make replica 0. Only shared frozen weights have this device and dtype already."""
+        if (shared := self.shared_weights) is None:
+            return self._build(self.seed)
+        changing = {*self.kept, self.remembers, *self.policy.aggregated}
+        try:
+            module = shared.copy(device, frozen_dtype, changing)
+        except torch.OutOfMemoryError as error:
+            raise _too_large(shared.original) from error
+        return self._build(self.seed) if module is None else module
+
+    def module_at(self, row: Tensor) -> nn.Module:
+        """Return a new module with the tensors of row[d]."""
+        return self._load_row(self.fresh(), row)
+
+    def _load_row(self, module: nn.Module, row: Tensor) -> nn.Module:
+        tensors = tensors_of(module)
+        values = {name: value.to(tensors[name].device) for name, value in self.tensors_at(row).items()}
+        for name, value in {**values, **singular_vectors(module, values)}.items():
+            tensors[name].copy_(value)
+        return module
 
     @contextmanager
     def trial_module(self) -> Iterator[nn.Module]:
@@ -261,14 +286,13 @@ class Model:
     def _place_module(self, module: nn.Module) -> nn.Module:
         if isinstance(module, nn.Module):  # else the caller says what it is
             keep_weights_in_place(module)
-            if self.frozen_dtype != torch.float32:
-                place(module, HOST, self.frozen_dtype, {})
-            if self.device != HOST or torch.cuda.is_initialized():  # the user's function may have moved it
-                try:
+            try:
+                if self.frozen_dtype != torch.float32:
+                    place(module, self.device, self.frozen_dtype, {})
+                if self.device != HOST or torch.cuda.is_initialized():  # the user's function may have moved it
                     module.to(self.device)
-                except torch.OutOfMemoryError as error:
-                    size = sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers()))
-                    raise ModelTooLarge(needed_bytes=size) from error
+            except torch.OutOfMemoryError as error:
+                raise _too_large(module) from error
         return module
 
     def _prepare_module(self, module: nn.Module) -> nn.Module:
@@ -363,8 +387,15 @@ class Model:
         """Initialise row[d] for this experiment and replica, by torch or Xavier's scheme, optionally into `out`."""
         seed = streams.seed_for("initial_model", replica)
         is_at_hand = self.settled and not self.xavier and seed == self.seed
-        row = self.row_of(self.module if is_at_hand else self._build(seed, self._init_module))
+        row = self.row_of(self.module if is_at_hand else self._initial_module(seed))
         return row.to(self.device) if out is None else out.copy_(row)
+
+    def _initial_module(self, seed: int) -> nn.Module:
+        """Return a module that is only read, with the initial weights for a seed."""
+        shared = self.shared_weights
+        if shared is not None and not self.xavier and shared.is_start_for(seed):
+            return shared.original
+        return self._build(seed, self._init_module)
 
     def _init_module(self) -> nn.Module:
         module = self.make()
@@ -378,12 +409,14 @@ class Model:
 
     def state_dict(self, row: Tensor) -> Tensors:
         """Return the module's `state_dict()` with the tensors of row[d], for `load_state_dict`."""
-        is_exact = self.frozen_dtype == torch.float32
-        module = self.fresh() if is_exact else self._build(self.seed).to(self.device)
-        values, tensors = self.tensors_at(row), tensors_of(module)
-        for name, value in {**values, **singular_vectors(module, values)}.items():
-            tensors[name].copy_(value)
-        return {name: value for name, value in merge_adapters(module).state_dict().items() if isinstance(value, Tensor)}
+        if self.shared_weights is not None:  # merging on a GPU would hold the weights twice
+            module = self._new_module(HOST, torch.float32)
+        elif self.frozen_dtype == torch.float32:
+            module = self.fresh()
+        else:
+            module = self._build(self.seed).to(self.device)
+        merged = merge_adapters(self._load_row(module, row))
+        return {name: value for name, value in merged.state_dict().items() if isinstance(value, Tensor)}
 
     def deferred_state(self, row: Tensor) -> dict[str, DeferredTensor]:
         """`state_dict`, one tensor at a time."""
@@ -506,6 +539,10 @@ class Model:
 
     def _of_part(self, call: Call, x: Tensor, y: Tensor) -> Tensors:
         return self._of_outputs(*self._scored(call, x, y))
+
+
+def _too_large(module: nn.Module) -> ModelTooLarge:
+    return ModelTooLarge(needed_bytes=sum(tensor.nbytes for tensor in (*module.parameters(), *module.buffers())))
 
 
 def _make_with_buffers(make: Callable[[], nn.Module], buffers: Tensors) -> nn.Module:

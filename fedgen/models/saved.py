@@ -35,7 +35,7 @@ class SingleModel(Model):
 
     @lazy_property
     def module(self) -> nn.Module:
-        module = vars(self)["skeleton"] = self._build(self.seed)
+        module = vars(self)["skeleton"] = self._new_module(self.device, self.frozen_dtype)
         row = vars(self)["working_row"] = torch.empty(self.layout.size, device=self.device)
         place_views(module, self.layout.view(row))
         return self._prepare_module(self._place_module(module))
@@ -51,7 +51,7 @@ class SingleModel(Model):
         return row
 
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
-        row = self.row_of(self._build(streams.seed_for("initial_model", replica), self._init_module))
+        row = self.row_of(self._initial_module(streams.seed_for("initial_model", replica)))
         return row.to(self.device) if out is None else out.copy_(row)
 
     def state_dict(self, row: Tensor) -> Tensors:

@@ -10,25 +10,19 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedgen.custom.module_copy import deep_copy
+from fedgen.custom.weight_copies import converted_weights
 
 
-def copy_module(module: nn.Module, stand_ins: Mapping[int, Tensor] | None = None) -> nn.Module:
+def copy_module(module: nn.Module, stand_ins: Mapping[int, object] | None = None) -> nn.Module:
     """Copy a module, sharing the read-only memory of frozen parameters. `stand_ins` replace parameters by id."""
-    frozen = {id(weight): _alias(weight) for weight in module.parameters() if not weight.requires_grad}
-    copy = deep_copy(module, {**frozen, **(stand_ins or {})})
+    frozen = [weight for weight in module.parameters() if not weight.requires_grad]
+    shared = {id(weight): weight for weight in frozen} | converted_weights(module, frozen, Tensor.detach)
+    copy = deep_copy(module, {**shared, **(stand_ins or {})})
     for part in filter(is_parametrized, copy.modules()):  # whose class changes when an adapter is taken away
         kind = type(part)
         members = {name: member for name, member in vars(kind).items() if name not in ("__dict__", "__weakref__")}
         part.__class__ = type(kind.__name__, kind.__bases__, members)
     return copy
-
-
-def _alias(weight: nn.Parameter) -> nn.Parameter:
-    if type(weight) is not nn.Parameter:  # a subclass, such as a quantised weight, has a constructor of its own
-        return weight
-    alias = nn.Parameter(weight.detach(), requires_grad=False)
-    vars(alias).update(vars(weight))
-    return alias
 
 
 def stored_dtype(tensor: Tensor, frozen_dtype: torch.dtype) -> torch.dtype:

@@ -184,6 +184,18 @@ class LanguageModel(Pretrained):
         return list(generated[:, 1 if self.is_encoder_decoder else prompts.shape[1] :].tolist())
 
 
+class CustomLanguageModel(LanguageModel):
+    """A `LanguageModel` around the user's own model of transformers or peft, which may compute in half precision."""
+
+    def _logits(self, ids: Tensor, length: int) -> Tensor:
+        return super()._logits(ids, length).float()
+
+
+def without_wrapper(module: nn.Module) -> nn.Module:
+    """Return the module as the user's code has made it."""
+    return module.model if isinstance(module, CustomLanguageModel) else module
+
+
 def _accept_padding(input_ids: Tensor, attention_mask: Tensor | None) -> None:
     """Replace a warning of transformers that does not apply to padding on the right, and that vmap cannot run."""
 

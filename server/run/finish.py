@@ -12,6 +12,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.own_model import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
+from fedgen.machine.device import on_host
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.raw_check import MISMATCH
@@ -19,7 +20,7 @@ from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.result import Result, State
-from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, with_saved_metrics
+from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, scores_rows, with_saved_metrics
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
@@ -51,6 +52,11 @@ def finish(
         loop.write_model(folder / file_names.MODEL, federation, run_state, {"sha256": result.sha256})
         recovery.best.write(run_state)
         if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
+            if scores_rows(federation):
+                last = loop.final_model(federation, federation.for_evaluation(run_state.state), run_state.round - 1)
+                best = on_host(run_state.best["model"]) if run_state.best else None
+                scorer = replace(scorer, rows=(on_host(last), best))
+                del last
             if federation.declared.traits.replicated and federation.experiment.training.on_gpu:
                 run_state.state = {}  # it is saved, and the scored module needs its memory
             result = _score(scorer, result, journal, observers)

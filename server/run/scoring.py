@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.amounts import human_bytes
@@ -28,7 +28,8 @@ from fedgen.federation.learning import is_pretrained, module_with
 from fedgen.federation.own_model import has_own_model
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.samples import Evaluation, with_domain_means
-from fedgen.machine.device import on_host
+from fedgen.machine.device import HOST, on_host
+from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
 from fedgen.server.pools.limits import free_bytes
@@ -36,7 +37,7 @@ from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
 from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
-from fedgen.server.run.trained_model import saved_model
+from fedgen.server.run.trained_model import read_preparation, saved_model
 from fedgen.server.store.file_names import EVENTS, MODEL
 from fedgen.server.store.journal import read_lines
 from fedgen.server.words import format_metric, leading_metric
@@ -64,6 +65,21 @@ def is_scored(federation: Federation) -> bool:
     traits, experiment = federation.declared.traits, federation.experiment
     stays_at_sites = experiment.cross_silo and experiment.federation.mode == "gossip"
     return traits.predicts and not (traits.own_server or traits.local or stays_at_sites)
+
+
+def scores_rows(federation: Federation) -> bool:
+    """Return whether the saved model is scored as its trained tensors beside the frozen weights of training.
+
+    Loading it would hold these a second time, or in float32, for which a GPU may lack the room.
+    """
+    model, experiment = federation.learner.model, federation.experiment
+    if federation.method.layout != model.layout:
+        return False
+    if model.shared_weights is not None:
+        return experiment.training.on_gpu or experiment.model.save_trained_only
+    if not isinstance(model, SavedModel) or not experiment.training.on_gpu:
+        return False
+    return model.frozen_dtype != torch.float32
 
 
 def score_initial_weights(session: Session) -> Metrics:
@@ -113,11 +129,15 @@ def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -
 
 @dataclass(frozen=True)
 class Scorer:
-    """Runs a task in this process, or on one of the `workers` if only they have the run's GPUs."""
+    """Runs a task in this process, or on one of the `workers` if only they have the run's GPUs.
+
+    `rows` are those of the final and the best model, if the run `scores_rows`.
+    """
 
     federation: Federation
     interrupt: Interrupt
     workers: Callable[[], Pool]
+    rows: tuple[Tensor, Tensor | None] | None = None
 
     def __call__(self, task: Callable[[Federation, Interrupt | None, Item], Answer], item: Item) -> Answer:
         try:
@@ -133,10 +153,13 @@ class Scorer:
 
 def score_saved_model(folder: Path, federation: Federation, scorer: Scorer, best: bool = False) -> Scores:
     """Load the final or the best model as `predict` does, and evaluate it. Raises FedgenError with the obstacle."""
-    size = (folder / MODEL).stat().st_size
+    row = None if scorer.rows is None else scorer.rows[best]
+    size = (folder / MODEL).stat().st_size if row is None else row.nbytes
     if federation.only_workers_have_gpus and size > SHIPPED_BYTES_MOST:
         most = human_bytes(SHIPPED_BYTES_MOST)
         raise SettingError(f"it has {human_bytes(size)}, and at most {most} are sent to a worker with a GPU")
+    if row is not None:
+        return scorer(_score_row, (read_preparation(folder, federation.experiment), row))
     return scorer(_score_weights, saved_model(folder, federation.experiment, best))
 
 
@@ -149,6 +172,17 @@ def _score_weights(federation: Federation, interrupt: Interrupt | None, saved: t
             federation.learner.device
         )
 
+    return _score_module(federation, interrupt, preparation, build)
+
+
+def _score_row(federation: Federation, interrupt: Interrupt | None, saved: tuple[Preparation, Tensor]) -> Scores:
+    preparation, row = saved
+    return _score_module(federation, interrupt, preparation, lambda: federation.learner.model.module_at(row).eval())
+
+
+def _score_module(
+    federation: Federation, interrupt: Interrupt | None, preparation: Preparation, build: Callable[[], nn.Module]
+) -> Scores:
     module = build()
     measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
     sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
@@ -162,9 +196,10 @@ def _check_resources(federation: Federation) -> None:
     """Free the weights of training, and raise SettingError if this process is too small for the saved model."""
     model = federation.learner.model
     parameters = count_parameters(model)
+    if parameters >= LARGE or model.device != HOST:
+        model.release()
     if parameters < LARGE:
         return
-    model.release()
     needed, free = 2 * 4 * parameters, free_bytes()  # float32, in the file's tensors and in the module
     if free is not None and needed > free:
         raise SettingError(f"loading it takes {human_bytes(needed)}, and {human_bytes(free)} are free")

@@ -302,7 +302,7 @@ def trained_model(
 def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> tuple[Preparation, Tensors]:
     """Read the preprocessing and the weights of a run that has ended, as `trained_model` does."""
     tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
-    return _read_preparation(folder, experiment), tensors
+    return read_preparation(folder, experiment), tensors
 
 
 def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
@@ -333,7 +333,7 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
     """Load the preprocessing of a run. For runs of earlier versions, recompute it from the data."""
     path = recorded.folder / file_names.PREPARATION
     if path.exists():
-        return _read_preparation(recorded.folder, experiment)
+        return read_preparation(recorded.folder, experiment)
     try:
         federation = Federation(experiment, on_host=True)
         recorded.check(federation)
@@ -344,7 +344,7 @@ def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
     return with_settings(Preparation.of(federation.dataset), experiment)
 
 
-def _read_preparation(folder: Path, experiment: Experiment) -> Preparation:
+def read_preparation(folder: Path, experiment: Experiment) -> Preparation:
     path = folder / file_names.PREPARATION
     return with_settings(Preparation.read(read_object(path), str(path)), experiment)
 

@@ -18,6 +18,7 @@ from fedgen.data.own_encoder import EncoderAndHead
 from fedgen.data.preparation import Preparation
 from fedgen.data.texts import Embedded
 from fedgen.errors import SettingError
+from fedgen.models.task_modules import CustomLanguageModel, without_wrapper
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.store import file_names
@@ -67,6 +68,8 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
         generator: nn.Module = registry.plugin("trained_generator")(folder, client, best)
         return generator
     trained = trained_model(folder, client, best, predicts=False)
+    if isinstance(trained.module, CustomLanguageModel):
+        return without_wrapper(trained.module)
     standardising(trained.module, trained.preparation)
     intake = trained.preparation.intake
     if experiment.data.encoder is None or not isinstance(intake, EncodedInputReader):

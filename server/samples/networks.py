@@ -44,7 +44,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
         return gan
 
     with own_generator():
-        plain = maker_of(federation.experiment.model, federation.dataset)().to(sampler.device)
+        plain = maker_of(federation.experiment, federation.dataset)().to(sampler.device)
     assert isinstance(plain, Gan)
     named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]
     generators = [merge(each).generator.state_dict() for each in named]

@@ -1,0 +1,129 @@
+"""Copies or shares the weights of a module of transformers or peft, also if bitsandbytes has quantised them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from copy import copy
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.errors import SettingError
+
+Convert = Callable[[Tensor], Tensor]
+
+_ON_GPU: WeakValueDictionary[tuple[object, ...], Tensor] = WeakValueDictionary()
+"""The weights that the user's own modules have on a GPU, by `_key_of`."""
+
+
+def is_of(package: str, value: object) -> bool:
+    """Return whether the class of a value, or one of its bases, belongs to a package, without importing that."""
+    return any(kind.__module__.partition(".")[0] == package for kind in type(value).__mro__)
+
+
+def is_hugging_face(module: object) -> bool:
+    return is_of("transformers", module) or is_of("peft", module)
+
+
+def has_part_of(package: str, module: nn.Module) -> bool:
+    return any(is_of(package, part) for part in module.modules())
+
+
+def contains_hugging_face(module: object) -> bool:
+    return isinstance(module, nn.Module) and any(map(is_hugging_face, module.modules()))
+
+
+def check_supported(module: nn.Module) -> None:
+    """Raise SettingError for a module that is spread over several devices, or whose weights cannot be saved."""
+    kind = type(module).__name__
+    for part in module.modules():
+        devices = sorted({str(device) for device in vars(part).get("hf_device_map", {}).values()})
+        if len(devices) > 1 or devices == ["disk"]:
+            raise SettingError(
+                f"device_map has spread the {kind} over the devices {', '.join(devices)}, and a client trains on one "
+                'device; leave device_map out or set it to {"": 0}, and load the model in 4 bits if it does not fit'
+            )
+    for name, weight in module.named_parameters():
+        if type(weight).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+            raise SettingError(
+                f"the weight {name!r} of the {kind} is a {type(weight).__name__}, which safetensors cannot store; "
+                "use plain tensors, or quantise the model with bitsandbytes"
+            )
+
+
+def converted_weights(module: nn.Module, weights: Iterable[nn.Parameter], convert: Convert) -> dict[int, Any]:
+    """Return new parameters with converted values, by the ids of the `weights`, for `deep_copy`.
+
+    Quantised ones get their own record of scales, which bitsandbytes changes in a forward pass or on a move.
+    """
+    copies: dict[int, Any] = {}
+    for weight in weights:
+        if is_of("bitsandbytes", weight):
+            copies[id(weight)] = Tensor._make_subclass(type(weight), convert(weight.data), weight.requires_grad)
+        elif type(weight) is nn.Parameter:  # other subclasses have constructors of their own
+            copies[id(weight)] = nn.Parameter(convert(weight.detach()), weight.requires_grad)
+        else:
+            continue
+        vars(copies[id(weight)]).update(vars(weight))
+    for layer in module.modules():
+        if is_of("bitsandbytes", layer) and id(layer._parameters.get("weight")) in copies:
+            _convert_scales(layer, copies, convert)
+    return copies
+
+
+def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> None:
+    weight = copies[id(layer.weight)]
+    if hasattr(weight, "quant_state"):
+        weight.module = None  # the original layer
+        weight.quant_state = _converted_state(layer.weight.quant_state, convert)
+        copies[id(layer.weight.quant_state)] = weight.quant_state
+    elif weight.dtype == torch.int8:
+        # The first forward pass moves the scales from the weight to the layer. A copy begins before that.
+        weight.CB = weight.data
+        weight.SCB = convert(layer.state.SCB if weight.SCB is None else weight.SCB)
+        state = copy(layer.state)
+        state.reset_grads()
+        state.idx = None
+        copies[id(layer.state)] = state
+
+
+def _converted_state(state: Any, convert: Convert) -> Any:
+    if state is None:
+        return None
+    converted = copy(state)
+    vars(converted).update({name: convert(each) for name, each in vars(state).items() if isinstance(each, Tensor)})
+    converted.state2 = _converted_state(state.state2, convert)
+    return converted
+
+
+def load_4_bit_weights(module: nn.Module, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Load the 4-bit weights of a state dict with their scales, which `load_state_dict` cannot. Return the others."""
+    others = dict(tensors)
+    for path, layer in module.named_modules():
+        weight: Any = layer._parameters.get("weight")
+        if not hasattr(weight, "quant_state"):
+            continue
+        prefix = f"{path}.weight."
+        scales = {name.removeprefix(prefix): others.pop(name) for name in tensors if name.startswith(prefix)}
+        if scales:
+            codes = others.pop(f"{path}.weight")
+            layer.weight = type(weight).from_prequantized(codes, scales, device=weight.device, module=layer)
+    return others
+
+
+def remember_gpu_weights(module: nn.Module) -> None:
+    """Let `to_device_once` find the weights of the user's own module, for as long as that lives."""
+    _ON_GPU.update({_key_of(weight): weight for weight in module.parameters() if weight.is_cuda})
+
+
+def to_device_once(tensor: Tensor, device: torch.device) -> Tensor:
+    """Move a tensor that is only read. If the user's module has an equal one on that GPU, share its memory."""
+    moved = tensor.to(device)
+    known = _ON_GPU.get(_key_of(moved)) if _ON_GPU and moved.is_cuda else None
+    return known.data if known is not None and torch.equal(known.data, moved) else moved
+
+
+def _key_of(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.device, tensor.dtype, tensor.shape, *tensor.data.flatten()[:16].tolist()

@@ -1,0 +1,92 @@
+"""Loads a custom module of transformers or peft once, and makes further ones as copies that share frozen weights."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from fnmatch import fnmatchcase
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.basics.lazy import lazy_property
+from fedgen.custom.weight_copies import converted_weights, has_part_of, is_of, to_device_once
+from fedgen.machine.device import HOST
+from fedgen.machine.generator import generator_state, own_generator, seed_generator
+from fedgen.models.frozen_guard import FrozenChecksums
+from fedgen.models.stand_ins import copy_module
+
+
+class SharedWeights:
+    """The module that `make` returns for a seed. It never runs, and its frozen weights are on each device once."""
+
+    def __init__(self, make: Callable[[], nn.Module], seed: int) -> None:
+        self._make = make
+        self._seed = seed
+        self._placed: dict[tuple[torch.device, torch.dtype], tuple[nn.Module, FrozenChecksums]] = {}
+        self._is_random = True
+        self._is_overwritten = False
+
+    @lazy_property
+    def original(self) -> nn.Module:
+        """The module, with its frozen weights where `make` has put them, and the trained ones on the host."""
+        with own_generator():
+            seed_generator(self._seed)
+            before = generator_state(HOST)
+            module = self._make()
+            self._is_random = generator_state(HOST) != before
+        trained = [weight for weight in module.parameters() if weight.requires_grad]
+        return copy_module(module, converted_weights(module, trained, Tensor.cpu))
+
+    def is_start_for(self, seed: int) -> bool:
+        """Return whether a replica with this seed starts from `original`.
+
+        All do with adapters of peft, because averaging different random matrices A would cancel them.
+        """
+        if self._is_overwritten:
+            return False
+        return has_part_of("peft", self.original) or not self._is_random or seed == self._seed
+
+    def copy(self, device: torch.device, frozen_dtype: torch.dtype, changing: Collection[str]) -> nn.Module | None:
+        """Return a module whose frozen weights are on the device; None if one matches a `changing` pattern."""
+        if any(checksums.first_changed() for _, checksums in self._placed.values()):  # by a trial
+            self._is_overwritten = True
+            self._placed.clear()
+            del vars(self)["original"]
+        if self._is_overwritten:
+            return None
+        frozen = {name: weight for name, weight in self.original.named_parameters() if not weight.requires_grad}
+        if any(fnmatchcase(name, pattern) for pattern in changing for name in frozen):
+            return None
+        if (device, frozen_dtype) not in self._placed:
+            placed = self._place([*frozen.values()], device, frozen_dtype)
+            self._placed[device, frozen_dtype] = placed, FrozenChecksums(placed)
+        return copy_module(self._placed[device, frozen_dtype][0])
+
+    def _place(self, frozen: list[nn.Parameter], device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
+        def convert(weight: Tensor) -> Tensor:
+            is_rounded = frozen_dtype != torch.float32 and weight.is_floating_point() and weight.dim() > 1
+            return to_device_once(weight.to(frozen_dtype) if is_rounded else weight, device)
+
+        quantised = [weight for weight in frozen if is_of("bitsandbytes", weight)]
+        plain = [weight for weight in frozen if not is_of("bitsandbytes", weight)]
+        weights = converted_weights(self.original, quantised, partial(to_device_once, device=device))
+        return copy_module(self.original, weights | converted_weights(self.original, plain, convert))
+
+
+class MadeAhead:
+    """A factory that has already made one module, which it returns if torch's generator has the same state again."""
+
+    def __init__(self, make: Callable[[], nn.Module], module: nn.Module, before: Tensor, after: Tensor) -> None:
+        self._make = make
+        self._module: nn.Module | None = module
+        self._before = before
+        self._after = after
+
+    def __call__(self) -> nn.Module:
+        module = self._module
+        if module is None or not torch.equal(torch.get_rng_state(), self._before):
+            return self._make()
+        self._module = None
+        torch.set_rng_state(self._after)
+        return module
