@@ -16,6 +16,7 @@ from fedgen.custom.seeding import seed_hooks
 from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
 from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.models.recurrent import keep_differentiable
 
 ATTACKERS_SAMPLES = 256
 """The largest number of training samples on which an attack adapts."""
@@ -41,7 +42,7 @@ class Adaptation:
         def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
             return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
 
-        known = GlobalModel(lambda: self.build().eval(), loss, self.x, self.y)
+        known = GlobalModel(lambda: keep_differentiable(self.build()).eval(), loss, self.x, self.y)
         with self.components.seeded("attack", "adapted"), own_generator(), torch.enable_grad():
             seed_generator(model.seed)  # for a module that draws in evaluation too
             attack = self.components.attack.adapted(known)

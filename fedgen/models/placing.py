@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fedgen.machine.device import computing_in
 from fedgen.models.frozen import override_members
+from fedgen.models.recurrent import keep_differentiable
 from fedgen.models.stand_ins import stored_dtype
 from fedgen.parameters import Tensors
 
@@ -66,8 +67,9 @@ def keep_weights_in_place(module: nn.Module) -> None:
     """Stop layers from moving their weights out of the trained row.
 
     With cuDNN, `flatten_parameters()` of a recurrent layer would do that. `DataParallel` would copy them to all GPUs,
-    and instead calls its module directly, as on a machine without a GPU.
+    and instead calls its module directly, as on a machine without a GPU. Recurrent layers also stay differentiable.
     """
+    keep_differentiable(module)
     for part in module.modules():
         if isinstance(part, nn.DataParallel):
             part.__class__ = _OnOneDevice  # type: ignore[assignment]

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from fedgen.generative.base import Judged, Objective
 from fedgen.machine.device import unrounded
+from fedgen.models.recurrent import twice_differentiable
 from fedgen.registry import register
 
 
@@ -42,7 +43,7 @@ class WganGp(Objective):
     def gradient_penalty(self, score: Callable[[Tensor], Tensor], real: Tensor, fake: Tensor, u: Tensor) -> Tensor:
         share = u.reshape(-1, *[1] * (real.dim() - 1))
         mixed = (share * real + (1 - share) * fake).detach().requires_grad_()
-        with torch.enable_grad():  # trials compute losses without gradients
+        with torch.enable_grad(), twice_differentiable():  # trials compute losses without gradients
             (slope,) = torch.autograd.grad(score(mixed).sum(), mixed, create_graph=True)
         penalties: Tensor = self.weight * (slope.flatten(1).norm(dim=1) - 1).square()
         return penalties
