@@ -29,7 +29,7 @@ from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
 from fedgen.federation.custom_training import function_of
-from fedgen.machine.device import VISIBLE_GPUS
+from fedgen.machine.device import VISIBLE_GPUS, pin_for_one_use
 from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, is_linux, memory_file, reopen_files
 from fedgen.machine.process import as_in_a_new_process, prepare_process
 from fedgen.settings.experiment import Experiment
@@ -78,7 +78,7 @@ class Packed:
 
     def pin_memory(self) -> Packed:
         """Called by the `DataLoader`. It pins every tensor of the value, whatever its containers are."""
-        return replace(self, buffer=self.buffer.pin_memory(), is_pinned=True)
+        return replace(self, buffer=pin_for_one_use(self.buffer), is_pinned=True)
 
     def value(self) -> Any:
         """Return the value. Unless they are pinned for a copy to a GPU, its tensors get their own memory."""

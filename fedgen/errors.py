@@ -15,6 +15,13 @@ T = TypeVar("T")
 MOST_SHOWN = 12
 """The maximum number of errors of a file that are reported at once."""
 
+GPU_ASSERTION = "device-side assert"
+"""Marks torch's error after a kernel has rejected a value. Repeating the work on another GPU would do the same."""
+
+GPU_ASSERTION_ADVICE = (
+    'most likely an index, label or probability is out of range; a run with training.device = "cpu" names the line'
+)
+
 
 class FedgenError(Exception):
     """Base class of the errors that fedgen reports as a short message instead of a traceback."""

@@ -14,7 +14,7 @@ from traceback import TracebackException, walk_tb
 from fedgen.basics.debugging import raise_if_debugging
 from fedgen.custom.bugs import IS_BUG, is_bug
 from fedgen.custom.origin import cell_of, is_user_code
-from fedgen.errors import FedgenError
+from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError
 
 TRACE = "fedgen_trace"
 """Attribute that carries the `Trace` of an exception across processes, where tracebacks are lost."""
@@ -94,6 +94,8 @@ def describe_exception(error: BaseException) -> Description:
     text = ": ".join([*filter(None, [place_of(error)]), type(error).__name__, str(error)])
     if any(words in text for words in WRONG_DEVICE) and DEVICE_ADVICE not in text:
         text = f"{text.rstrip('.')}; {DEVICE_ADVICE}"
+    if GPU_ASSERTION in text and GPU_ASSERTION_ADVICE not in text:
+        text = f"{text.splitlines()[0]}; {GPU_ASSERTION_ADVICE}"
     return Description(text, Trace.of(error))
 
 

@@ -19,7 +19,7 @@ from fedgen.engines.deferred import all_linear
 from fedgen.engines.lockstep import StepGradients
 from fedgen.engines.trial import draws_randomly, hooked_parameter, length_matters, lockstep_fails
 from fedgen.errors import SettingError
-from fedgen.machine.device import HOST, computing_in
+from fedgen.machine.device import computing_in
 from fedgen.machine.generator import evaluating, own_generator
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
@@ -205,8 +205,10 @@ def _vmap_fails(draws: bool, precision: str, model: Model, x: Tensor, y: Tensor)
         return f"vmap cannot take it: {_line(error)}"
     if not reason and precision == "bf16":
         try:  # only whether it runs counts, as bfloat16 is too coarse to compare gradients
-            with computing_in(precision, HOST), warnings.catch_warnings(action="ignore"):
+            with computing_in(precision, model.device), warnings.catch_warnings(record=True) as warned_in_bf16:
+                warnings.simplefilter("always")
                 _fails(model, x, y, vmap.gradients_of, tries_length=False)
+            warned += warned_in_bf16  # a GPU has other kernels for attention in bfloat16
         except Exception as error:
             raise_if_bug()
             return f'vmap cannot take it with training.precision = "bf16": {_line(error)}'

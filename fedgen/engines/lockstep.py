@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
@@ -43,6 +43,17 @@ class LockstepStep:
         """The mask bool[k, b] of the samples that are not padding."""
         mask: Array = np.arange(self.y.shape[1]) < self.sizes[:, None]
         return mask
+
+    def padded_with_first(self) -> LockstepStep:
+        """Return the step with each client's first sample in place of its padding."""
+        if self.real.all():
+            return self
+        is_real = torch.arange(self.y.shape[1], device=self.y.device) < self.counts[:, None]
+
+        def pad(samples: Tensor) -> Tensor:
+            return samples.where(is_real.view(*is_real.shape, *[1] * (samples.dim() - 2)), samples[:, :1])
+
+        return replace(self, x=pad(self.x), y=pad(self.y))
 
     def without_padding(self) -> Iterator[LockstepStep]:
         """Split the step into steps of consecutive clients whose batches have one size."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 import numpy as np
@@ -14,10 +14,11 @@ from torch import Tensor, nn
 
 from fedgen.basics.debugging import is_debugging, skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
+from fedgen.custom.tracebacks import format_exception
 from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.engines.reach import gradient_reach
-from fedgen.errors import SettingError
-from fedgen.machine.device import beside
+from fedgen.errors import FedgenError, SettingError
+from fedgen.machine.device import HOST, beside, computing_in, gpu_errors
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.attributes import first_changed_attribute, memory_of
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers, untrained_of
@@ -172,13 +173,47 @@ def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
 
     def works(count: int) -> bool:
         try:
-            with model.trial_module() as module, own_generator():
+            with model.trial_module() as module, own_generator(), _rejecting_nan(module, x.device):
                 return bool(_training_losses(model, module, x[:count], y[:count]).isfinite().all())
         except Exception:
             raise_if_bug()
             return False
 
     return 2 if len(x) > 1 and works(2) and not works(1) else 1
+
+
+def _rejecting_nan(module: nn.Module, device: torch.device) -> AbstractContextManager[object]:
+    """Keep NaN, such as the deviation of one sample, from a loss whose GPU kernel asserts on it, as `BCELoss` does."""
+
+    def reject(module: nn.Module, inputs: object, outputs: object) -> None:
+        if isinstance(outputs, Tensor) and bool(outputs.isnan().any()):
+            raise FloatingPointError("the outputs are not numbers")
+
+    if device == HOST or isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+        return nullcontext()
+    return module.register_forward_hook(reject)
+
+
+def check_autocast(model: Model, x: Tensor, y: Tensor, precision: str) -> None:
+    """Raise SettingError if a training pass fails in this precision, but not in float32."""
+
+    def find_failure(tried: str) -> str:
+        try:
+            with model.trial_module() as module, own_generator(), gpu_errors(), computing_in(tried, model.device):
+                _training_losses(model, module, x, y)
+        except FedgenError:
+            raise
+        except Exception as error:
+            raise_if_bug()
+            return format_exception(error).partition("\n")[0]
+        return ""
+
+    reason = find_failure(precision)
+    if reason and not find_failure("float32"):  # training reports a module that always fails
+        raise SettingError(
+            f"training.precision = {precision!r}: the model or its loss fails under a GPU's autocast ({reason}); "
+            "compute that part in torch.autocast('cuda', enabled=False), or leave training.precision out"
+        )
 
 
 def lockstep_fails(

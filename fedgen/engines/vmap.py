@@ -13,6 +13,7 @@ from torch.func import grad_and_value, vmap
 from fedgen.custom.seeding import is_seeded
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.vmap_on_gpu import Recordings, convolving_on
+from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
@@ -73,6 +74,8 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
     def write(step: LockstepStep) -> Tensor:
         if objective.term and not step.real.all():  # padding would enter the term's statistics of the batch
             return torch.cat([write(part) for part in step.without_padding()])
+        if model.device != HOST:  # zeros may be no valid sample, and a kernel's assertion would end the process's GPU
+            step = step.padded_with_first()
         rows = step.rows[:1] if step.common else step.rows
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
         name = (model, objective.name, step.common)

@@ -6,6 +6,7 @@ weights of their own are matrix products, as cuDNN has no fast kernel for them.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -32,6 +33,9 @@ LARGEST = 2**27
 
 MOST_BYTES = 3 * LARGEST // 2
 """The size of all recordings: that of the largest step, and of the first step of a block, whose weights are shared."""
+
+RECOVERS_FROM_CAPTURE = "2.13"
+"""Before this version, a failed capture breaks torch's generator and allocator (pull requests 171265 and 180395)."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +127,9 @@ def _record_step(
 
 
 def capture_graph(work: Callable[[], Tensor], memory: Any) -> Captured:
-    """Capture `work` without running it. Graphs may share memory, as they run in turn and independently."""
+    """Capture `work` in a graph. Graphs may share memory, as they run in turn and independently."""
+    if torch.__version__ < RECOVERS_FROM_CAPTURE:
+        _rehearse_without_waits(work)
     graph = torch.cuda.CUDAGraph()
     stream = torch.cuda.current_stream()
     capture_stream = _capture_stream(torch.cuda.current_device())
@@ -136,6 +142,17 @@ def capture_graph(work: Callable[[], Tensor], memory: Any) -> Captured:
     finally:
         torch.cuda.set_stream(stream)  # torch stays on that of a capture that has failed
     return Captured(returned, graph.replay, graph.pool())
+
+
+def _rehearse_without_waits(work: Callable[[], Tensor]) -> None:
+    """Run `work`, and raise RuntimeError where it waits for the GPU, which would make its capture fail."""
+    mode_before = torch.cuda.get_sync_debug_mode()
+    with warnings.catch_warnings(action="ignore"):  # torch calls this mode a prototype
+        torch.cuda.set_sync_debug_mode("error")
+        try:
+            work()
+        finally:
+            torch.cuda.set_sync_debug_mode(mode_before)
 
 
 @cache

@@ -69,7 +69,9 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     x = dataset.x[:1, :TOKENS] if isinstance(model.skeleton, LanguageModel) else dataset.x[:1]
     half = x.shape[1] // 2
     other = x.clone()
-    other[:, half:] = (x[:, half:] + 1) % max(2, int(x.max()) + 1)
+    # Only tokens of the data are sure to have an embedding, so each is replaced by the next larger of these.
+    tokens = dataset.x[:SAMPLES].unique()
+    other[:, half:] = tokens[(torch.searchsorted(tokens, x[:, half:].contiguous()) + 1) % len(tokens)]
     outputs = []
     for sample in (x, other):
         with model.trial_module() as module, torch.no_grad(), own_generator(), evaluating(module):

@@ -44,7 +44,8 @@ from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import release_of, resolve_auto, with_aggregated, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, lacks_bfloat16
+from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
@@ -132,6 +133,7 @@ class Components:
         samples = float(counts.double().mean())
         learner = with_augmenter(experiment, example_data, learner_of(experiment, model, self.engine, on_host))
         learner = with_dp_sgd(experiment, learner, samples)
+        _note_emulated_bfloat16(learner)
         self.learner = watch_learner(learner) if self.custom else learner
         self.experiment = resolve_auto(
             with_aggregated(with_output_kind(experiment, model.form), model),
@@ -351,6 +353,12 @@ class Components:
     def attacks_inboxes(self, phase: str) -> bool:
         """Whether Byzantine peers send each neighbour another model; flooded messages are attacked only once."""
         return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
+
+
+def _note_emulated_bfloat16(learner: Learner) -> None:
+    uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
+    if uses_bfloat16 and lacks_bfloat16(learner.device):
+        add_gpu_note("this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32")
 
 
 def _table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:

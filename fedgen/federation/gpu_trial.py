@@ -11,15 +11,18 @@ from dataclasses import replace
 import torch
 
 from fedgen import registry
+from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.moving import cuda_as_host
 from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import DEVICE_ADVICE
 from fedgen.engines.choose import ALONE, operations
+from fedgen.engines.trial import check_autocast
 from fedgen.errors import SettingError
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.learning import build_model, engine_of, is_pretrained
+from fedgen.federation.model_checks import first_samples
 from fedgen.federation.probing import ProbeResult
 from fedgen.machine.device import HOST, device_of, gpu_errors, has_gpu, release_gpu_memory
 from fedgen.machine.process import Kernels
@@ -81,6 +84,9 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
         != registry.declared_class("method", experiment.training.effective_method.name).traits.alternating
     ):
         return ProbeResult.of(model, "sequential", "")  # the combination is refused next
+    training = experiment.training
+    if training.precision == "bf16" and device != HOST and not training.fit and not is_debugging():
+        check_autocast(model, *first_samples(dataset, model, 2), training.precision)
     engine, reason = engine_of(experiment, model, dataset)
     client_optimizer(experiment, model, engine)
     counted = operations(model, dataset.x, dataset.y) if engine in ALONE else None

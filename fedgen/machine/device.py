@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor, cuda
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError, SettingError
 from fedgen.parameters import Array
 
 HOST = torch.device("cpu")
@@ -115,7 +116,27 @@ def device_of(name: str) -> torch.device:
     if not _is_assigned and (index := chosen_gpu(name) or 0) != (GPU.index or 0):
         GPU = torch.device("cuda", index)
     _select_gpu()
+    _check_kernels(name)
     return GPU
+
+
+def _check_kernels(name: str) -> None:
+    """Raise SettingError if this build of torch has only kernels for newer GPUs, on which every launch would fail."""
+    built_for = [int(number) for number in re.findall(r"(?:sm|compute)_(\d+)", " ".join(cuda.get_arch_list()))]
+    if not built_for:  # as with ROCm
+        return
+    major, minor = cuda.get_device_capability(GPU.index)
+    if 10 * major + minor < min(built_for):
+        raise SettingError(
+            f'training.device = "{name}": torch {torch.__version__} has no kernels for {gpu_model(name)}, whose '
+            f"compute capability is {major}.{minor}; install a build for an older CUDA "
+            '(https://pytorch.org/get-started/locally), or set training.device = "cpu"'
+        )
+
+
+def lacks_bfloat16(device: torch.device) -> bool:
+    """Return whether the device is an NVIDIA GPU from before Ampere, which only emulates bfloat16."""
+    return device != HOST and not torch.version.hip and cuda.get_device_capability(device.index)[0] < 8
 
 
 def gpus() -> int:
@@ -177,6 +198,14 @@ def unrounded(outputs: Tensor) -> Tensor:
     return outputs.float() if outputs.dtype == torch.bfloat16 else outputs
 
 
+def compute_loss_unrounded(loss: Callable[[Any, Tensor], Tensor], outputs: Any, y: Tensor) -> Tensor:
+    """Call a loss outside a GPU's autocast, which refuses some, such as `BCELoss`. It gets float32 outputs."""
+    if not torch.is_autocast_enabled("cuda"):
+        return loss(outputs, y)
+    with without_autocast():
+        return loss(unrounded(outputs) if isinstance(outputs, Tensor) else outputs, y)
+
+
 def on_host(tensor: Tensor) -> Tensor:
     return tensor if tensor.device == HOST else tensor.detach().cpu()
 
@@ -185,12 +214,26 @@ PINNED_BYTES = 256 << 20
 """The largest tensor that is pinned for a copy, as torch keeps pinned memory until the process ends."""
 
 
+_NEVER_REWRITTEN = "fedgen_never_rewritten"
+"""The attribute that marks the storages of `pin_for_one_use`."""
+
+
+def pin_for_one_use(tensor: Tensor) -> Tensor:
+    """Return a pinned copy that nobody will write to, so that `to_without_waiting` need not copy its views again."""
+    pinned = tensor.pin_memory()
+    setattr(pinned.untyped_storage(), _NEVER_REWRITTEN, True)
+    return pinned
+
+
 def to_without_waiting(tensor: Tensor, device: torch.device) -> Tensor:
     """Move a tensor to a device. A copy to a GPU passes through pinned memory, so that the host need not wait."""
     if tensor.device != HOST or device == HOST:
         return tensor.to(device)
     can_be_pinned = device.type == "cuda" and type(tensor) is Tensor and tensor.layout == torch.strided
-    if can_be_pinned and not tensor.is_nested and tensor.nbytes <= PINNED_BYTES and not tensor.is_pinned():
+    if can_be_pinned and not tensor.is_nested and not hasattr(tensor.untyped_storage(), _NEVER_REWRITTEN):
+        if tensor.nbytes > PINNED_BYTES:
+            return tensor.to(device)
+        # Even a pinned tensor is copied, as its owner may write to it again before the transfer has ended.
         tensor = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
     return tensor.to(device, non_blocking=True)
 
@@ -301,7 +344,9 @@ def gpu_errors(clients: int = 0) -> Iterator[None]:
         if NO_DETERMINISTIC_KERNEL in str(error):
             raise Nondeterministic(str(error).partition(", but you set")[0]) from error
         if isinstance(error, torch.AcceleratorError) and IN_LOADER not in str(error):
-            raise GpuLost(f"the GPU failed in this process: {str(error).partition(chr(10))[0]}") from error
+            reason = str(error).partition("\n")[0]
+            advice = f"; {GPU_ASSERTION_ADVICE}" if GPU_ASSERTION in reason else ""
+            raise GpuLost(f"the GPU failed in this process: {reason}{advice}") from error
         raise
 
 

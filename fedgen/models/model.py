@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from dataclasses import fields as dataclass_fields
 from functools import partial
@@ -15,9 +15,10 @@ from torch.func import functional_call
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.outputs import OutputForm
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
-from fedgen.machine.device import HOST, ModelTooLarge
+from fedgen.machine.device import HOST, ModelTooLarge, compute_loss_unrounded
 from fedgen.machine.generator import evaluating, own_generator, seed_generator
 from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
 from fedgen.models.features import trace_last_layer
@@ -247,7 +248,7 @@ class Model:
     def fresh(self) -> nn.Module:
         """A new module, initialised as replica 0; torch's generator keeps its state."""
         if self.settled and "module" in vars(self):
-            with suppress(Exception):  # not all can be copied
+            with suppress_unless_bug():  # not all can be copied
                 return copy_module(self.module)
         return self._prepare_module(self._place_module(self._new_module(self.device, self.frozen_dtype)))
 
@@ -361,7 +362,11 @@ class Model:
         loss = self.loss  # self would keep a model that is replaced, and its module, until garbage collection
         scored, weigh = self._scored, self.answers.weigh if self.answers else getattr(loss, "weigh_batch", None)
         columns = slice(0, self.parameters.size)
-        return (TrainingObjective("", columns, lambda call, x, y, drawn: loss(*scored(call, x, y)), weigh=weigh),)
+
+        def compute_losses(call: Call, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
+            return compute_loss_unrounded(loss, *scored(call, x, y))
+
+        return (TrainingObjective("", columns, compute_losses, weigh=weigh),)
 
     @property
     def _scored(self) -> Callable[[Call, Tensor, Tensor], tuple[Tensor, Tensor]]:
@@ -371,7 +376,7 @@ class Model:
     def batch_loss(self, call: Call, x: Tensor, y: Tensor) -> Tensor:
         """Return the float64 loss of a batch, as training minimises it, for a forward pass of the module."""
         (objective,) = self.objectives
-        losses = self.loss(*self._scored(call, self.own(x), self.own(y)))
+        losses = compute_loss_unrounded(self.loss, *self._scored(call, self.own(x), self.own(y)))
         return weight_losses(losses, objective.shares(y)).double().mean()
 
     def own(self, tensor: Tensor) -> Tensor:

@@ -68,6 +68,7 @@ class PrivateSteps:
                 augmenter = task.batches.draws.augmenter
                 uniforms = on_host(randomness.uniform(*places.shape, augmenter.width)).float().clamp(2**-24, 1 - 2**-24)
                 draws = augmenter.draws((uniforms * chosen.gather(1, places)[..., None]).numpy(), rows.device)
+            places = places.where(real.gather(1, places), 0)  # a model may reject padding, even if it does not count
             ((x, y),) = load(task.samples, [Wanted(task.samples.index.gather(1, places.to(rows.device)), draws)])
             for number, optimizer_step in enumerate(task.optimizer_steps):
                 if not optimizer_step.is_due(step):

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -74,11 +75,26 @@ def finish(
     return result
 
 
+def finish_without_gpu(
+    recovery: Recovery, run_state: RunState, journal: Journal, observers: Observers, reason: str
+) -> Result:
+    """Complete the folder after `finish` could not read the state from a lost GPU: without a model or a hash."""
+    journal.flush()
+    message = _with_remedy(recovery, "failed", f"{reason}; the rounds since the last checkpoint were lost with the GPU")
+    result = replace(_result(recovery, replace(run_state, state={}), "failed", message), sha256="")
+    write_json(recovery.folder / file_names.RESULT, result.to_json())
+    if recovery.federation.experiment.tracking.report:
+        result = replace(result, report=try_report(recovery.folder, observers))
+    observers.end(result)
+    return result
+
+
 def _score(scorer: Scorer, result: Result, journal: Journal, observers: Observers) -> Result:
     """Score the saved model. An obstacle becomes a note, as it must not fail a run that has ended."""
     try:
         result, mismatch = with_saved_metrics(result, scorer.federation, scorer)
     except FedgenError as error:
+        raise_if_bug()
         reason = f"the saved model was not scored: {error}"
         journal.event("note", reason=reason)
         journal.flush()

@@ -17,10 +17,10 @@ from fedgen.basics.json_types import Json
 from fedgen.clients.readers import add_readers
 from fedgen.custom.origin import notebook
 from fedgen.custom.tracebacks import Trace, describe_exception, place_of, trace_of
-from fedgen.errors import FedgenError
+from fedgen.errors import GPU_ASSERTION, FedgenError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.machine.device import gpu_errors
+from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.pools.limits import limit_reached
@@ -37,7 +37,7 @@ from fedgen.server.run.cluster_plan import check_needs
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.ending import note_end
 from fedgen.server.run.exclusions import exclusion_note
-from fedgen.server.run.finish import finish
+from fedgen.server.run.finish import finish, finish_without_gpu
 from fedgen.server.run.memory_report import with_memory_advice
 from fedgen.server.run.observers import Counted, Observers
 from fedgen.server.run.opening import Opening
@@ -146,7 +146,14 @@ class Runner:
                 message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_workers)
             room = not isinstance(cause, Unwritable | Unreadable)
             scorer = Scorer(self.federation, self.interrupt, partial(self._scoring_pool, journal, backend))
-            result = finish(self.recovery, run_state, journal, self.observers, state, message, room, scorer)
+            try:
+                with gpu_errors():
+                    result = finish(self.recovery, run_state, journal, self.observers, state, message, room, scorer)
+            except GpuLost as error:  # the state cannot be read
+                if state != "failed":
+                    message, cause = str(error), error
+                    journal.event("failed", reason=message)
+                result = finish_without_gpu(self.recovery, run_state, journal, self.observers, message)
         if result.state == "failed":
             raise RunFailed(result) from cause
         if result.state == "stopped":
@@ -234,7 +241,7 @@ class Runner:
                     return
             except WorkLost as error:
                 losses[run_state.round] += 1
-                if losses[run_state.round] > REPLAYS:
+                if losses[run_state.round] > (1 if GPU_ASSERTION in str(error) else REPLAYS):
                     raise
                 journal.drop_round()
                 again = f"{round_name(run_state.round)} is re-run: {error}"

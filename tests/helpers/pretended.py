@@ -242,6 +242,12 @@ class Cuda:
     def get_device_name(self, index: int) -> str:
         return "Mock GPU"
 
+    def get_device_capability(self, index: int) -> tuple[int, int]:
+        return 8, 0
+
+    def get_arch_list(self) -> list[str]:
+        return ["sm_75", "sm_80"]
+
     def mem_get_info(self, index: int) -> tuple[int, int]:
         return self.capacity - self.allocated, self.capacity
 
