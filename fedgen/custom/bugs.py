@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dis
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator
@@ -24,8 +25,11 @@ BUG_LOG = "FEDGEN_BUG_LOG"
 IS_BUG = "fedgen_is_bug"
 """The attribute that keeps the result of `is_bug` on an exception that leaves its process, and so its traceback."""
 
-PROGRAMMING_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError, ValueError)
-"""The exceptions with which Python reports wrong code. Torch rejects a model or its input with RuntimeError instead."""
+PROGRAMMING_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
+"""The exceptions with which Python reports wrong code. Torch and NumPy reject a model or its input with others."""
+
+ABOUT_PICKLING = re.compile("pickle|Can't get (local|attribute)")
+"""Marks the errors with which pickle rejects an object, which may be the user's."""
 
 
 def is_bug(error: BaseException) -> bool:
@@ -34,6 +38,8 @@ def is_bug(error: BaseException) -> bool:
         return bool(getattr(error, IS_BUG))
     entries = _list_entries(error)
     if not entries or not isinstance(error, PROGRAMMING_ERRORS) or _passes_custom_code(entries):
+        return False
+    if ABOUT_PICKLING.search(str(error)):
         return False
     innermost = entries[-1]
     if not innermost.tb_frame.f_globals.get("__name__", "").startswith("fedgen."):
