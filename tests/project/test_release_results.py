@@ -16,7 +16,7 @@ from release_cases import CASES
 
 from fedgen.native.library import library
 
-RELEASE = "2d95947524e3d085eeb9fbbb9da039b2258cb5f6"
+RELEASE = "0495259b6e94269ac30111ad3729c080980d69c9"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
