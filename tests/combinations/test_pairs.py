@@ -21,6 +21,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from pair_exceptions import DIVERGING_PAIRS, SLOW_PAIRS
 from paired import FEATURES, KINDS, UNPAIRED_KEYS, UNPAIRED_KINDS, experiment_of, keys_of
 
 import fedgen
@@ -32,7 +33,7 @@ from fedgen.training.trainer import Trainer
 pytestmark = pytest.mark.usefixtures("brief_features")
 
 SEED = os.environ.get("PAIRS_SEED", "0")
-ROUNDS, LONG_ROUNDS = 4, 30
+ROUNDS, LONG_ROUNDS, SLOW_ROUNDS = 4, 30, 480
 
 Names = tuple[str, ...]
 
@@ -108,7 +109,7 @@ def run_alone(name: str, rounds: int = ROUNDS) -> Result:
 
 SYNONYMS = {
     "mode": "gossip|without a server",
-    "trained": "frozen|train",
+    "trained": r"frozen|\btrain(s|ed|able)?\b",
     "norm": "running",
     "name": "running|norm",
     "dataset": "samples of|samples are|samples have|classes",
@@ -219,24 +220,15 @@ def check_time(names: Names, outcome: Outcome) -> None:
 
 
 def check_learning(names: Names, outcome: Outcome) -> None:
-    """The pair is not far below the worse of its features, unless the run says so.
-
-    Two features that each slow training down are slower still together, so a pair may take more rounds.
-    """
+    """The pair does not diverge, and is not far below the worse of its features, unless the run says so."""
     if is_noted(names, outcome) or not all(FEATURES[name].learns for name in names):
         return
-    for rounds in (LONG_ROUNDS, 4 * LONG_ROUNDS, 16 * LONG_ROUNDS):
-        result = run(names, rounds).result
-        if result.state != "completed" or (accuracy := result.metrics["accuracy"]) >= 0.5:
-            return
+    result = run(names, SLOW_ROUNDS if names in SLOW_PAIRS else LONG_ROUNDS).result
+    assert result.state == "completed", f"the longer run ends as {result.state}: {result.message}"
+    accuracy = result.metrics["accuracy"]
+    if accuracy < 0.5:
         worse = min(run_alone(name, LONG_ROUNDS).metrics["accuracy"] for name in names)
-        if accuracy >= min(0.5 * worse, worse - 0.2):
-            return
-    raise AssertionError(f"the pair reaches {accuracy:.2f} and each alone {worse:.2f}, and there is no note")
-
-
-DIVERGING = {("gaussian_residual", "optimizer.sgd")}
-"""Pairs for which the learning rate of paired.py is too high. The run must say so."""
+        assert accuracy >= min(0.5 * worse, worse - 0.2), f"it reaches {accuracy:.2f}, and each alone {worse:.2f}"
 
 
 def check_pair(names: Names) -> None:
@@ -244,7 +236,7 @@ def check_pair(names: Names) -> None:
     if outcome.refusal:
         assert all(is_named(name, outcome.refusal) for name in names), outcome.refusal
         return
-    if names in DIVERGING:
+    if names in DIVERGING_PAIRS:
         assert outcome.result.state == "degraded"
         return
     for check in (check_completion, check_resume, check_effect, check_bytes, check_epsilon, check_time, check_learning):
@@ -287,6 +279,28 @@ def test_every_feature_pair_runs_or_is_refused(first: str) -> None:
         except (AssertionError, fedgen.FedgenError) as error:
             faults["+".join(names)] = str(error).partition("\n")[0]
     assert not faults, "\n".join(f"{pair}: {fault}" for pair, fault in faults.items())
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("lr", [0.01, 1e6])
+def test_a_pair_that_learns_too_slowly_or_diverges_fails(lr, monkeypatch):
+    def keys_with_fault(names, rounds, keys_of=keys_of):
+        return keys_of(names, rounds) | ({"training.optimizer": {"lr": lr}} if len(names) == 2 else {})
+
+    monkeypatch.setitem(globals(), "keys_of", keys_with_fault)
+    with pytest.raises(AssertionError):
+        check_learning(("method.fednova", "rule.median"), Outcome(None))
+
+
+def test_a_note_on_another_setting_does_not_name_lora():
+    assert not is_named("subset.lora", "lower training.optimizer.lr")
+    assert is_named("subset.lora", "with model.trained")
+
+
+def test_the_exceptions_name_existing_pairs():
+    for pair in {*SLOW_PAIRS, *DIVERGING_PAIRS}:
+        assert pair == tuple(sorted(pair))
+        assert keys_of(pair, ROUNDS) is not None
 
 
 def test_no_kind_or_key_is_forgotten() -> None:
