@@ -303,7 +303,7 @@ def test_rules_match_their_reference_implementations(name: str, f: int, spare: i
     n = max(rule.minimum(f), 2) + spare
     rows = rows_of(n, d, seed, attackers=f)
     tolerance = 1e-3 if name in SLOW_REFERENCES else 1e-9
-    result = rule(rows, f=f, root=own_update(rows)).aggregate
+    result = rule(rows, f=f, root=own_update(rows), model=np.zeros(d)).aggregate
     np.testing.assert_allclose(result, REFERENCES[name](rows, f), rtol=tolerance, atol=tolerance)
 
 
@@ -481,9 +481,9 @@ def test_half_precision_is_computed_in_single(name: str, dtype: torch.dtype) -> 
     rule = registry.build("rule", name, {})
     rows = torch.from_numpy(rows_of(11, 40, 0)).to(dtype)
     root = rows.float().mean(0).to(dtype)
-    result = rule(rows, f=1, root=root).aggregate
+    result = rule(rows, f=1, root=root, model=np.zeros(40)).aggregate
     assert result.dtype == dtype
-    expected = rule(rows.float(), f=1, root=root).aggregate.to(dtype)
+    expected = rule(rows.float(), f=1, root=root, model=np.zeros(40)).aggregate.to(dtype)
     np.testing.assert_allclose(result.float(), expected.float(), atol=1e-6)
 
 
@@ -570,7 +570,7 @@ def test_a_non_finite_row_is_refused_with_its_index(name: str, value: float) -> 
         assert rule(rows, f=1).aggregate.isfinite().all()
         return
     with pytest.raises(ValueError, match=r"rows \[2\] are not finite"):
-        rule(rows, f=1, root=np.ones(20))
+        rule(rows, f=1, root=np.ones(20), model=np.zeros(20))
 
 
 @pytest.mark.parametrize(

@@ -80,8 +80,9 @@ def test_a_custom_rule_warns_about_whole_models_and_is_called_once(form, wrapper
     rules = {"function": clipped, "function of the model": lambda updates, model=None: clipped(updates)}
     aggregate = partial(fedgen.aggregate, rule=rules.get(form, Clipped()), f=2, wrappers=wrappers)
     start, _, states = models()
-    with pytest.warns(UserWarning, match="start"):
+    with pytest.warns(UserWarning, match="start|needs the global model") as caught:
         aggregate(states)
+    assert any("start" in str(warning.message) for warning in caught)
     assert len(calls) == 1
     with warnings.catch_warnings(action="error"):
         aggregate(states, start=start)

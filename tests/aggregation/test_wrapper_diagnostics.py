@@ -17,6 +17,7 @@ from fedgen.parameters import Layout
 
 WRAPPERS = sorted(registry.members("rule_wrapper"))
 LAYOUT = with_delta(Layout({"weight": (2, 4)}))
+MODEL = torch.zeros(LAYOUT.size)
 BYZANTINE = torch.arange(18) == 3
 ROWS = torch.randn(18, LAYOUT.size, generator=torch.Generator().manual_seed(0)) + 1 - 30 * BYZANTINE[:, None]
 
@@ -30,9 +31,9 @@ def wrapped(rule, *names):
 @pytest.mark.parametrize("name", ["multi_krum", "voices", "flag", "flame", "signguard", "foolsgold", "alignins"])
 def test_wrappers_keep_the_coefficients_and_diagnostics(name):
     rule = registry.build("rule", name, {})
-    plain = rule(ROWS, f=1, layout=LAYOUT)
+    plain = rule(ROWS, f=1, layout=LAYOUT, model=MODEL)
     for names in [*((each,) for each in WRAPPERS), *product(WRAPPERS, repeat=2)]:
-        result = wrapped(rule, *names)(ROWS, f=1, layout=LAYOUT)
+        result = wrapped(rule, *names)(ROWS, f=1, layout=LAYOUT, model=MODEL)
         assert (result.trust is None) == (plain.coefficients is None), names
         assert plain.diagnostics.all.keys() <= {key.replace("mixed_", "") for key in result.diagnostics.all}, names
         assert all(len(values) == len(ROWS) for values in result.diagnostics.by_row.values()), names
@@ -55,7 +56,7 @@ class Counting(MultiKrum):
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_wrappers_keep_the_memory_of_a_custom_rule(wrapper):
-    assert wrapped(Counting(), wrapper)(ROWS, f=1, memory={"calls": torch.tensor(4)}).memory["calls"] == 5
+    assert wrapped(Counting(), wrapper)(ROWS, f=1, model=MODEL, memory={"calls": torch.tensor(4)}).memory["calls"] == 5
 
 
 @pytest.mark.parametrize("wrapper", ["variance_correction", "delta_sum"])

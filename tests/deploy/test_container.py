@@ -55,7 +55,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
     certificates = "/etc/ssl/certs"
     ask(
         *("build", "--isolation=chroot", "--network=host", LIMITS[0], "--build-arg=BASE=localhost/base:1"),
-        "--build-arg=TORCH_INDEX=https://pypi.org/simple",
+        f"--build-arg=TORCH_INDEX={Path(wheels).as_uri()}",  # torch comes from PIP_FIND_LINKS
         "--build-arg=EXTRAS=boto3",
         *(f"--volume={wheels}:{wheels}:ro", f"--volume={certificates}:{certificates}:ro"),
         *(f"--env=PIP_FIND_LINKS={wheels}", f"--env=PIP_CERT={certificates}/ca-certificates.crt"),
