@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array, coarse
+from fedgen.basics.reading_rules import ReadingRules
 
 CHANNELS = (1, 3, 4)
 """The channel counts by which the channel axis of an image is recognised."""
@@ -85,7 +86,7 @@ class Scaling:
 
 
 def single(*parts: Array, reading: int = 2) -> list[Array]:
-    """Cast samples [s, ...] to float32, or to float64 if the first array would lose digits and `reading` > 1."""
-    dtype = np.float64 if reading > 1 and coarse(parts[0]).any() else np.float32
+    """Cast samples [s, ...] to float32, or to float64 if the first array would lose digits."""
+    dtype = np.float64 if ReadingRules(reading).keeps_precision and coarse(parts[0]).any() else np.float32
     with np.errstate(over="ignore"):
         return [part.astype(dtype) for part in parts]

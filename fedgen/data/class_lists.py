@@ -10,18 +10,19 @@ import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.records import TARGETS
 from fedgen.data.splits import Splits
 from fedgen.data.targets import VOID, Names
 from fedgen.errors import SettingError
 from fedgen.files.categories import letters, note_similar_classes
 
-REMEDY = "give all data sets the same `classes` and labels, or set data.dataset.reading = 4 to join them by number"
+REMEDY = 'give all data sets the same `classes` and labels, or set data.dataset.join_classes = "number"'
 
 
 def class_names(data: object, reading: int) -> Sequence[str]:
     """Return the class names that a torchvision or Hugging Face data set declares."""
-    if reading > 2 and (parts := _parts(data)):
+    if ReadingRules(reading).finds_classes_in_subsets and (parts := _parts(data)):
         first, *others = (class_names(part, reading) for part in parts)
         return first if all(other == first for other in others) else []
     return [*map(str, _declared(data))]

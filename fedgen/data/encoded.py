@@ -13,6 +13,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen.basics.lazy_samples import is_random
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.moving import cuda_as_host
 from fedgen.custom.seeding import seeded
@@ -69,9 +70,9 @@ class Encoded(Source):
     revision: Revision = None
     norm: Norm = 10.0
     reading: Annotated[
-        Literal[0, 1, 2, 3, 4, 5],
-        Field(description="version of the rules for reading samples; 0 to 4 reproduce older runs"),
-    ] = 5
+        Literal[0, 1, 2, 3, 4, 5, 6],
+        Field(description="version of the rules for reading samples; 0 to 5 reproduce older runs"),
+    ] = 6
 
     def count_clients(self, folder: Path) -> int:
         return int(self._inner().count_clients(folder))
@@ -84,9 +85,12 @@ class Encoded(Source):
         """The data set that is encoded, by its name and parameters."""
         table = {"name": self.dataset} if isinstance(self.dataset, str) else dict(self.dataset)
         name = str(table.pop("name", ""))
-        reading = SECOND_READINGS.get(name) if self.reading == 2 else None
-        if self.reading < 2:
+        rules = ReadingRules(self.reading)
+        reading = None
+        if not rules.has_own_version:
             reading = reading_of(parameters(find("dataset", name)), self.reading)
+        elif not rules.encodes_current_files:
+            reading = SECOND_READINGS.get(name)
         return {"name": name, **({} if reading is None else {"reading": reading}), **table}
 
     def _samples(self, folder: Path) -> Dataset:
@@ -95,7 +99,8 @@ class Encoded(Source):
         remarks = []
         if is_random(inner.x) or is_random(inner.test_x):
             remarks.append(f"{inner.name!r} is encoded only once, so its random transforms are drawn once per sample")
-            if reading_of(parameters(find("dataset", str(self._table()["name"]))), 2) == 2:
+            source = find("dataset", str(self._table()["name"]))
+            if not ReadingRules(self.reading).encodes_random_samples_as_read and reading_of(parameters(source), 2) == 2:
                 inner = self._inner(reading=2).load(folder).single()  # the draws that stored runs have
         if is_pretrained(self.encoder) and inner.looks_normalised:
             remarks.append(
@@ -112,10 +117,11 @@ class Encoded(Source):
     def _inner(self, **defaults: object) -> Any:
         table = defaults | self._table()
         source = find("dataset", str(table["name"]))
-        if self.reading < 5 and getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
-            table = {"reading": max(3, self.reading)} | table
-        if self.reading < 5 and table["name"] == "table":
-            table = {"reading": 4} | table
+        if not ReadingRules(self.reading).encodes_current_imports:
+            if getattr(source, "has_custom_samples", False) and reading_of(parameters(source), 2):
+                table = {"reading": max(3, self.reading)} | table
+            if table["name"] == "table":
+                table = {"reading": 4} | table
         return build_component("dataset", "data.dataset.dataset", str(table.pop("name")), table)
 
 

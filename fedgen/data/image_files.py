@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.lazy_samples import Content, Measurement, SampleReader
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data import scan
 from fedgen.data.images import as_stored, open_image, pixels_of
 from fedgen.errors import SettingError
@@ -86,7 +87,9 @@ class ImageFiles(SampleReader):
         image = self.open(number)
         if self.size is not None:
             image = image.resize(self.size[::-1])
-        array = pixels_of(image if self.reading > 1 else as_stored([image])[0])
+        if not ReadingRules(self.reading).reads_images_as_displayed:
+            image = as_stored([image])[0]
+        array = pixels_of(image)
         return array[None] if array.ndim == 2 else array.transpose(2, 0, 1)
 
     def _mismatch(self, number: int, image: Array, first: Array) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedgen.basics.amounts import note_unused
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.images import visible, visible_names
 from fedgen.errors import SettingError
 
@@ -33,9 +34,9 @@ Listing = list[list[ImageFile]]
 
 
 def list_images(path: Path, reading: int) -> Listing:
-    """List the images below a folder. Before reading 3, only `train` and `test` at the top were splits."""
+    """List the images below a folder."""
     folders = _folders(path)
-    if reading < 3:
+    if not ReadingRules(reading).recognises_split_folders:
         has_splits = {"train", "test"} <= {folder.name for folder in folders}
         return [[*_list_classes(path / name)] for name in (("train", "test") if has_splits else (".",))]
     named = [folder for folder in folders if split_of(folder.name)]

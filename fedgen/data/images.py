@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import samples_of
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import CHANNELS
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.archive import as_real_arrays
@@ -179,7 +180,7 @@ def open_image(file: Path | str, reading: int) -> Image:
 
 def as_seen(image: Image, reading: int) -> Image:
     """Return a copy of an image as a viewer displays it, or as it is stored for reading 1."""
-    return as_displayed(image) if reading > 1 else image.copy()
+    return as_displayed(image) if ReadingRules(reading).reads_images_as_displayed else image.copy()
 
 
 @dataclass(frozen=True)
@@ -272,7 +273,8 @@ def model_input(image: Image, name: str, shape: tuple[int, int, int], scales: bo
             f"{name} is {image.height} x {image.width} pixels, and the model takes {height} x {width}, as no size "
             "was set in training; scale it"
         )
-    image = image if reading > 1 else as_stored([image])[0]
+    if not ReadingRules(reading).reads_images_as_displayed:
+        image = as_stored([image])[0]
     array = pixels_of(image.convert("L") if image.mode == "RGB" and channels == 1 else image)
     array = array[None] if array.ndim == 2 else array.transpose(2, 0, 1)
     if len(array) not in (1, channels):

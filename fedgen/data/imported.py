@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places, RawTest
 from fedgen.custom.data_generators import RandomStates
@@ -56,9 +58,14 @@ OURS = (*FOLDER, "train", "name")
 """Arguments that are no parameters of the experiment file."""
 
 READING = 5
-"""The current version of the rules for reading. Versions 1 and 2 read every sample once, before the run. Up to
-version 3, splits were recognised by their positions, and a validation set was ignored. Up to version 4, labels were
-renumbered and bytes scaled for every model, and test samples were held out beside a validation set."""
+"""The current version of the rules for reading imported data sets; see `ReadingRules`."""
+
+OPTIONS: Mapping[str, tuple[Any, ...]] = {
+    "reading": (READING, *range(1, READING)),
+    "read_once": (False, True),
+    "join_classes": ("name", "number"),
+}
+"""The parameters that fedgen adds to those of the user's function, and their values, beginning with the default."""
 
 _COUNTED: dict[str, tuple[Any, int]] = {}
 """The calls whose clients were counted since data were last loaded: {arguments: (function, clients)}."""
@@ -81,21 +88,34 @@ def source_of(maker: Any) -> Any:
     if not (samples or is_function(maker)):
         return maker
     accepted = inspect.signature(maker).parameters
-    ours = () if "reading" in accepted else ("reading",)
+    added_options = [name for name in OPTIONS if name not in accepted]
 
     class Imported(Source):
         has_custom_samples = True
+        user_parameters = tuple(accepted)
 
         def __init__(self, **arguments: Any) -> None:
-            reading = arguments.pop("reading", READING) if ours else READING
-            if reading not in range(1, READING + 1):
-                raise SettingError(f"data.dataset.reading = {reading!r}: expected 1, 2, 3, 4 or 5")
-            self.reading = int(reading)
+            self.options = {name: values[0] for name, values in OPTIONS.items()}
+            for name in added_options:
+                value = arguments.pop(name, self.options[name])
+                if value not in OPTIONS[name]:
+                    expected = _list_alternatives(OPTIONS[name])
+                    raise SettingError(f"data.dataset.{name} = {value!r}: expected {expected}")
+                self.options[name] = value
+            self.reading = int(self.options["reading"])
+            self.rules = ReadingRules(self.reading)
             self.arguments = arguments
 
         def _call(self, folder: Path, is_custom: bool = False) -> MakerCall:
-            known = self.arguments | {name: folder for name in FOLDER if name in accepted}
-            return MakerCall(maker, known, "train" in accepted, self.reading, is_custom)
+            return MakerCall(
+                maker=maker,
+                arguments=self.arguments | {name: folder for name in FOLDER if name in accepted},
+                twice="train" in accepted,
+                reading=self.reading,
+                is_custom=is_custom,
+                reads_once=self.options["read_once"],
+                joins_by_name=self.options["join_classes"] == "name" and self.rules.joins_classes_by_name,
+            )
 
         def count_clients(self, folder: Path) -> int:
             return self._call(folder).count_clients()
@@ -107,7 +127,7 @@ def source_of(maker: Any) -> Any:
             return self._load(folder, None)
 
         def load_own(self, folder: Path, column: str, receiver: Receiver) -> Dataset:
-            return self._load(folder, receiver if self.reading > 4 else None)
+            return self._load(folder, receiver if self.rules.keeps_labels_and_bytes else None)
 
         def load_for_generator(self, folder: Path, column: str) -> Dataset:
             return self._load(folder, None, needs_labels=False)
@@ -124,15 +144,22 @@ def source_of(maker: Any) -> Any:
                 data = call.result()
                 if isinstance(data, Dataset):
                     return data
-                if self.reading > 4:
+                if call.joins_by_name:
                     ClassLists.of(maker.__name__, data).check_agree("training.compute_loss gets the labels unchanged")
                 return custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
 
     plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
-    plain += [inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=READING) for each in ours]
+    plain += [
+        inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=OPTIONS[each][0]) for each in added_options
+    ]
     Imported.__signature__ = inspect.Signature(plain)  # type: ignore[attr-defined]
     Imported.__doc__ = maker.__doc__
     return Imported
+
+
+def _list_alternatives(values: Sequence[Any]) -> str:
+    *others, last = map(json.dumps, sorted(values))
+    return f"{', '.join(others)} or {last}"
 
 
 def _count_open_files() -> int:
@@ -159,25 +186,38 @@ class MakerCall:
     is_custom: bool = False
     opened: OpenSplits = field(default_factory=OpenSplits, compare=False, repr=False)
     needs_labels: bool = field(default=True, compare=False)
+    reads_once: bool = field(default=False, compare=False)
+    joins_by_name: bool = field(default=True, compare=False)
+
+    @property
+    def rules(self) -> ReadingRules:
+        return ReadingRules(self.reading)
 
     @contextmanager
     def with_seeds(self) -> Iterator[None]:
         """Seed the global generators, so that every process gets the same samples."""
-        with own_global_generators() if self.reading > 2 else own_generator():
-            (seed_global_generators if self.reading > 2 else seed_generator)(0)
-            yield
+        if self.rules.reads_on_demand:
+            with own_global_generators():
+                seed_global_generators(0)
+                yield
+        else:
+            with own_generator():
+                seed_generator(0)
+                yield
 
     def count_clients(self) -> int:
         """Return the number of data sets of clients. The experiments of a sweep share one call."""
         key = repr((self.maker, self.arguments, self.reading, self.is_custom))
         _MADE.clear()
-        if self.reading > 3 and key not in _COUNTED:
+        if not self.rules.recognises_splits_by_name:
+            return 0
+        if key not in _COUNTED:
             with self.with_seeds():
                 files_before = _count_open_files()
                 data = self._make(self._call_maker)
                 _MADE.append((self, data, os.getpid() if _count_open_files() > files_before else None))
             _COUNTED[key] = self.maker, 0 if isinstance(data, Dataset) else len(data.train.clients)
-        return _COUNTED[key][1] if self.reading > 3 else 0
+        return _COUNTED[key][1]
 
     def result(self) -> Splits | Dataset:
         made = [data for call, data, process in _MADE if call == self and process in (None, os.getpid())]
@@ -202,9 +242,12 @@ class MakerCall:
             data = self.maker(**self.arguments)
         if isinstance(data, Dataset):
             return data
-        if self.reading > 4 and not self.is_custom:  # a custom sample may itself be a list of pairs
+        if self.rules.takes_lists_as_clients and not self.is_custom:  # a custom sample may itself be a list of pairs
             data = with_clients_of_lists(data)
-        splits = splits_of(name, data, self.reading) if self.reading > 3 else splits_by_position(name, data)
+        if self.rules.recognises_splits_by_name:
+            splits = splits_of(name, data, self.reading)
+        else:
+            splits = splits_by_position(name, data)
         is_joined = (
             len((*splits.train.sets, *splits.validation.sets)) > 1 or splits.train.clients or splits.test.clients
         )
@@ -250,7 +293,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
     parts = [_part(call, splits.pool(number), number, receiver) for number in range(1 + bool(splits.test.sets))]
     given, test_numbers = parts[-1], np.arange(len(parts[-1].y))
     known, of_classes = class_names(splits.pool(0), reading), tuple[str, ...]()
-    if reading > 4 and len((lists := ClassLists.of(name, splits)).lists) > 1:
+    if call.joins_by_name and len((lists := ClassLists.of(name, splits)).lists) > 1:
         known, labels, of_classes = lists.join([part.y for part in parts])
         parts = [replace(part, y=y) for part, y in zip(parts, labels, strict=True)]
     training, test, places = parts[0], parts[-1], None
@@ -259,7 +302,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         owner = training.client[: len(training.y) - validation]
     if not splits.test.sets:
         strata = training.y if training.y.ndim == 1 else np.zeros(len(training.y))
-        is_test = splits.draw_test(name, strata, None if reading == 1 else owner)
+        is_test = splits.draw_test(name, strata, owner if call.rules.splits_by_group else None)
         training, test = training.select(~is_test), training.select(is_test)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
         places, test_numbers = Places(np.flatnonzero(~is_test), len(is_test)), np.flatnonzero(is_test)
@@ -294,7 +337,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         validation=validation,
         places=places,
         remarks=tuple(dict.fromkeys((*remarks, *(receiver.remarks if receiver else ())))),
-        given_y=targets.given_y if reading >= 4 else None,
+        given_y=targets.given_y if call.rules.infers_task_from_targets else None,
         given_labels=targets.given_labels,
         raw_test=raw_test,
     )
@@ -321,7 +364,7 @@ def _raw_inputs(name: str, part: ImportedSplit, numbers: Array, receiver: Receiv
 def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) -> ImportedSplit:
     """Return the training (0) or test samples (1). Large data sets, and those with random transforms, stay lazy."""
     name = call.maker.__name__
-    if call.reading < 3:
+    if not call.rules.reads_on_demand:
         return _whole_part(name, data, call.reading)
     if isinstance(data, DataLoader) and data.batch_sampler is not None:
         raise SettingError(
@@ -332,6 +375,8 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
             f"data.dataset {name!r} gives {len(data)} data sets that are no torch.utils.data.Dataset; for one client "
             'each, derive them from that class, or return {"train": {"north": ..., "south": ...}}'
         )
+    if call.reads_once:
+        return _whole_part(name, data, call.reading)
     if not is_indexed(data) or not len(data):
         return _iterated_part(name, data, call.reading)
     reader = DatasetReader(name, data, partial(call.part, number), number, receiver.byte_form if receiver else None)
@@ -391,7 +436,7 @@ def _whole_part(name: str, data: Any, reading: int) -> ImportedSplit:
         raise SettingError(f"data.dataset {name!r} gives no samples")
     rows = [split_record(name, record) for record in records]
     x = [x for x, _, _ in rows]
-    images = reading > 1 and all(isinstance(each, Image) for each in x)
+    images = ReadingRules(reading).reads_images_as_displayed and all(isinstance(each, Image) for each in x)
     arrays = (
         unify_images([pixels_of(as_displayed(each)) for each in x]) if images else [array_of(name, each) for each in x]
     )

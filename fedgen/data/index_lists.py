@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.partition import Labels, Ownership, Partition, Shard, Shards
 from fedgen.data.targets import Reading
@@ -84,7 +85,7 @@ class IndexLists(ListedSamples):
             raise SettingError(f"{KEY}: {error}") from error
 
     def counting(self, places: Places | None) -> Places | None:
-        return None if self.reading == 1 else places
+        return places if ReadingRules(self.reading).indexes_before_test_split else None
 
 
 @register("partition", "indices")

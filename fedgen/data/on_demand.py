@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import RLock
 from typing import Any
 
@@ -103,7 +103,14 @@ class DatasetReader(SampleReader):
             draws = generators.state() != before
         is_repeatable = samples[0] == samples[1]
         are_fixed = targets[0] == targets[1] == targets[2]
-        return Behaviour(*records[0][:2], draws or not is_repeatable, is_repeatable, not are_fixed)
+        first_sample, first_target, _ = records[0]
+        return Behaviour(
+            sample=first_sample,
+            target=first_target,
+            is_random=draws or not is_repeatable,
+            is_repeatable=is_repeatable,
+            has_random_targets=not are_fixed,
+        )
 
     def scan_all(self, behaviour: Behaviour) -> Tensor | SampleReader:
         """Check every sample once. Return them all if they never vary and fit in memory, or else this reader."""
@@ -127,8 +134,10 @@ class DatasetReader(SampleReader):
             found = scan(self.name, len(data), read, self._mismatch, keep=not behaviour.is_random)
             self.is_random = behaviour.is_random or generators.state() != before
         if found.kept is not None:
-            rare = Behaviour(behaviour.sample, behaviour.target, True, True, False)  # the probe has missed a transform
-            return self.scan_all(rare) if self.is_random else found.kept
+            if not self.is_random:
+                return found.kept
+            # The probe has missed a rare transform.
+            return self.scan_all(replace(behaviour, is_random=True, is_repeatable=True, has_random_targets=False))
         self.shape, self.dtype, self.fingerprints = found.shape, found.dtype, found.fingerprints
         self.is_repeatable = behaviour.is_repeatable
         if not behaviour.is_repeatable:  # the hash of the data must be the same in every process
@@ -165,7 +174,7 @@ class DatasetReader(SampleReader):
         if not np.array_equal(y, self.targets[number]) or x.shape[1:] != self.shape[1:]:
             raise FedgenError(
                 f"{sample} has another target or shape than when it was first read; keep them fixed, or set "
-                "data.dataset.reading = 2, which reads every sample only once"
+                "data.dataset.read_once = true, which reads every sample only once"
             )
         return x
 

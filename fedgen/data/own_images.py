@@ -14,6 +14,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import samples_of
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import note_unused_arrays, read_user_arrays
 from fedgen.data.client_files import ClientPaths, client_paths, common_name
@@ -89,7 +90,7 @@ class OwnImages(Source):
             return self.size
         listed = (image.file for path in paths for part in list_images(path, self.reading) for image in part)
         below = (str(file) for path in paths for file in files_below(path) if file.name.lower() not in LITTER)
-        sizes = {*map(size_of, listed if self.reading > 2 else below)}
+        sizes = {*map(size_of, listed if ReadingRules(self.reading).recognises_split_folders else below)}
         height, width = (len(sizes) == 1 and sizes.pop()) or largest
         return (height, width) if height <= largest[0] and width <= largest[1] else largest
 
@@ -99,7 +100,8 @@ class OwnImages(Source):
         images = arrays["x_train"], arrays["x_test"]
         owner = arrays.get("client_train")
         clients, client = owners_as_read(self.reading, owners(owner, len(images[0]), str(path)), owner)
-        parts = (stored_images(part, str(path)) for part in (_match_dtypes(*images) if self.reading > 1 else images))
+        matched = _match_dtypes(*images) if ReadingRules(self.reading).reads_images_as_displayed else images
+        parts = (stored_images(part, str(path)) for part in matched)
         dataset = self._dataset(path, parts, (arrays["y_train"], arrays["y_test"]))
         if images[0].dtype.kind == "f" and (dataset.looks_normalised or dataset.looks_unscaled):
             dataset = replace(dataset, intake=None)  # new samples are arrays in the same units, not pixels from 0 to 1

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.archive import Arrays, note_unused_arrays, read_user_arrays
@@ -49,7 +50,8 @@ class OwnSequences(Source):
 
     def load(self, folder: Path) -> Dataset:
         path = locate(folder, self.path, "data.dataset.path")
-        arrays = read_user_arrays(path, ("x_train",), (*OPTIONAL, *(LENGTHS if self.reading > 1 else ())))
+        length_names = LENGTHS if ReadingRules(self.reading).pads_only_at_end else ()
+        arrays = read_user_arrays(path, ("x_train",), (*OPTIONAL, *length_names))
         if "x_test" in arrays and ("y_train" in arrays) != ("y_test" in arrays):
             raise SettingError(f"{path} has only one of y_train and y_test; add the other, or leave both out")
         arrays = with_test_part(arrays, self.test, arrays.get("y_train"), str(path), self.reading)
@@ -99,7 +101,7 @@ class OwnSequences(Source):
             return [np.arange(part.shape[1]) >= length[:, None] for length, part in zip(lengths, parts, strict=True)]
         if self.padding is None:
             return [np.zeros(part.shape, np.bool_) for part in parts]
-        if self.reading == 1:
+        if not ReadingRules(self.reading).pads_only_at_end:
             return [part == self.padding for part in parts]
         endings = [padding_mask(torch.from_numpy(part.astype(np.int64)), self.padding).numpy() for part in parts]
         if all(np.array_equal(part == self.padding, ending) for part, ending in zip(parts, endings, strict=True)):

@@ -13,6 +13,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.image_folders import split_of
 from fedgen.data.records import TARGETS
 from fedgen.data.test_part import draw_test_mask
@@ -186,7 +187,7 @@ def _of_mapping(where: str, data: Mapping[Any, Any], reading: int) -> Splits:
         unused = note_unused(where, "keys", [key for key in data if key not in keys.values()])
         if "test" in keys or "val" not in keys:
             return Splits(**splits, remarks=unused)
-        if reading > 4:
+        if ReadingRules(reading).tests_on_validation_set:
             splits["test"], instead = splits.pop("validation"), f"{keys['val']!r} is"
         else:
             instead = f"{TEST_SHARE:.0%} of {keys['train']!r} are held out as"

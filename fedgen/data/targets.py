@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.errors import SettingError
@@ -118,18 +119,19 @@ def imported_targets(
 ) -> ImportedTargets:
     """Read an imported data set's targets, given for each split. Classes are numbered from 0 without gaps.
 
-    `has_tokens` says whether the samples x are integers. From reading 4 on, `as_task` may choose another kind.
+    `has_tokens` says whether the samples x are integers. `as_task` may later choose another kind.
     """
+    infers_task = ReadingRules(reading).infers_task_from_targets
     if np.issubdtype(y[0].dtype, np.floating):
         return ImportedTargets.of("numbers", (), [torch.from_numpy(part.astype(np.float32)) for part in y])
     if y[0].ndim == 1:
         names, indices = labels_as_read(reading, checked_class_indices(y[0], y[1], name), *y)
         return ImportedTargets.of("classes", names, indices)
     tensors = [torch.from_numpy(part.astype(np.int64)) for part in y]
-    if reading >= 4 and y[0].ndim > 2:
+    if infers_task and y[0].ndim > 2:
         names, remarks = mask_classes(tensors, name)
         return ImportedTargets.of("masks", names, tensors, remarks)
-    inputs = map(np.asarray, x if has_tokens or reading < 4 else ())
+    inputs = map(np.asarray, x if has_tokens or not infers_task else ())
     return ImportedTargets.of("tokens", token_names(None, [*(part.clip(0) for part in y), *inputs], name), tensors)
 
 
@@ -216,13 +218,13 @@ def as_given(given: Tensor, y: Tensor, labels: GivenLabels | None = None) -> Ten
 def labels_as_read(reading: int, known: tuple[Names, list[Tensor]], *columns: Array) -> tuple[Names, list[Tensor]]:
     """Return the names and indices of labels under a version of the reading rules.
 
-    `known` is the current result, which merges equivalent spellings. Readings 0 and 1 keep every spelling separate, and
-    reading 0 takes numbers as consecutive class indices from 0.
+    `known` is the current result, which merges equivalent spellings.
     """
-    if reading == 0 and all(column.dtype.kind in "biuf" for column in columns):
+    rules = ReadingRules(reading)
+    if not rules.renumbers_numeric_labels and all(column.dtype.kind in "biuf" for column in columns):
         names = tuple(map(str, range(1 + max(int(column.max()) for column in columns))))
         return names, [torch.from_numpy(column.astype(np.int64)) for column in columns]
-    if reading > 1 or any(column.dtype.kind not in "US" for column in columns):
+    if rules.merges_spellings or any(column.dtype.kind not in "US" for column in columns):
         return known
     texts = [np.char.decode(column, "utf-8") if column.dtype.kind == "S" else column for column in columns]
     names, numbers = _encode_exact(np.concatenate(texts))
@@ -233,7 +235,7 @@ def owners_as_read(
     reading: int, known: tuple[Names, Tensor | None], column: Array | None
 ) -> tuple[Names, Tensor | None]:
     """Return the names and indices of an optional owner column under a version of the reading rules."""
-    return known if reading > 1 or column is None else _encode_exact(column)
+    return known if ReadingRules(reading).merges_spellings or column is None else _encode_exact(column)
 
 
 def _encode_exact(column: Array) -> tuple[Names, Tensor]:

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Places
 from fedgen.data.archive import Arrays
 from fedgen.errors import SettingError
@@ -84,7 +85,7 @@ def with_test_part(arrays: Arrays, share: float, labels: Array | None, where: st
             raise SettingError(
                 f"{where}: x_train is {list(x.shape)} and {name} {list(array.shape)}; expected one per sample"
             )
-    named = ("client_train", "domain_train") if reading > 1 else ()
+    named = ("client_train", "domain_train") if ReadingRules(reading).splits_by_group else ()
     groups = [parts[name] for name in named if name in parts and parts[name].ndim == 1]
     test = draw_test_mask(share, np.zeros(len(x)) if labels is None or labels.ndim != 1 else labels, where, groups)
     held_out = {name.replace("_train", "_test"): array[test] for name, array in parts.items() if name != "client_train"}

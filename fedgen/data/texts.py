@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.json_types import Json
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.targets import IGNORED
@@ -182,7 +183,7 @@ class Sentences(Source):
 
     def _read(self, path: Path) -> list[list[str]]:
         texts, labels = read_columns(path, [self.text, self.label], self.reading)
-        if self.reading > 1 and not all(map(str.strip, labels)):
+        if ReadingRules(self.reading).checks_text_rows and not all(map(str.strip, labels)):
             row = [*map(str.strip, labels)].index("")
             raise SettingError(f"{path}: text {row + 1} ({texts[row]!r:.40}) has no label; add it, or delete the text")
         return [texts, labels]

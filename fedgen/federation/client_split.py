@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
 from fedgen.custom.tracebacks import format_exception
@@ -148,7 +149,6 @@ def _hold_out(
     """Return the sorted indices of the training samples and of the validation samples.
 
     Every owner and every class keeps a training sample, so that a seed changes neither the clients nor the classes.
-    Runs with `reading` = 1 are older than this rule.
     """
     data = experiment.data
     samples = len(dataset.y)
@@ -156,7 +156,8 @@ def _hold_out(
         return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
     spared = np.zeros(samples, np.bool_)
-    if min(part.params.get("reading", 2) for part in (data.dataset, data.partition)) > 1:
+    reading = min(part.params.get("reading", 2) for part in (data.dataset, data.partition))
+    if ReadingRules(reading).splits_by_group:
         groups = [dataset.y.numpy()] if dataset.kind == "classes" else []
         groups += [] if owned is None else [owned.owner]
         for group in groups:

@@ -77,7 +77,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
             _drawn_once,
         ]
         first += _gan_notes(federation)
-        checks += [_duplicates_note, _repeated_note] if of_data else []
+        checks += [_duplicates_note, _repeated_note, _old_reading_note] if of_data else []
     return [
         *first,
         *combination_notes(experiment, federation),
@@ -105,6 +105,21 @@ def _gan_notes(federation: Federation) -> list[str]:
     if not has_custom_networks(federation.experiment) or is_debugging():
         return []
     return [*registry.plugin("gan_notes")(federation.learner.model.fresh(), federation.dataset.x[:GAN_SAMPLES])]
+
+
+def _old_reading_note(federation: Federation) -> str:
+    dataset = federation.experiment.data.dataset
+    if "reading" not in dataset.params:
+        return ""
+    source = registry.find("dataset", dataset.name)
+    if not source.__module__.startswith("fedgen.") or "reading" in getattr(source, "user_parameters", ()):
+        return ""  # the parameter is the user's own
+    if dataset.params["reading"] == registry.parameters(source).model_fields["reading"].default:
+        return ""
+    return (
+        f"data.dataset.reading = {dataset.params['reading']} reproduces older runs, including faults in reading the "
+        "samples that have since been corrected; leave it out of new experiments"
+    )
 
 
 def _determinism_note(federation: Federation) -> str:

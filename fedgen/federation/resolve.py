@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import torch
 
 from fedgen import registry
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts import Method, PrivacyCost, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation.auto_rule import apply_defence
@@ -55,7 +56,8 @@ def apply_suggestions(experiment: Experiment) -> Experiment:
     training = unset(experiment.training.model_dump())
     dataset = experiment.data.dataset
     traits = registry.declared_class("method", experiment.training.method.name).traits
-    is_filled = dataset.params.get("missing") in ("mean", "median") and dataset.params.get("reading", 0) > 2
+    rules = ReadingRules(dataset.params.get("reading", 0))
+    is_filled = dataset.params.get("missing") in ("mean", "median") and rules.marks_missing_for_generators
     data = {"dataset": {**dataset.model_dump(), "missing": "mark"}} if not traits.predicts and is_filled else {}
     return experiment.replace(training=training, data=data) if training or data else experiment
 

@@ -14,6 +14,7 @@ from unicodedata import normalize
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.file_form import FileForm
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import reading
 from fedgen.files.delimited import extract_table, has_spare_lines, is_blank, rows_of
@@ -248,7 +249,10 @@ def table_of(
     """Parse a file's text, or a piece of it that follows `lines_before` lines, as `read_table` does."""
     if re.match(r"\s*[\[{]\s*(\"|{)", text.content):
         raise SettingError(f"{path} is JSON, and no table; save it as CSV, as pandas' read_json and to_csv do")
-    rows, separator = rows_of(text.content, path, blank_rows=blank_rows, spare=spare, drops_backslashes=version < 4)
+    drops_backslashes = not ReadingRules(version).keeps_backslashes_in_tables
+    rows, separator = rows_of(
+        text.content, path, blank_rows=blank_rows, spare=spare, drops_backslashes=drops_backslashes
+    )
     if lines_before:
         rows = [(line + lines_before, cells) for line, cells in rows]
     table = _framed_table(rows, path, header, errors, blank_rows, text.remark, separator, every_row)
@@ -387,8 +391,9 @@ def placed_columns(
 ) -> tuple[list[list[str]], list[int]]:
     """Return some columns of a file, by name or all by 0-based index, and the line of each row.
 
-    Reading 1 treats the quotation marks of a tab-separated file as text. See `rows_of` for `blank_rows`.
+    See `rows_of` for `blank_rows`.
     """
+    rules = ReadingRules(reading)
     names, rows, _ = _named_rows(path, columns, reading, blank_rows)
     matched_names = [matching_name(column, names) for column in columns]
     for column, name in zip(columns, matched_names, strict=True):
@@ -400,14 +405,14 @@ def placed_columns(
     places = [names.index(name) for name in matched_names]
     rows = [(line, [""] * len(names) if is_blank(cells) else cells) for line, cells in rows]
     for line, cells in rows:
-        if len(cells) <= max(places) or (reading > 1 and any(cells[len(names) :])):
+        if len(cells) <= max(places) or (rules.checks_text_rows and any(cells[len(names) :])):
             raise SettingError(
                 f"{path}, line {line}, has {len(cells)} columns, and {len(names)} are expected; put texts with a "
                 "separator into quotation marks, and close each of these"
             )
     texts = [[cells[place] for _, cells in rows] for place in places]
     lines = [line for line, _ in rows]
-    return (texts if reading == 1 else [[*map(_text, cells)] for cells in texts]), lines
+    return ([[*map(_text, cells)] for cells in texts] if rules.checks_text_rows else texts), lines
 
 
 def _named_rows(
@@ -419,8 +424,15 @@ def _named_rows(
     if is_workbook(path):
         rows: Sequence[Row] = sheet_rows(path, blank_rows).rows
     else:
-        alone, content = columns[0] if len(columns) == 1 else None, read_text(path).content
-        rows, _ = rows_of(content, path, reading == 1, blank_rows, text_column=alone, drops_backslashes=reading < 3)
+        rules = ReadingRules(reading)
+        rows, _ = rows_of(
+            read_text(path).content,
+            path,
+            not rules.checks_text_rows,
+            blank_rows,
+            text_column=columns[0] if len(columns) == 1 else None,
+            drops_backslashes=not rules.keeps_backslashes_in_texts,
+        )
     first = next((place for place, (_, cells) in enumerate(rows) if not is_blank(cells)), None)
     if first is None:
         raise SettingError(f"{path} is empty; expected one text per line")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fedgen import registry
 from fedgen.basics.amounts import note_unused
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.client_files import KEY, client_paths
 from fedgen.data.images import visible
 from fedgen.errors import SettingError
@@ -60,7 +61,7 @@ class ClientTables:
                 remarks += (f"the column {client_column!r} is not used, as each file is one client",)
             columns = {name: cells for name, cells in table.columns.items() if name != client_column}
             tables.append(replace(table, columns={**columns, column: [client] * len(table.places)}))
-        if settings.reading > 4:
+        if ReadingRules(settings.reading).compares_client_files:
             tables = _with_common_columns(tables, settings.ignore)
         joined = _concatenate(tables)
         remarks += (*joined.remarks, *_note_repeated_rows(joined, column, settings.ignore))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.client_files import ClientPaths, common_name
 from fedgen.data.dataset import Source
@@ -143,8 +144,12 @@ class OwnTable(Source):
     def name(self) -> str:
         return common_name(self.path)
 
+    @property
+    def rules(self) -> ReadingRules:
+        return ReadingRules(self.reading)
+
     def declared(self, folder: Path, schema: str) -> DeclaredTable:
-        if self.reading == 1:
+        if not self.rules.parses_table_cells:
             raise SettingError("data.dataset.reading = 1 reads tables without a schema; leave one of them out")
         return DeclaredTable(self.settings, read_declaration(locate(folder, schema, "data.dataset.schema")), folder)
 
@@ -153,7 +158,7 @@ class OwnTable(Source):
         try:
             return self._infer_dataset(table, folder, column)
         except SettingError as error:
-            if self.reading == 1:
+            if not self.rules.parses_table_cells:
                 raise
             parts = partial(self._with_test_rows, folder)
             raise all_errors(error, table, self.settings, self._labels, parts) from error
@@ -176,7 +181,7 @@ class OwnTable(Source):
             categorical=self.categorical,
             ignore=self.ignore,
             keep=self.keep,
-            empty=tuple({cell.lower() for cell in (FIRST_MISSING if self.reading == 1 else self.empty)}),
+            empty=tuple({cell.lower() for cell in (self.empty if self.rules.parses_table_cells else FIRST_MISSING)}),
             share=self.test if isinstance(self.test, float) else SHARE,
             missing=self.missing,
             decimal=self.decimal,
@@ -194,7 +199,7 @@ class OwnTable(Source):
         errors: ErrorCollector | None = None,
     ) -> Table:
         """Read and parse a file. The columns `texts` stay unparsed, and `like` is a related table."""
-        if self.reading == 1:
+        if not self.rules.parses_table_cells:
             return first_table(path, self.header)
         whole = read_table(path, self.header, errors, every_row=self.every_row, version=self.reading)
         return self.with_numbers(samples_of(whole, self.settings.reader, self.every_row), texts, like)
@@ -214,7 +219,7 @@ class OwnTable(Source):
     def _infer_dataset(self, table: Table, folder: Path, column: str) -> Dataset:
         """Assign roles, clean the rows, split off the test set and encode the features."""
         settings = self.settings
-        roles = first_roles(table, settings) if self.reading == 1 else roles_of(table, settings)
+        roles = roles_of(table, settings) if self.rules.parses_table_cells else first_roles(table, settings)
         total = len(table.places)
         table, test = self._with_test_rows(folder, table, roles)
         if settings.reader.extra_checks:
@@ -227,7 +232,7 @@ class OwnTable(Source):
             table = table.select(used_rows)
             test = test[used_rows]
         test_split = self.test if isinstance(self.test, float) else test
-        if self.reading == 1:
+        if not self.rules.parses_table_cells:
             return first_dataset(table, roles, test_split, settings)
         table = unify_categories(without_sentinels(table, settings.empty), roles, test, self.missing, settings.empty)
         no_and_yes: tuple[str, ...] = ()

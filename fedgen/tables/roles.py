@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Literal
 
+from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import FEW, are_codes, most_categories
 from fedgen.files.numerals import Mark
@@ -250,7 +251,7 @@ def roles_of(table: Table, settings: TableSettings) -> Roles:
             "semicolons or tabs, the last one with the labels"
         )
     codes = settings.reader.extra_checks
-    files = table.file_rows if settings.reading > 4 else ()
+    files = table.file_rows if ReadingRules(settings.reading).compares_client_files else ()
     identifiers = {
         name: "an identifier"
         for name in used

@@ -54,8 +54,8 @@ def _data_to_ship(experiment: Experiment) -> Loaded | None:
     if reads_on_demand(data.dataset.x) or reads_on_demand(data.dataset.test_x):
         raise SettingError(
             f"runtime.data = 'ship': {data.dataset.name!r} is read on demand, so it cannot be sent to the nodes; copy "
-            "the data directory to every node and leave runtime.data out, or set data.dataset.reading = 2 for a torch "
-            "Dataset that fits in memory"
+            "the data directory to every node and leave runtime.data out, or set data.dataset.read_once = true for a "
+            "torch Dataset that fits in memory"
         )
     size = data.dataset_bytes
     if size > SHIPPED_BYTES_MOST and wanted:

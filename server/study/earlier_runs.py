@@ -162,8 +162,7 @@ def _check_files_and_data(index: Index, runs: Sequence[Planned], accept_code: bo
                 if recorded != dataset.sha256 and recorded in _by_earlier_readings(experiment):
                     raise SettingError(
                         f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
-                        "were made: set data.dataset.reading as in their resolved.toml, resume them one by one, which "
-                        f"keeps their samples, or {USE_ANOTHER_FOLDER}"
+                        f"were made: resume them one by one, which keeps their samples, or {USE_ANOTHER_FOLDER}"
                     )
                 raise SettingError(
                     f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "

@@ -102,6 +102,19 @@ def test_a_transform_that_few_samples_have_is_found(tiny: Tiny) -> None:
     assert is_random(load_dataset(experiment_of(tiny, "rare")).x)
 
 
+def test_read_once_keeps_random_samples_in_memory(tiny: Tiny) -> None:
+    experiment = tiny(data={"dataset": {"name": f"{__name__}:Noisy", "read_once": True}})
+    first, second = (load_dataset(experiment).dataset for _ in range(2))
+    assert not reads_on_demand(first.x)
+    assert first.sha256 == second.sha256
+
+
+@pytest.mark.parametrize("reading", [2, 5])
+def test_only_an_old_reading_gets_a_note(reading: int, tiny: Tiny) -> None:
+    found = notes(Federation(experiment_of(tiny, "none", reading)))
+    assert any(f"data.dataset.reading = {reading}" in note for note in found) == (reading == 2)
+
+
 def test_the_second_reading_draws_once_as_stored_runs_did(tiny: Tiny) -> None:
     dataset = load_dataset(experiment_of(tiny, "torch", reading=2)).dataset
     assert torch.equal(dataset.x[:, 0, 0, 1], torch.rand(40, generator=torch.Generator().manual_seed(0)))
@@ -135,11 +148,28 @@ def test_limits_of_on_demand_data_get_a_note(source: str, tables: dict[str, Any]
 def test_embeddings_of_random_samples_are_those_of_stored_runs(tiny: Tiny, tmp_path: Path) -> None:
     def encoded(**reading: int) -> Any:
         inner = {"name": f"{__name__}:Noisy", **reading}
-        dataset = {"name": "encoded", "dataset": inner, "encoder": "torch.nn:Flatten"}
+        dataset = {"name": "encoded", "dataset": inner, "encoder": "torch.nn:Flatten", "reading": 5}
         return load_dataset(tiny(data={"dataset": dataset}, runtime={"data_dir": str(tmp_path)})).dataset
 
     assert encoded().sha256 == encoded(reading=2).sha256
     assert "drawn once" in encoded().remarks[0]
+
+
+class NoisyWithClasses(Noisy):
+    """The test set lacks the first class, and numbers the others from 0."""
+
+    def __init__(self, train: bool = True) -> None:
+        super().__init__(train)
+        self.classes = ["a", "b", "c"] if train else ["b", "c"]
+
+    def __getitem__(self, number: int) -> tuple[Tensor, int]:
+        return super().__getitem__(number)[0], number % len(self.classes)
+
+
+def test_embeddings_of_random_samples_have_their_classes_joined_by_name(tiny: Tiny, tmp_path: Path) -> None:
+    dataset = {"name": "encoded", "dataset": f"{__name__}:NoisyWithClasses", "encoder": "torch.nn:Flatten"}
+    encoded = load_dataset(tiny(data={"dataset": dataset}, runtime={"data_dir": str(tmp_path)})).dataset
+    assert encoded.test_y.unique().tolist() == [1, 2]
 
 
 def test_data_that_are_read_on_demand_cannot_be_shipped(tiny: Tiny) -> None:

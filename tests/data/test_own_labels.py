@@ -291,8 +291,8 @@ class Folder(TensorDataset):
         self.classes = [*classes]
 
 
-def joined(train, test=None, reading=5, **training):
-    data = {"dataset": {"name": {"train": train, "test": test}, "reading": reading}}
+def joined(train, test=None, options=None, **training):
+    data = {"dataset": {"name": {"train": train, "test": test}, **(options or {})}}
     return load_dataset(Experiment(data=data, model=nn.Linear(1, 3), training=training)).dataset
 
 
@@ -321,7 +321,26 @@ def test_class_lists_that_cannot_be_joined_are_refused():
         joined(sites, compute_loss=lambda model, batch: 0)
     with pytest.raises(SettingError, match="declares none"):
         joined(sites, TensorDataset(*Folder("cat", "dog").tensors))
-    assert joined(sites, reading=4).classes == ("0", "1")
+    with pytest.raises(SettingError, match='join_classes = "number"'):
+        joined([Folder("cat", "dog"), Folder("Katze", "Hund")])
+
+
+@pytest.mark.parametrize("options", [{"join_classes": "number"}, {"reading": 4}])
+def test_classes_can_be_joined_by_number(options):
+    sites = [Folder("cat", "dog"), Folder("dog")]
+    assert joined(sites, options=options).classes == ("0", "1")
+    assert len(joined(sites, options=options, compute_loss=lambda model, batch: 0).clients) == 2
+
+
+def test_reading_once_still_joins_classes_by_name():
+    dataset = joined(Folder("cat", "dog", "fox"), Folder("dog", "fox"), options={"read_once": True})
+    assert dataset.test_y.unique().tolist() == [1, 2]
+
+
+@pytest.mark.parametrize("options", [{"join_classes": "index"}, {"read_once": "yes"}, {"reading": 9}])
+def test_unknown_values_of_reading_options_are_refused(options):
+    with pytest.raises(SettingError, match=f"data.dataset.{next(iter(options))}"):
+        joined(Folder("cat", "dog"), options=options)
 
 
 def test_similar_class_names_get_a_note():
