@@ -20,7 +20,8 @@ from fedgen.tables.column_kind import ColumnKind, NotationKind, ReadingHints
 from fedgen.tables.columns import CATEGORY, MINUTES
 from fedgen.tables.dates import dates_in, format_of
 from fedgen.tables.draft_columns import Cells, ColumnFacts, Keys, Steps, guess_keys, step_of_times
-from fedgen.tables.draft_rules import SuggestedRule, find_relations
+from fedgen.tables.draft_implications import SuggestedRule
+from fedgen.tables.draft_rules import find_relations
 from fedgen.tables.formulas import Formula
 from fedgen.tables.no_answers import find_sentinels
 from fedgen.tables.reader import CURRENT_READER
@@ -131,9 +132,9 @@ def draft_of(
         {name: fact for name, fact in facts.items() if name != label},
         {name: keys for name, (keys, _) in columns.items()},
     )
-    for name, keys in relations.follows.items():
+    for name, keys in relations.derived.items():
         columns[name] = keys, f"follows from {keys['from']} in all {len(raw.places):,} rows"
-    for name, formula in relations.near.items():
+    for name, formula in relations.approximate.items():
         columns[name] = {**columns[name][0], "near": str(formula)}, columns[name][1]
     roles = {"label": label, "client": client, "test": test, "decimal": table.decimal if table.decimal == "," else None}
     known = {key: value for key, value in roles.items() if value}
@@ -244,13 +245,13 @@ def suggested_schema(schema: Schema, x: Array) -> Schema:
     relations = find_relations(facts, keys)
     columns = []
     for column in schema.columns:
-        if column.name in relations.follows:
-            column = _as_derived(column, relations.follows[column.name])
+        if column.name in relations.derived:
+            column = _as_derived(column, relations.derived[column.name])
         elif column.kind == "number" and column.name in facts:
             column = _infer_step(column, facts[column.name])
         elif column.unit in MINUTES and column.decimals == 1 and column.name in facts:
             column = _infer_time_step(column, facts[column.name])
-        columns.append(replace(column, near=relations.near.get(column.name)))
+        columns.append(replace(column, near=relations.approximate.get(column.name)))
     rules = tuple(suggestion.rule for suggestion in relations.rules if not suggestion.broken)
     return replace(schema, columns=tuple(columns), rules=rules)
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.contracts.method import EvalData
 from fedgen.exhibits import Curve, Curves, Heatmap, ReportItem, Table, Text
-from fedgen.generative.sampling import drawn_labels
+from fedgen.generative.labels import draw_labels
 from fedgen.parameters import Array
 from fedgen.tables.cells import cells_of
 from fedgen.tables.synthetic.lost_relations import WEAKEST, lost_relations, weakest_tested
@@ -63,7 +63,7 @@ class RowEvaluator:
         return self.table.table(*subsample(x, y))
 
     def _sample_table(self, learned: RowGenerator, count: int) -> dict[str, Array]:
-        labels = drawn_labels(learned.label_distribution, count, self.seed, learned.even)
+        labels = draw_labels(learned.label_distribution, count, self.seed, learned.even)
         return cells_of(learned.schema, learned.ready.draw_values(labels, self.seed).numpy(), labels.numpy())
 
 

@@ -69,7 +69,7 @@ class RowGenerator(GeneratorState):
         intervals = {name: torch.from_numpy(value) for name, value in {"column": column, **parts}.items()}
         return {"weights": self.mixture.weights, "laws": torch.cat(self._distributions, 2), **intervals}
 
-    def holding(self, tensors: Tensors) -> Self:
+    def with_tensors(self, tensors: Tensors) -> Self:
         return type(self).of(self.schema, self.grids, tensors, self.features, self.even)
 
     @classmethod
