@@ -16,7 +16,8 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, in_sequence
-from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, merge_block, merge_peers
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport
+from fedgen.clients.merging import merge_block, merge_peers
 from fedgen.clients.peers import Mail, Models, train_peers
 from fedgen.clients.remote import Fetch, Page
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, join_pages
@@ -94,7 +95,7 @@ def _train_block(federation: Federation, shared: PeerTraining, block_clients: Bl
 class MergeInPlace:
     """A merge, with the tables into {name: [N, ...]} that take the state after it."""
 
-    merge: Merge
+    merge: MergeInputs
     into: Tensors
 
 
@@ -128,7 +129,9 @@ class Stub:
     key: str
 
 
-def merge_on_node(components: Components, paging: Paging, plan: tuple[Merge, Delivery, list[int]]) -> list[PagedMerge]:
+def merge_on_node(
+    components: Components, paging: Paging, plan: tuple[MergeInputs, Delivery, list[int]]
+) -> list[PagedMerge]:
     """Merge consecutive blocks of these sizes, and leave their large results on the node."""
     merge, delivery, sizes = plan
     if len(sizes) == 1:
@@ -137,11 +140,11 @@ def merge_on_node(components: Components, paging: Paging, plan: tuple[Merge, Del
     return [_to_pages(paging, merge_block(components, *block)) for block in blocks]
 
 
-def restrict_inputs(merge: Merge, delivery: Delivery, places: Tensor) -> tuple[Merge, Delivery]:
+def restrict_inputs(merge: MergeInputs, delivery: Delivery, places: Tensor) -> tuple[MergeInputs, Delivery]:
     """The inputs of the receivers at places[k]: their own rows, and the models of their neighbours only."""
-    delivery = delivery.of(places)
+    delivery = delivery.select(places)
     mail = Mail(merge.messages, delivery.received).received_only()
-    return replace(merge.of(places), messages=mail.messages), replace(delivery, received=mail.received)
+    return replace(merge.select(places), messages=mail.messages), replace(delivery, received=mail.received)
 
 
 def _to_pages(paging: Paging, report: MergeReport) -> PagedMerge:

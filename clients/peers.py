@@ -31,13 +31,22 @@ from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors, canonical
 from fedgen.topology.graph import Matrix
 
-LENGTH, SOUND = "length", "sound"
+NORM = "length"
+"""The key of the observed L2 norms without statistics, rounded up. They are not finite if a square overflows."""
+
+VALID_STATISTICS = "sound"
+"""The key of the observation bool[n] that a model's running statistics pass admission, if it has any."""
 
 
 @dataclass(frozen=True)
 class Messages:
-    """Sent models[m, d] on the device, with senders[m], weights[m] and `observe`'s results {name: [m, ...]} on the
-    host.
+    """The m messages of gossip peers.
+
+    Attributes:
+        models: [m, d], on the device. The other fields are on the host.
+        senders: [m], the peer that has sent each.
+        weights: [m], the weight that it reports.
+        seen: {name: [m, ...]}, the results of `observe`.
     """
 
     models: Tensor
@@ -45,14 +54,16 @@ class Messages:
     weights: Array
     seen: Tensors
 
-    def of(self, places: Array) -> Messages:
-        rows = torch.from_numpy(places)
+    def select(self, indices: Array) -> Messages:
+        rows = torch.from_numpy(indices)
         seen = {name: value.index_select(0, rows) for name, value in self.seen.items()}
-        return Messages(select_rows(self.models, rows), self.senders[places], self.weights[places], seen)
+        return Messages(select_rows(self.models, rows), self.senders[indices], self.weights[indices], seen)
 
     def __add__(self, more: Messages) -> Messages:
-        if 0 in (len(self.senders), len(more.senders)):
-            return self if len(self.senders) else more
+        if not len(self.senders):
+            return more
+        if not len(more.senders):
+            return self
         return Messages(
             concat_rows([self.models, more.models]),
             np.concatenate([self.senders, more.senders]),
@@ -68,9 +79,9 @@ class Mail:
     messages: Messages
     received: Matrix
 
-    def inbox(self, place: int) -> slice:
-        """The entries of `received` that belong to one receiver."""
-        return slice(int(self.received.indptr[place]), int(self.received.indptr[place + 1]))
+    def inbox(self, index: int) -> slice:
+        """Return the entries of `received` that belong to the receiver with this index."""
+        return slice(int(self.received.indptr[index]), int(self.received.indptr[index + 1]))
 
     def received_only(self) -> Mail:
         """Copy the messages that at least one receiver got."""
@@ -79,42 +90,43 @@ class Mail:
             (self.received.data, columns.astype(np.int64), self.received.indptr),
             shape=(self.received.shape[0], len(used)),
         )
-        return Mail(self.messages.of(used.astype(np.int64)), received)
+        return Mail(self.messages.select(used.astype(np.int64)), received)
 
-    def with_replies(self, places: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
-        """Replace the messages at entries places[j] of `received` by models[j, d], weights[j], seen {name: [j, ...]}.
+    def with_replies(self, edges: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
+        """Deliver other messages on the edges[j], which are entries of `received`.
 
-        Other receivers still get the original message.
+        The new messages models[j, d] are appended, so that other receivers still get the original ones.
         """
-        first = len(self.messages.senders)
-        columns = self.received.indices.copy()
-        senders = self.messages.senders[columns[places]]
-        columns[places] = first + np.arange(len(places))
-        shape = self.received.shape[0], first + len(places)
-        received = sparse.csr_array((self.received.data, columns, self.received.indptr), shape=shape)
+        old_count = len(self.messages.senders)
+        message_indices = self.received.indices.copy()
+        senders = self.messages.senders[message_indices[edges]]
+        message_indices[edges] = old_count + np.arange(len(edges))
+        shape = (self.received.shape[0], old_count + len(edges))
+        received = sparse.csr_array((self.received.data, message_indices, self.received.indptr), shape=shape)
         return Mail(self.messages + Messages(models, senders, weights, seen), received)
 
 
 def observe(components: Components, models: Tensor) -> Tensors:
-    """{name: [n, ...]} on the host: quantities of models[n, d] that are computed once and used by every receiver.
+    """Compute what admission and the rule need of each of the models[n, d], once for all its receivers.
 
-    LENGTH: Euclidean norms without statistics, rounded up; infinite or NaN if a square overflows float32.
-    SOUND, if the layout has statistics: bool[n], whether they pass admission. Other names belong to the rule.
+    The result {name: [n, ...]} is on the host. It has `NORM`, `VALID_STATISTICS` and the rule's own names.
     """
     layout = components.method.layout
     without_statistics = models
     if layout.statistics:
         without_statistics = models.clone()
         without_statistics[:, layout.statistics_slice] = 0
-    lengths = torch.linalg.vector_norm(without_statistics, dim=1)
-    seen = {LENGTH: on_host(lengths).double().mul_(1 + 1e-4)}
+    norms = torch.linalg.vector_norm(without_statistics, dim=1)
+    seen = {NORM: on_host(norms).double().mul_(1 + 1e-4)}
     if layout.statistics:
         limit = components.limits().statistic
-        sound = torch.ones(len(models), dtype=torch.bool)
-        sound[list(refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit))] = False
-        seen[SOUND] = sound
-    if (batched := components.rule.batched()) is not None:
-        by_rule = batched.observe(on_host(models) if components.rule.host else models, layout)
+        refused = refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit)
+        is_valid = torch.ones(len(models), dtype=torch.bool)
+        is_valid[list(refused)] = False
+        seen[VALID_STATISTICS] = is_valid
+    batched_rule = components.rule.batched()
+    if batched_rule is not None:
+        by_rule = batched_rule.observe(on_host(models) if components.rule.host else models, layout)
         seen |= {name: on_host(value) for name, value in by_rule.items()}
     return seen
 
@@ -141,43 +153,53 @@ class TrainedPeers:
 
 
 def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> TrainedPeers:
-    """Train one block of peers, peer i from row i of start[N, d], or from its row in `members.state`."""
-    broadcast, round = inputs.broadcast, inputs.round
-    if block_clients.state is None:
+    """Train one block of peers, and build their messages."""
+    broadcast = inputs.broadcast
+    if block_clients.state is None:  # the broadcast has the models of all peers
         start = canonical(rows_at(broadcast.start, block_clients.clients))
-    else:
+    else:  # on a cluster, the block gets only its own
         start = block_clients.state["model"]
         broadcast = replace(broadcast, start=partly_known(federation.run_info.clients, block_clients.clients, start))
-    block = block_of(federation, block_clients, start, round)
+    block = block_of(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
+
+    # A message is the trained model. For some rules, the update of the parameters follows it.
     layout = federation.sent_layout(broadcast.reply_layout)
     if layout.size > update.rows.shape[1]:
-        changed = update.rows[:, federation.method.layout.parameters]
-        own_models = torch.cat([update.rows + block.start, changed], dim=1)
+        parameter_updates = update.rows[:, federation.method.layout.parameters]
+        own_models = torch.cat([update.rows + block.start, parameter_updates], dim=1)
     else:
         own_models = update.rows.add_(block.start)
-    unchanged = block.start.new_zeros(len(own_models), own_models.shape[1] - block.start.shape[1])
-    began = torch.cat([block.start, unchanged], dim=1) if unchanged.numel() else block.start
-    nothing = block.start.new_zeros(layout.size)
-    sent, weights = sent_by(federation, inputs, layout, block, replace(update, rows=own_models), nothing, began)
-    state, sizes = update.client_state, {}
-    if channel := federation.channel(layout):
+    padding = block.start.new_zeros(len(own_models), own_models.shape[1] - block.start.shape[1])
+    start_messages = torch.cat([block.start, padding], dim=1) if padding.numel() else block.start
+
+    # Attacks and noise see whole models, that is, differences from zero.
+    zeros = block.start.new_zeros(layout.size)
+    sent, weights = sent_by(federation, inputs, layout, block, replace(update, rows=own_models), zeros, start_messages)
+    client_state = update.client_state
+    sizes: dict[int, int] = {}
+    channel = federation.channel(layout)
+    if channel:
         weights = weights.clone()
-        got = publish(federation, channel, block, sent, weights, began)
-        sent, malformed, state, sizes = got.rows, got.malformed, state | got.state, got.sizes
+        decoded = publish(federation, channel, block, sent, weights, start_messages)
+        sent = decoded.rows
+        malformed = decoded.malformed
+        client_state = client_state | decoded.state
+        sizes = decoded.sizes
     else:
-        sent, weights, malformed = decode_arrivals(federation, layout, round, block.clients, sent, weights)
+        sent, weights, malformed = decode_arrivals(federation, layout, inputs.round, block.clients, sent, weights)
+
     report = BlockReport(
         clients=block.clients,
         weights=weights,
         rejected={int(block.clients[position]): reason for position, reason in malformed.items()},
         failed=failed,
-        client_state=state,
+        client_state=client_state,
         metrics=update.metrics,
         noisy_steps=noisy_steps,
         sizes=sizes,
     )
-    same = sent is own_models
-    seen = observe(federation, own_models)
-    models = Models(own_models, seen, None if same else sent, None if same else observe(federation, sent))
+    models = Models(own=own_models, seen=observe(federation, own_models), sent=None, sent_seen=None)
+    if sent is not own_models:
+        models = replace(models, sent=sent, sent_seen=observe(federation, sent))
     return TrainedPeers(report, RemoteRef(models))

@@ -15,7 +15,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockClients
 from fedgen.clients.evaluate import EvaluationTarget, Measuring, PeersPart
-from fedgen.clients.merging import Delivery, Merge
+from fedgen.clients.merge_records import Delivery, MergeInputs
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Broadcast
@@ -29,9 +29,9 @@ ON_DEVICE: dict[type, tuple[str, ...]] = {
     Measuring: ("state",),
     EvaluationTarget: ("state",),
     PeersPart: ("state",),
-    Merge: ("own", "others", "messages"),
+    MergeInputs: ("own", "other_state", "messages"),
     Messages: ("models",),
-    Delivery: ("stacked", "memories"),
+    Delivery: ("batched_memory", "memories"),
 }
 """Record -> its fields whose tensors belong on the device. A method's own records add themselves."""
 

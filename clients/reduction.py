@@ -1,4 +1,8 @@
-"""The ways in which a block reduces its admitted updates. `reduction_of` chooses one for a whole exchange."""
+"""The ways in which a block of clients reduces its admitted updates. `reduction_of` chooses one for an exchange.
+
+If the aggregate is a weighted sum, each block adds its updates and returns only the sum. These sums are then added in a
+tree. Otherwise the block keeps the single updates.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +33,16 @@ def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
     """Choose the reduction of an exchange. It depends on the experiment and the broadcast, never on the backend."""
     if not components.sums_rows(broadcast):
         return KeepRows()
-    experiment, layout = components.experiment, broadcast.reply_layout
+    experiment = components.experiment
+    layout = broadcast.reply_layout
     weighted = broadcast.reduce != "sum"
     with_honest = weighted and bool(experiment.byzantine.clients)
     if experiment.privacy.sums == "secure":
         return SecureSum(weighted=weighted, with_honest=with_honest)
     if not weighted:
         return Float64Sum(weighted=False)
-    if type(components.privacy_mechanism) is not PrivacyMechanism:
+    has_privacy_mechanism = type(components.privacy_mechanism) is not PrivacyMechanism  # the base class does nothing
+    if has_privacy_mechanism:
         return Float64Sum(with_honest=with_honest)
     direct = not (experiment.compresses or layout.statistics)
     if layout.dtype == torch.float32 and layout.size >= FLOAT32_COLUMNS:
@@ -93,14 +99,17 @@ class Sum(Reduction, ABC):
         honest = ~is_byzantine(clients)
         if honest.all():
             return None
-        updates, weights = rows.data[honest.to(rows.data.device)], weights[honest]
-        return self.add(self.rows_of(updates, weights, rows.slice), weights)
+        honest_updates = rows.data[honest.to(rows.data.device)]
+        honest_weights = weights[honest]
+        return self.add(self.rows_of(honest_updates, honest_weights, rows.slice), honest_weights)
 
     def leaf(self, total: Tensor, honest: Tensor | None) -> Tensor:
-        """Stack the results of `add` and `add_honest` to a leaf [k, d]. Only with `with_honest` is there a row 1."""
+        """Return what the block sends to the tree: its sum [1, d], or with `with_honest` also the honest sum [2, d]."""
         if not self.with_honest:
             return total.to(self.dtype)[None]
-        return torch.stack([total, total if honest is None else honest]).to(self.dtype)
+        if honest is None:  # all clients of the block are honest
+            honest = total
+        return torch.stack([total, honest]).to(self.dtype)
 
     def leaf_bytes(self, size: int) -> int:
         """Return the bytes of a leaf for updates of `size` values."""
@@ -131,8 +140,11 @@ class Float32Sum(Sum):
     dtype: ClassVar[torch.dtype] = torch.float32
 
     def add(self, rows: LocalRows, weights: Tensor) -> Tensor:
-        updates, factors = rows.data, self._factors(weights)
-        return updates[0] * float(factors) if len(updates) == 1 else factors.to(updates) @ updates
+        updates = rows.data
+        factors = self._factors(weights)
+        if len(updates) == 1:
+            return updates[0] * float(factors)
+        return factors.to(updates) @ updates
 
 
 @dataclass(frozen=True, kw_only=True)

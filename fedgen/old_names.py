@@ -58,7 +58,12 @@ _CONTEXT |= {"rule_memory": "memory"}
 
 _RENAMED = {
     "aggregation.base": {"centred": "centre_gram", "refuse_broken": "check_finite"},
-    "aggregation.krum": {"Best": "BestRows", "Selection": "BestRows", "by_score": "krum_order"},
+    "aggregation.krum": {
+        "Best": "BestRows",
+        "Selection": "BestRows",
+        "by_score": "krum_order",
+        "nearest": "count_neighbours",
+    },
     "basics.idle": {"Idle": "NoEffect"},
     "basics.leaves": {"Held": "RemoteRef"},
     "contracts": {
@@ -119,7 +124,23 @@ _MEMBERS = {
         "idle": "ignored_settings",
         "sealed": "end_to_end_encrypted",
     },
-    "GeneratorState": {"law": "label_distribution"},
+    "FedSyn": {"stays": "local_columns", "travels": "sent_columns"},
+    "Generative": {
+        "constants": "class_statistics",
+        "first": "initial_model",
+        "judge": "sample_evaluator",
+        "known": "label_counts",
+        "part": "layout_of_columns",
+        "rows_of": "assemble_models",
+        "scattered": "has_local_generators",
+        "trained": "generators_of",
+    },
+    "GeneratorState": {
+        "beside": "concatenate",
+        "holding": "with_tensors",
+        "law": "label_distribution",
+        "of_data": "with_scaling",
+    },
     "Layout": {"measured": "statistics_slice"},
     "LocalRows": {"slabs": "chunks"},
     "Measure": {"takes": "target_types"},
@@ -136,6 +157,7 @@ _MEMBERS = {
     "Partition": {"takes": "target_types"},
     "PrivacyMechanism": {"expects": "fixed_divisor"},
     "RunInfo": {"sharers": "noise_shares"},
+    "ServerGen": {"sent": "update_layout"},
     "StandaloneGenerator": {"law": "label_distribution"},
     "Trainer": {"slopes": "gradients"},
 }
@@ -146,7 +168,7 @@ _FIELDS = {
     COMPONENT: {FACTS: RUN_INFO},
     "Declared": {"takes": "target_types"},
     "Evaluator": {"judge": "evaluate"},
-    "Generators": {"law": "label_distribution"},
+    "Generators": {"jury": "sample_filter", "known": "label_counts", "law": "label_distribution"},
     "History": {"strict": "earlier_form"},
     "Inbox": {"rows": "updates"},
     "RunInfo": {"apart": "cross_silo", "fewest_summed": "min_clients_per_sum", "held": "class_counts"},

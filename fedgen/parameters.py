@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
 from math import prod
 
 import torch
@@ -41,7 +40,7 @@ class Layout:
         scale_free: The names of tensors that are followed by a normalisation, so that their scale has no effect.
         running: Name of a running variance -> name of its running mean.
         appended: The names of the tensors that `extended` has added after the model.
-        scale_free_by_name: Those of `scale_free` that only their names reveal, and earlier releases missed.
+        scale_free_by_name: Those of `scale_free` that were recognised only by their names.
 
     >>> layout = Layout({"weight": (2, 3), "bias": (2,), "mean": (2,)}, statistics=frozenset({"mean"}))
     >>> layout.size, layout.statistics_slice
@@ -86,9 +85,17 @@ class Layout:
     @lazy_property
     def columns(self) -> dict[str, tuple[slice, tuple[int, ...]]]:
         """The columns and the shape of each tensor, by name."""
-        last = list(accumulate(self.sizes))
-        parts = [slice(end - size, end) for end, size in zip(last, self.sizes, strict=True)]
-        return dict(zip(self.shapes, zip(parts, self.shapes.values(), strict=True), strict=True))
+        columns = {}
+        start = 0
+        for name, shape in self.shapes.items():
+            end = start + prod(shape)
+            columns[name] = (slice(start, end), shape)
+            start = end
+        return columns
+
+    def columns_of(self, name: str) -> slice:
+        """Return the columns of one tensor."""
+        return self.columns[name][0]
 
     @lazy_property
     def weights(self) -> list[str]:
@@ -98,8 +105,10 @@ class Layout:
     @lazy_property
     def statistics_slice(self) -> slice:
         """The columns of the statistics; an empty slice at the end if there are none."""
-        parts = [part for name, (part, _) in self.columns.items() if name in self.statistics]
-        return slice(parts[0].start, parts[-1].stop) if parts else slice(self.size, self.size)
+        spans = [self.columns_of(name) for name in self.shapes if name in self.statistics]
+        if not spans:
+            return slice(self.size, self.size)
+        return slice(spans[0].start, spans[-1].stop)
 
     @lazy_property
     def parameters(self) -> slice:
@@ -126,18 +135,20 @@ class Layout:
 
     def view(self, rows: Tensor) -> Tensors:
         """Split rows[..., d] into {name: [..., *shape]}, as views of the same memory."""
-        lead = rows.shape[:-1]
+        leading_shape = rows.shape[:-1]
         parts = torch.split(rows, self.sizes, dim=-1)
-        return {
-            name: part.view((*lead, *shape)) for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
-        }
+        views = {}
+        for (name, shape), part in zip(self.shapes.items(), parts, strict=True):
+            views[name] = part.view((*leading_shape, *shape))
+        return views
 
     def flatten(self, tensors: Tensors) -> Tensor:
         """Copy {name: [..., *shape]} into rows[..., d]."""
         parts = []
         for name, shape in self.shapes.items():
             tensor = tensors[name]
-            parts.append(tensor.reshape(*tensor.shape[: tensor.dim() - len(shape)], prod(shape)))
+            leading_shape = tensor.shape[: tensor.dim() - len(shape)]
+            parts.append(tensor.reshape(*leading_shape, prod(shape)))
         return torch.cat(parts, dim=-1)
 
 

@@ -1,4 +1,11 @@
-"""The Flag Aggregator: the rows' projection onto the subspace that explains them best."""
+"""The Flag Aggregator: projects the updates onto the subspace that explains them best.
+
+The steps of the paper's algorithm 1:
+
+1. Normalise the updates: `Flag.weigh_batch`. It needs only their inner products.
+2. Fit the subspace to them (equation 5): `flag_subspace.py`.
+3. Project the sum of the updates onto it: `Flag.weigh_batch` returns that projection as a coefficient per update.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +16,8 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, diagonals
+from fedgen.aggregation.flag_subspace import EPSILON as EPSILON
+from fedgen.aggregation.flag_subspace import Subspace, SubspaceFit
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
 from fedgen.basics.classification import Classification
@@ -17,9 +26,6 @@ from fedgen.contracts import Context
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.settings.idle import unless, without
-
-EPSILON = 1e-7
-"""The smoothing of the reweighting, as in the paper's code."""
 
 Form = Annotated[
     Literal["unit", "paper", "weighted"],
@@ -32,22 +38,17 @@ Form = Annotated[
 class Flag(BatchedGramRule):
     """Flag aggregator: projects the updates onto a subspace fitted by iteratively reweighted least squares.
 
-    n rows g_i, m = `rank`, x_i = g_i / |g_i|, X = [x_1 .. x_n], K = X^T X.  Y[d, m] with Y^T Y = I minimises
+    For n updates g_i, x_i = g_i / |g_i|, and the orthonormal basis Y[d, m] of the subspace, with m = `rank`:
 
-        sum_i sqrt(1 - v_i) + regularisation / (n - 1) * sum_{i != j} sqrt(1 - |Y^T (x_i - x_j)|^2 / |x_i - x_j|^2)
+        form "paper":     aggregate = Y Y^T sum_i g_i / n
+        form "unit":      aggregate = Y Y^T sum_i x_i / n * median |g_i|, or Y Y^T sum_i x_i / m with length = "unit"
+        form "weighted":  as "unit", with the sum weighted as in the rule `voices`
 
-    where v_i = |Y^T x_i|^2 is the value of row i, in 0 .. 1.  aggregate = Y Y^T sum_i x_i / m (form "unit") or
-    Y Y^T sum_i g_i / n (form "paper").  No [d, m] matrix is made: with M = diag(w) + the Laplacian of the pair weights
-    = R R^T and eig(R^T K R) = V L V^T, Y^T X = L_m^(-1/2) V_m^T R^T K, and Y Y^T X s = X c with
-    c = R V_m L_m^(-1) V_m^T R^T K s.  Starts from v = 0, which knows no order of the rows.  Weights are ignored;
-    n >= 2 f + 1.
+    Weights are ignored, and n >= 2 f + 1. The diagnostic `value` is the fraction of each update that Y explains.
 
-    Normalising bounds an attacker's row, but leaves it a full share in every round, and the subspace favours rows that
-    agree. Form "weighted" is ours: it is form "unit" with the sum weighted as in the rule `voices`, which gives
-    distant rows no weight and colluding rows one share together. Like the authors' code, it fits the subspace once,
-    because reweighting drops honest rows. Only this form uses f.
-
-    Diagnostics: value[n] = v_i of the last iteration.
+    Normalising bounds an attacker's update, but leaves it a full share in every round, and the subspace favours updates
+    that agree. Form "weighted" is ours: it gives distant updates no weight and colluding ones one share together. Like
+    the authors' code, it fits the subspace once, because reweighting drops honest updates. Only this form uses f.
 
     >>> Flag()([[2.0, 0.0], [2.0, 0.0], [2.0, 0.0]]).aggregate.round(decimals=9).tolist()
     [2.0, 0.0]
@@ -87,90 +88,39 @@ class Flag(BatchedGramRule):
     classification = Classification("robust", free=("form", "length", "rank", "iterations", "regularisation", "pairs"))
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        """Return the coefficients [k, n] with which each of k sets of n updates sums to its aggregate."""
         n = grams.shape[1]
-        lengths = np.sqrt(diagonals(grams))
-        scale = inverse(lengths)
-        unit = grams * scale[:, :, None] * scale[:, None, :]
+        norms = np.sqrt(diagonals(grams))
+        inverse_norms = inverse(norms)  # they turn coefficients of the x_i into those of the g_i
+        cosines = grams * inverse_norms[:, :, None] * inverse_norms[:, None, :]
         rank = min(self.rank or (n + 2) // 2, n)
+
         if self.form == "weighted":
             shares = Voices().weigh_batch(grams, context).by_row["voice"]
-            kept = shares > 0
-            basis, values = self._subspace(unit * (kept[:, :, None] & kept[:, None, :]), rank, 1)
-            total = _project(basis, kept * np.matvec(unit, shares))
-            return Weighing(kept * scale * total * _medians_of_kept(lengths, kept), {"value": values})
-        basis, values = self._subspace(unit, rank, self.iterations)
-        if self.form == "paper":
-            return Weighing(scale * _project(basis, np.matvec(unit, lengths)) / n, {"value": values})
-        size = np.median(lengths, axis=1, keepdims=True) / n if self.length == "median" else 1 / rank
-        return Weighing(scale * _project(basis, unit.sum(2)) * size, {"value": values})
-
-    def _subspace(self, unit: Array, rank: int, iterations: int) -> tuple[Array, Array]:
-        """Return B[k, n, m] with Y = X B, and the rows' values v[k, n]. Each fit ends when it stops improving."""
-        values = np.zeros(unit.shape[:2])
-        pair_values = np.zeros_like(unit)
-        distances = np.maximum(2 - 2 * unit, 0)
-        best_basis = np.zeros((*values.shape, rank))
-        best_values = np.zeros_like(values)
-        least = np.full(len(unit), np.inf)
-        improving = np.ones(len(unit), dtype=bool)
-        for _ in range(iterations):
-            basis = _largest(unit, self._quadratic(values, pair_values, distances), rank)
-            projected = basis.mT @ unit
-            values = np.square(projected).sum(1)
-            missing = np.sqrt(np.clip(1 - values, 0, None)).sum(1)
-            accepted = improving & ~(missing > least)
-            best_basis[accepted] = basis[accepted]
-            best_values[accepted] = values[accepted]
-            improving &= least - missing >= 1e-10
-            if not improving.any():
-                break
-            least = missing
-            if self.regularisation:
-                inner = projected.mT @ projected
-                pair_values = np.maximum(values[:, :, None] + values[:, None, :] - 2 * inner, 0)
-        return best_basis, best_values
-
-    def _quadratic(self, values: Array, pair_values: Array, distances: Array) -> Array:
-        """Return M[k, n, n], the weights of the single terms plus the Laplacian of the pair weights."""
-        n = values.shape[1]
-        single = np.zeros_like(distances)
-        diagonals(single)[...] = (np.abs(1 - values) + EPSILON) ** -0.5
-        if not self.regularisation or n == 1:
-            return single
-        apart = distances > 1e-14
-        if self.pairs == "paper":
-            squares = np.where(apart, distances, 1)
-            weight = self.regularisation / (n - 1) / squares * (np.abs(1 - pair_values / squares) + EPSILON) ** -0.5
+            is_used = shares > 0
+            used_cosines = cosines * (is_used[:, :, None] & is_used[:, None, :])
+            subspace = self._fit_subspace(used_cosines, rank, iterations=1)
+            projection = subspace.project(is_used * np.matvec(cosines, shares))
+            coefficients = is_used * inverse_norms * projection * _masked_median(norms, is_used)
+        elif self.form == "paper":
+            subspace = self._fit_subspace(cosines, rank, self.iterations)
+            coefficients = inverse_norms * subspace.project(np.matvec(cosines, norms)) / n
         else:
-            weight = (self.regularisation / (n * (n - 1))) ** 2 * (np.abs(1 - pair_values) + EPSILON) ** -0.5
-        weight = np.where(apart, weight, 0)
-        laplacian: Array = single + 2 * (np.eye(n) * weight.sum(2, keepdims=True) - weight)
-        return laplacian
+            subspace = self._fit_subspace(cosines, rank, self.iterations)
+            scale = np.median(norms, axis=1, keepdims=True) / n if self.length == "median" else 1 / rank
+            coefficients = inverse_norms * subspace.project(cosines.sum(2)) * scale
+        return Weighing(coefficients, by_row={"value": subspace.values})
+
+    def _fit_subspace(self, cosines: Array, rank: int, iterations: int) -> Subspace:
+        settings = SubspaceFit(rank=rank, iterations=iterations, regularisation=self.regularisation, pairs=self.pairs)
+        return settings.fit(cosines)
 
 
-def _largest(unit: Array, quadratic: Array, rank: int) -> Array:
-    """Return B[k, n, m] such that X B are the m leading left singular vectors of X R, with R R^T = quadratic.
-
-    Columns beyond the rank of X R are zero.
-    """
-    root = np.linalg.cholesky(quadratic)
-    sizes, vectors = np.linalg.eigh(root.mT @ unit @ root)
-    sizes = sizes[:, None, ::-1][:, :, :rank]
-    leading = np.ascontiguousarray(vectors.mT[:, ::-1][:, :rank]).mT
-    basis: Array = root @ leading / np.sqrt(np.where(sizes > 1e-12 * sizes[:, :, :1], sizes, np.inf))
-    return basis
-
-
-def _project(basis: Array, products: Array) -> Array:
-    """Return the coefficients [k, n] of a vector's projection Y Y^T s, from its inner products X^T s, [k, n]."""
-    coefficients: Array = (basis @ (basis.mT @ products[:, :, None]))[:, :, 0]
-    return coefficients
-
-
-def _medians_of_kept(values: Array, kept: Array) -> Array:
-    """Return [k, 1], the median of each of values[k, n] over its entries kept bool[k, n]."""
-    ordered = np.sort(np.where(kept, values, np.inf))
-    counts = kept.sum(1, keepdims=True)
-    lower, upper = (np.take_along_axis(ordered, place, axis=1) for place in ((counts - 1) // 2, counts // 2))
+def _masked_median(values: Array, mask: Array) -> Array:
+    """Return [k, 1], the median of each row of values[k, n] over the entries that mask bool[k, n] selects."""
+    ordered = np.sort(np.where(mask, values, np.inf))
+    counts = mask.sum(1, keepdims=True)
+    lower = np.take_along_axis(ordered, (counts - 1) // 2, axis=1)
+    upper = np.take_along_axis(ordered, counts // 2, axis=1)
     medians: Array = (lower + upper) / 2
     return medians

@@ -1,4 +1,8 @@
-"""Krum and Multi-Krum, which select the updates that are closest to their nearest neighbours."""
+"""Krum and Multi-Krum, which select the updates that are closest to their nearest neighbours.
+
+`krum_order` is the published rule. For large updates, `best_rows` makes the same choice faster, from distances in
+float32 and bounds on their errors.
+"""
 
 from __future__ import annotations
 
@@ -29,26 +33,31 @@ class ByScore(BatchedGramRule):
         """Return how many of n rows are averaged."""
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
-        best = krum_order(squared_distances(grams), context.f)[:, : self.chosen(grams.shape[1], context.f)]
-        shares = np.zeros(grams.shape[:2])
+        sets, n, _ = grams.shape
+        count = self.chosen(n, context.f)
+        best = krum_order(squared_distances(grams), context.f)[:, :count]
+        shares = np.zeros((sets, n))
         np.put_along_axis(shares, best, 1 / best.shape[1], axis=1)
         return Weighing(shares)
 
     def needs_gram(self, size: int) -> bool:
-        return size <= SLICE or type(self).weigh is not ByScore.weigh
+        overrides_weigh = type(self).weigh is not ByScore.weigh
+        return size <= SLICE or overrides_weigh
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
-        n = len(weights)
-        selection = None if self.needs_gram(updates.size) else best_rows(updates, context.f, self.chosen(n, context.f))
-        if selection is None:
+        if self.needs_gram(updates.size):
             return super().aggregate(updates, weights, context)
-        shares = equal_shares(selection.rows, n)
+        n = len(weights)
+        best = best_rows(updates, context.f, self.chosen(n, context.f))
+        if best is None:
+            return super().aggregate(updates, weights, context)
+        shares = equal_shares(best.rows, n)
         coefficients = torch.from_numpy(shares)
-        if len(selection.rows) == 1 and isinstance(updates, LocalRows):
-            aggregate = torch.cat(list(updates.each(Take(int(selection.rows[0])))))
+        if len(best.rows) == 1 and isinstance(updates, LocalRows):  # copying a row is faster than summing all
+            aggregate = torch.cat(list(updates.each(Take(int(best.rows[0])))))
         else:
             aggregate = updates.map(Combine(coefficients[None])).collect()[0]
-        residual = torch.tensor(residual_of(selection.distances, shares))
+        residual = torch.tensor(residual_of(best.distances, shares))
         return Aggregation(aggregate, coefficients, diagnostics=Diagnostics(scalars={"residual": residual}))
 
 
@@ -109,14 +118,16 @@ class MultiKrum(ByScore):
 def krum_order(distances: Array, f: int) -> Array:
     """Return the row indices by ascending Krum score, given squared distances float64[..., n, n]."""
     n = distances.shape[-1]
-    neighbours = nearest(n, f)
-    others = np.sort(distances)[..., 1:]
-    scores = [others[..., :count].sum(-1) for count in (neighbours, neighbours + 1, n)]
-    order: Array = np.lexsort(scores[::-1])
+    neighbours = count_neighbours(n, f)
+    to_others = np.sort(distances)[..., 1:]  # without each row's distance to itself
+    scores = to_others[..., :neighbours].sum(-1)
+    first_tiebreak = to_others[..., : neighbours + 1].sum(-1)
+    second_tiebreak = to_others.sum(-1)
+    order: Array = np.lexsort([second_tiebreak, first_tiebreak, scores])  # the last key decides first
     return order
 
 
-def nearest(n: int, f: int) -> int:
+def count_neighbours(n: int, f: int) -> int:
     """Return the number of neighbours that count in a row's score."""
     return max(1, n - f - 2)
 
@@ -132,32 +143,45 @@ class BestRows:
 @with_old_names
 def best_rows(updates: Rows, f: int, count: int) -> BestRows | None:
     """Find the first `count` rows of `krum_order` from bounds on the distances. Return None if float64 is needed."""
-    bounds = bound_distances(updates, lambda begun: _copies(begun, _split_by_bounds(begun, f, count)[1]))
+
+    def has_tie(bounds: DistanceBounds) -> bool:
+        _, undecided_rows = _split_by_bounds(bounds, f, count)
+        return _may_have_duplicates(bounds, undecided_rows)
+
+    bounds = bound_distances(updates, has_tie)  # gives up as soon as the first columns show a tie
     if bounds is None:
         return None
     certain_rows, undecided_rows = _split_by_bounds(bounds, f, count)
     if not len(undecided_rows):
         return BestRows(certain_rows, bounds.distances)
-    if _copies(bounds, undecided_rows):
+    if _may_have_duplicates(bounds, undecided_rows):
         return None
-    neighbours = nearest(len(bounds.distances), f)
-    least = least_of(updates, bounds, neighbours, undecided_rows, count - len(certain_rows))
-    return None if least is None else BestRows(np.concatenate([certain_rows, least]), bounds.distances)
+    neighbours = count_neighbours(len(bounds.distances), f)
+    further_rows = least_of(updates, bounds, neighbours, undecided_rows, count - len(certain_rows))
+    if further_rows is None:
+        return None
+    return BestRows(np.concatenate([certain_rows, further_rows]), bounds.distances)
 
 
-def _split_by_bounds(bounded: DistanceBounds, f: int, count: int) -> tuple[Array, Array]:
-    """Return the rows certainly among the best `count`, and the undecided ones; monotonic rounding keeps bounds."""
-    near = nearest(len(bounded.distances), f)
-    low, high = (np.sort(each, axis=1)[:, 1:][:, :near].sum(1) for each in (bounded.low, bounded.high))
-    chosen = np.zeros(len(low), bool)
-    chosen[krum_order(bounded.distances, f)[:count]] = True
-    undecided = np.where(chosen, high >= low[~chosen].min(initial=np.inf), low <= high[chosen].max())
-    return np.flatnonzero(chosen & ~undecided), np.flatnonzero(undecided)
+def _split_by_bounds(bounds: DistanceBounds, f: int, count: int) -> tuple[Array, Array]:
+    """Return the rows that are certainly among the best `count`, and those for which the bounds cannot decide that."""
+    n = len(bounds.distances)
+    neighbours = slice(1, 1 + count_neighbours(n, f))
+    # Rounding is monotonic, so the sums of the bounds are bounds on the scores.
+    lowest_scores = np.sort(bounds.low, axis=1)[:, neighbours].sum(1)
+    highest_scores = np.sort(bounds.high, axis=1)[:, neighbours].sum(1)
+    is_chosen = np.zeros(n, bool)
+    is_chosen[krum_order(bounds.distances, f)[:count]] = True
+    may_lose = highest_scores >= lowest_scores[~is_chosen].min(initial=np.inf)
+    may_win = lowest_scores <= highest_scores[is_chosen].max()
+    is_undecided = np.where(is_chosen, may_lose, may_win)
+    return np.flatnonzero(is_chosen & ~is_undecided), np.flatnonzero(is_undecided)
 
 
-def _copies(bounded: DistanceBounds, rows: Array) -> bool:
+def _may_have_duplicates(bounds: DistanceBounds, rows: Array) -> bool:
     """Return whether two of these rows may be equal, as attacks send them. Only float64 can break such a tie."""
-    return int(np.count_nonzero(bounded.low[np.ix_(rows, rows)] == 0)) > len(rows)
+    zero_distances = int(np.count_nonzero(bounds.low[np.ix_(rows, rows)] == 0))
+    return zero_distances > len(rows)  # the diagonal is always zero
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

@@ -22,11 +22,11 @@ from fedgen.settings.idle import unless
 class InnerProductManipulation(SearchingAttack):
     """Inner product manipulation (Fall of Empires): sends minus `epsilon` times the mean of the honest updates.
 
-    g_i <- -epsilon * mean of g_j over honest j, for Byzantine i.  Without honest rows nothing is changed.
-
-    With `optimize`, the epsilon in 0.1 .. 100 that moves the rule's result farthest from the honest mean (16 points
-    evenly spaced by ratio, then 8 golden sections, on inner products where the rule needs no more).
+    Each Byzantine client sends -epsilon * (the mean of the honest updates). Without honest updates, nothing changes.
     A large epsilon is what others call FOE, fall of empires.
+
+    With `optimize`, a line search finds the epsilon from 0.1 to 100 that moves the rule's result farthest from the
+    honest mean. It tries 16 geometrically spaced points, and then takes 8 golden-section steps.
 
     >>> InnerProductManipulation(epsilon=0.5)([[1.0, 3.0], [9.0, 9.0], [3.0, 5.0]], byzantine=[1])
     tensor([[ 1.,  3.],
@@ -52,11 +52,13 @@ class InnerProductManipulation(SearchingAttack):
     classification = Classification("omniscient", free=("epsilon", "optimize", "full_search"))
 
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
+        """Return the attacked updates. This is a generator, so that the searches of many inboxes can run together."""
         honest = ~attack_context.byzantine
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
         epsilon = self.epsilon
-        if self.optimize:
-            epsilon = yield from search_strength(updates, attack_context, lambda factor: (-factor, 0.0))
-        sent = updates.map(Replace.of(attack_context, Along(honest, -epsilon, 0.0)))
+        if self.optimize:  # a strength is a step along the honest mean, and none across it
+            epsilon = yield from search_strength(updates, attack_context, lambda strength: (-strength, 0.0))
+        crafted = Along(honest, along=-epsilon, across=0.0)
+        sent = updates.map(Replace.of(attack_context, crafted))
         return sent, attack_context.weights, attack_context.memory

@@ -20,7 +20,7 @@ class StandaloneGenerator(ABC):
     """A generator that samples without the model and the data of its run.
 
     Attributes:
-        output: The range of the values, as an `OutputForm`.
+        output: The range of the values, as in `SampleForm`.
         label_distribution: [classes], if it is known.
         even: Whether labels are stratified (within one of the expected count) rather than drawn independently.
         conditional: Whether a sample depends on its label.
@@ -65,22 +65,22 @@ class GeneratorState(ABC):
         """Return the tensors that training changes."""
 
     @abstractmethod
-    def holding(self, tensors: Tensors) -> Self:
+    def with_tensors(self, tensors: Tensors) -> Self:
         """Return generators of the same form with other tensors."""
 
     @abstractmethod
     def sampler(self, model: Any) -> StandaloneGenerator:
         """Prepare the generators for sampling, given the experiment's model."""
 
-    def beside(self, others: Sequence[Self]) -> Self:
-        """Combine these generators with those of other holders. The default assumes that all are equal."""
+    def concatenate(self, others: Sequence[Self]) -> Self:
+        """Combine these generators with those of other peers. The default assumes that all are equal."""
         return self
 
     def output_schema(self, schema: TableSchema) -> TableSchema:
         """Return the part of the data's schema that may be released with the samples."""
         return schema
 
-    def of_data(self, scaling: Scaling | None) -> Self:
+    def with_scaling(self, scaling: Scaling | None) -> Self:
         """Return the generators for training data that had this scaling."""
         return self
 

@@ -1,4 +1,9 @@
-"""The interface of aggregation rules, which combine the rows of many clients into one."""
+"""The interface of aggregation rules, which combine the updates of many clients into one.
+
+An update is a flat vector, so the updates of a round are the rows of a matrix. A rule implements `Rule.aggregate`,
+which takes `Rows` and a `Context` and returns an `Aggregation`. A method gets that result through its `Inbox`. The
+classes `Inboxes`, `BatchedMerge` and `MergeResult` are an optional fast path for gossip.
+"""
 
 from __future__ import annotations
 
@@ -101,8 +106,8 @@ class BatchedMerge:
 
 Columns = slice
 
-
 ChunkFunction = Callable[[Tensor, Columns], Tensor]
+"""Maps chunk[n, c], which holds some columns of all rows, and the range of these columns to [k, c]."""
 
 
 class Rows(Protocol):
@@ -200,8 +205,13 @@ class Context:
             A context with a zero reference and clients 0 .. n - 1.
         """
         n, d = rows.shape
-        nothing = torch.zeros(d, device=rows.device)
-        return cls(nothing, layout or Layout({"row": (d,)}, rows.dtype), torch.arange(n), f, **others)
+        return cls(
+            reference=torch.zeros(d, device=rows.device),
+            layout=layout or Layout({"row": (d,)}, rows.dtype),
+            clients=torch.arange(n),
+            f=f,
+            **others,
+        )
 
 
 @dataclass(frozen=True)
@@ -248,11 +258,16 @@ class Aggregation:
         Returns:
             The result with the same aggregate and memory.
         """
-        own, inner = (
-            None if each is None else coefficients(each) for each in (self.coefficients, self.inner_coefficients)
+
+        def convert(values: Tensor | None) -> Tensor | None:
+            return None if values is None else coefficients(values)
+
+        return replace(
+            self,
+            coefficients=convert(self.coefficients),
+            inner_coefficients=convert(self.inner_coefficients),
+            diagnostics=replace(self.diagnostics, by_row=by_row(self.diagnostics.by_row)),
         )
-        diagnostics = replace(self.diagnostics, by_row=by_row(self.diagnostics.by_row))
-        return replace(self, coefficients=own, inner_coefficients=inner, diagnostics=diagnostics)
 
     def __post_init__(self) -> None:
         if isinstance(self.diagnostics, Mapping):

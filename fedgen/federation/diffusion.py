@@ -34,7 +34,7 @@ def with_diffusion_defaults(experiment: Experiment) -> Experiment:
     network = network_of(experiment)
     given = {name: value for name, value in method.params.items() if value is not None}
     candidates = [{**defaults, **given} for defaults in _suitable_defaults(experiment, network)]
-    matrices = network.course()
+    matrices = network.period_matrices()
     chosen = next((each for each in candidates if not diverges(matrices, each)), candidates[-1])
     return experiment.replace(training={"method": {"name": method.name, **chosen}})
 
@@ -80,7 +80,7 @@ def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
 def check_diffusion(experiment: Experiment, network: GossipNetwork) -> None:
     """Raise SettingError if the experiment uses exact diffusion with mixing weights under which it diverges."""
     parameters = experiment.training.method.params
-    if _uses_diffusion(experiment) and diverges(network.course(), parameters):
+    if _uses_diffusion(experiment) and diverges(network.period_matrices(), parameters):
         raise SettingError(
             f"training.method 'exact_diffusion' with decay = {parameters['decay']} and gain = {parameters['gain']} "
             f"diverges on gossip.topology {network.name!r} with these mixing weights; use an undirected graph on which "

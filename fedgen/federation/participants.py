@@ -61,7 +61,7 @@ class Participants:
 
     def newcomers(self, round: int) -> Tensor:
         """Return int64[k], the clients that join in this round."""
-        return torch.from_numpy(np.flatnonzero(self._churn.came(len(self._all)) == round))
+        return torch.from_numpy(np.flatnonzero(self._churn.joining_rounds(len(self._all)) == round))
 
     def lost(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients whose update never reaches the server."""

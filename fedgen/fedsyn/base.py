@@ -1,4 +1,8 @@
-"""The base of the methods that train a generator: label distributions, moving average and evaluation."""
+"""What the methods that train a GAN share.
+
+A GAN is one flat vector, or row, with a range of columns for the generator and one for the discriminator. A method may
+send only one of the two networks, and leave the other with its client.
+"""
 
 from __future__ import annotations
 
@@ -13,49 +17,47 @@ from torch import Tensor
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
 from fedgen.contracts.method import CLIENT, EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
-from fedgen.exhibits import ReportItem, Text
-from fedgen.fedsyn.exhibits import (
-    SECTION,
-    baseline_table,
-    class_table,
-    copying_items,
-    describe_exchange,
-    membership_items,
-    sample_grid,
-)
+from fedgen.exhibits import ReportItem
+from fedgen.fedsyn.evaluation import GeneratorEvaluation
 from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
-from fedgen.generative.gan import is_image
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.sampling import Generators, join_generators
 from fedgen.judging.classifiers import LARGEST_SIDE
-from fedgen.judging.faults import CopyCheck, describe_copying, relative_spread, samples_to_search
 from fedgen.judging.judge import LOWER_IS_BETTER, SampleEvaluator, meaningful_metrics
 from fedgen.methods.personal import KeptRows
 from fedgen.models.objectives import TrainingObjective
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.settings.choice import Choice, PartKind
 from fedgen.training.learner import Learner
 from fedgen.training.trainer import Trainer
 
-DISCRIMINATOR, GENERATOR = "discriminator", "generator"
-"""Names of a Gan's turns."""
+DISCRIMINATOR = "discriminator"
+GENERATOR = "generator"
 
-EMA, LABEL_DISTRIBUTION = "ema", "label_law"
-"""State keys of the generator's moving average and of the label distribution sent in the last round."""
+EMA = "ema"
+"""The state key of the generator's exponential moving average, from which samples are drawn."""
 
-OWN, HELD = "own_network", "holds_network"
+EMA_WARMUP_UPDATES = 10
 
-NETWORK = KeptRows(OWN, HELD)
-"""The client state of the local network [n, p], with a flag bool[n] for clients that have trained it."""
+LABEL_DISTRIBUTION = "label_law"
+"""The key of the label distribution in an update and in the server's state."""
 
-WARM = 10
-"""The warm-up of the generator's moving average, in updates."""
+LOCAL_NETWORK = "own_network"
+"""The key in the client state of the network [n, p] that stays with each client."""
 
-Decay = Annotated[
+HAS_LOCAL_NETWORK = "holds_network"
+"""The key in the client state of a flag bool[n] for the clients that have trained their local network."""
+
+LOCAL_NETWORKS = KeptRows(LOCAL_NETWORK, HAS_LOCAL_NETWORK)
+
+MAX_REPORTED_PEERS = 64
+"""In gossip, the report draws its samples from the generators of at most this many peers."""
+
+EmaDecay = Annotated[
     float,
     Field(
         ge=0, lt=1, description="decay of the exponential moving average of the generator, from which samples are drawn"
@@ -63,9 +65,14 @@ Decay = Annotated[
 ]
 
 
+@with_old_members
 @dataclass(frozen=True, kw_only=True)
 class Generative(Method):
-    """Base class of methods that train a GAN. Class statistics from a setup exchange are state, named like buffers."""
+    """Base class of methods that train a GAN. A subclass defines the training round.
+
+    Some generators start from a Gaussian per class. For these, this class runs a setup exchange before round 0, keeps
+    the resulting class statistics in the state, and adds them to every broadcast.
+    """
 
     run_info: RunInfo
     learner: Learner
@@ -109,58 +116,7 @@ class Generative(Method):
         suggested={"optimizer": {"name": "adam", "beta1": 0.5, "beta2": 0.9}, "keep_optimizer": True, "steps": 10},
     )
 
-    @property
-    def classes(self) -> int:
-        return self.run_info.targets.outputs
-
-    @property
-    def known(self) -> Tensor:
-        """The label counts int64[clients, classes], or ones if they are private or unknown."""
-        if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
-            return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
-        return self.run_info.class_counts
-
-    @lazy_property
-    def common(self) -> frozenset[str]:
-        return frozenset(gaussian_buffer_names(self.learner.model.skeleton))
-
-    @property
-    def setup_rounds(self) -> int:
-        return int(bool(self.common))
-
-    @property
-    def setup(self) -> GaussianSetup:
-        return GaussianSetup(self.learner.model.skeleton, self.run_info)
-
-    def constants(self, tensors: Tensors) -> Tensors:
-        return {name: tensors[name] for name in sorted(self.common)}
-
-    def check_new_run(self) -> None:
-        x = torch.rand(2, *self.run_info.input_shape, generator=torch.Generator().manual_seed(0))
-        if (embed := self.judge.embedding(x)) is not None:
-            embed(x)  # a missing or unsuitable encoder fails now, rather than after training
-
-    def notes(self) -> Sequence[str]:
-        return self.setup.notes() if self.setup_rounds else ()
-
-    def initial_state(self, replica: int) -> Tensors:
-        constants = {name: self.learner.model.constant(name) for name in sorted(self.common)}
-        return self.initial_training_state(replica) | constants
-
-    def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        if round < 0 and self.setup_rounds:
-            return self.setup.exchange.broadcast(state["model"])
-        return replace(self.training_broadcast(state), tensors=self.constants(state), static_tensors=self.common)
-
-    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
-        if broadcast.phase == PHASE:
-            return self.setup.upload(block)
-        return self.train_clients(trainer_with(self.learner, self.constants(broadcast.tensors)), block)
-
-    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        if round < 0 and self.setup_rounds:
-            return state | {name: value.to(state[name].device) for name, value in self.setup.pool(inbox).items()}
-        return self.apply_updates(state, inbox, round)
+    # What a subclass defines
 
     @abstractmethod
     def initial_training_state(self, replica: int) -> Tensors:
@@ -172,148 +128,204 @@ class Generative(Method):
 
     @abstractmethod
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
-        """Train a block, with a trainer whose model has the class statistics."""
+        """Train a block of clients, with a trainer whose model has the class statistics."""
 
     @abstractmethod
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         """Compute the state after a training round."""
 
-    def objective(self, turn: str) -> TrainingObjective:
-        return next(objective for objective in self.learner.model.objectives if objective.name == turn)
+    @abstractmethod
+    def generators_of(self, state: Tensors, client_state: Tensors) -> Generators:
+        """Return the trained generators, given the state of the server or of one peer."""
 
-    def part(self, columns: slice) -> Layout:
-        """Return the layout of some columns of the model's row."""
-        whole = self.learner.model.layout
-        inside = range(whole.size)[columns]
-        shapes = {name: shape for name, (part, shape) in whole.columns.items() if part.start in inside}
-        running = {variance: mean for variance, mean in whole.running.items() if variance in shapes}
-        return Layout(shapes, statistics=whole.statistics, running=running)
+    @property
+    def has_local_generators(self) -> bool:
+        """Whether each client keeps a generator of its own."""
+        return False
 
-    def with_label_distribution(self, layout: Layout) -> Layout:
-        """Append a client's label distribution to the layout, as a statistic."""
-        shapes = {**layout.shapes, LABEL_DISTRIBUTION: (self.classes,)}
-        return replace(layout, shapes=shapes, statistics=layout.statistics | {LABEL_DISTRIBUTION})
-
-    def label_distribution_of(self, block: Block) -> Tensor:
-        """Return each client's label frequencies [n, classes]; uniform if they are private or unknown."""
-        if self.run_info.private or self.run_info.class_counts is None:
-            return torch.full((len(block.counts), self.classes), 1 / self.classes, device=block.start.device)
-        counts = torch.zeros(len(block.counts), self.classes, device=block.start.device)
-        counts.scatter_add_(1, block.y, block.mask.float())
-        return counts / counts.sum(1, keepdim=True).clamp_min(1)
+    # The round, and the setup exchange before it, which has a negative round number
 
     @lazy_property
-    def first(self) -> Tensor:
-        """The initial model [d] of replica 0."""
+    def common(self) -> frozenset[str]:
+        """The state keys that are equal for all gossip peers: those of the class statistics, if there are any."""
+        return frozenset(gaussian_buffer_names(self.learner.model.skeleton))
+
+    @property
+    def setup_rounds(self) -> int:
+        return 1 if self.common else 0
+
+    @property
+    def setup(self) -> GaussianSetup:
+        return GaussianSetup(self.learner.model.skeleton, self.run_info)
+
+    def class_statistics(self, tensors: Tensors) -> Tensors:
+        """Pick the class statistics from a state or a broadcast."""
+        return {name: tensors[name] for name in sorted(self.common)}
+
+    def notes(self) -> Sequence[str]:
+        return self.setup.notes() if self.setup_rounds else ()
+
+    def initial_state(self, replica: int) -> Tensors:
+        class_statistics = {name: self.learner.model.constant(name) for name in sorted(self.common)}
+        return self.initial_training_state(replica) | class_statistics
+
+    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+        if round < 0 and self.setup_rounds:
+            return self.setup.exchange.broadcast(state["model"])
+        return replace(self.training_broadcast(state), tensors=self.class_statistics(state), static_tensors=self.common)
+
+    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+        if broadcast.phase == PHASE:
+            return self.setup.upload_statistics(block)
+        trainer = make_trainer(self.learner, self.class_statistics(broadcast.tensors))
+        return self.train_clients(trainer, block)
+
+    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        if round < 0 and self.setup_rounds:
+            pooled = self.setup.pool_statistics(inbox)
+            return state | {name: value.to(state[name].device) for name, value in pooled.items()}
+        return self.apply_updates(state, inbox, round)
+
+    def update_average(self, mean: Tensor, generator: Tensor, decay: float, updates: int) -> Tensor:
+        """Return the generator's new moving average. The decay is smaller during the first updates."""
+        decay = min(decay, (1 + updates) / (EMA_WARMUP_UPDATES + updates))
+        return torch.lerp(generator, mean, decay)
+
+    # The two networks within a row
+
+    def objective(self, turn: str) -> TrainingObjective:
+        """Return the loss and the columns of `GENERATOR` or `DISCRIMINATOR`."""
+        return next(objective for objective in self.learner.model.objectives if objective.name == turn)
+
+    def columns_of(self, network: str) -> slice:
+        return self.objective(network).columns
+
+    def layout_of_columns(self, columns: slice) -> Layout:
+        """Return the layout of the tensors that lie in these columns of the GAN's row."""
+        layout = self.learner.model.layout
+        selected = range(layout.size)[columns]
+        shapes = {name: shape for name, (span, shape) in layout.columns.items() if span.start in selected}
+        running = {variance: mean for variance, mean in layout.running.items() if variance in shapes}
+        return Layout(shapes, statistics=layout.statistics, running=running)
+
+    @lazy_property
+    def initial_model(self) -> Tensor:
+        """The initial GAN [d] of the server, or of peer 0."""
         return self.learner.model.initial(self.run_info.streams, 0)
 
     def local_parameters(self, block: Block, columns: slice) -> Tensor:
-        """Return each client's local network [n, p], which starts as replica 0's."""
-        return NETWORK.of(block, self.first[columns].to(block.start).expand(len(block.clients), -1))
+        """Return each client's local network [n, p]. In a client's first round, it is that of `initial_model`."""
+        initial = self.initial_model[columns].to(block.start)
+        return LOCAL_NETWORKS.of(block, initial.expand(len(block.clients), -1))
 
-    def rows_of(self, parts: Sequence[tuple[slice, Tensor]], rows: int) -> Tensor:
-        """Assemble model rows [rows, d] from parts [p] or [rows, p], with initial values for missing statistics."""
+    def assemble_models(self, parts: Sequence[tuple[slice, Tensor]], rows: int) -> Tensor:
+        """Assemble whole GANs [rows, d] from (columns, values [p] or [rows, p]).
+
+        Running statistics that no part covers get their initial values.
+        """
         layout = self.learner.model.layout
-        whole = parts[0][1].new_empty(rows, layout.size)
+        _, first_values = parts[0]
+        models = first_values.new_empty(rows, layout.size)
         if layout.statistics:
-            whole[:, layout.statistics_slice] = self.first[layout.statistics_slice]
-        for columns, part in parts:
-            whole[:, columns] = part
-        return whole
+            models[:, layout.statistics_slice] = self.initial_model[layout.statistics_slice]
+        for columns, values in parts:
+            models[:, columns] = values
+        return models
 
-    def update_average(self, mean: Tensor, generator: Tensor, decay: float, updates: int) -> Tensor:
-        """Return d mean + (1 - d) generator, with d = min(decay, (1 + updates) / (WARM + updates))."""
-        return torch.lerp(generator, mean, min(decay, (1 + updates) / (WARM + updates)))
+    # Labels
 
-    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        """Return no metrics; `evaluator` evaluates a generator by its samples."""
-        return {}
+    @property
+    def classes(self) -> int:
+        return self.run_info.targets.outputs
+
+    @property
+    def label_counts(self) -> Tensor:
+        """The label counts int64[clients, classes], or ones if they are private or unknown."""
+        if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
+            return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
+        return self.run_info.class_counts
+
+    def label_distribution_of(self, block: Block) -> Tensor:
+        """Return each client's label frequencies [n, classes]; uniform if they are private or unknown."""
+        shape = (len(block.counts), self.classes)
+        if self.run_info.private or self.run_info.class_counts is None:
+            return torch.full(shape, 1 / self.classes, device=block.start.device)
+        counts = torch.zeros(shape, device=block.start.device)
+        counts.scatter_add_(1, block.y, block.mask.float())
+        return counts / counts.sum(1, keepdim=True).clamp_min(1)
+
+    def with_label_distribution(self, layout: Layout) -> Layout:
+        """Append a client's label distribution to the layout, as a statistic that no optimiser steps."""
+        shapes = {**layout.shapes, LABEL_DISTRIBUTION: (self.classes,)}
+        return replace(layout, shapes=shapes, statistics=layout.statistics | {LABEL_DISTRIBUTION})
+
+    def split_label_distribution(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Split rows [n, p + classes] into the networks [n, p] and the label distributions [n, classes]."""
+        return rows[:, : -self.classes], rows[:, -self.classes :]
+
+    # Evaluation, which `GeneratorEvaluation` carries out
 
     @lazy_property
-    def judge(self) -> SampleEvaluator:
-        encoder = None if self.encoder is None else Choice.model_validate(self.encoder)
-        scaling = self.run_info.scaling
+    def sample_evaluator(self) -> SampleEvaluator:
         return SampleEvaluator(
             classifiers=self.classifiers,
             samples=self.judged,
-            encoder=encoder,
-            scaling=scaling,
+            encoder=None if self.encoder is None else Choice.model_validate(self.encoder),
+            scaling=self.run_info.scaling,
             largest_side=self.judged_size,
         )
 
-    def state_evaluator(self) -> Evaluator:
-        needed = frozenset({OWN, HELD}) if self.scattered else frozenset()
-        lower_is_better = meaningful_metrics(self.judge.lower_is_better, self.classes)
-        first_only = frozenset(LOWER_IS_BETTER) - {"finite"}
-        return Evaluator(self._assess, lower_is_better, needed, self.trained, self._copying_notes, first_only)
-
-    def _draw(self, generators: Generators, count: int) -> tuple[Tensor, Tensor]:
-        """Draw the samples [count, ...] and labels [count] that are evaluated."""
-        seed = self.run_info.streams.seed_for("judged")
-        labels = generators.labels(count, seed)
-        return generators.draw(self.learner.model, labels, seed), labels
-
-    def _copying_notes(self, state: Tensors, eval_data: EvalData) -> list[str]:
-        count = samples_to_search(self.run_info.input_shape)
-        samples, _ = self._draw(self.trained(state, eval_data.client_state), count)
-        check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
-        verdict = check if isinstance(check, Verdict) else check.verdict
-        return [] if verdict.holds else [describe_copying(verdict)]
-
-    def _assess(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
-        samples, labels = self._draw(
-            self.trained(state, eval_data.client_state), self.judge.wanted(len(eval_data.real_y))
-        )
-        if eval_data.first:
-            reference = self.judge.reference(eval_data.real_x, eval_data.real_y, self.classes)
-            metrics = self.judge.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
-            if (spread := relative_spread(samples, labels, eval_data.real_x, eval_data.real_y)) is not None:
-                metrics["spread"] = spread
-            return metrics | self.judge.baselines(
-                eval_data.real_x, eval_data.real_y, eval_data.x, eval_data.y, self.classes
-            )
-        return self.judge.tstr(samples, labels, eval_data.x, eval_data.y, self.classes).metrics
-
     @property
-    def scattered(self) -> bool:
-        """Whether generators stay with the clients."""
-        return False
+    def _evaluation(self) -> GeneratorEvaluation:
+        return GeneratorEvaluation(self.sample_evaluator, self.learner.model, self.run_info)
+
+    def check_new_run(self) -> None:
+        self._evaluation.check_encoder()
+
+    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
+        """Return no metrics per test sample, because `state_evaluator` evaluates a generator as a whole."""
+        return {}
+
+    def state_evaluator(self) -> Evaluator:
+        client_keys = {LOCAL_NETWORK, HAS_LOCAL_NETWORK} if self.has_local_generators else set()
+        return Evaluator(
+            evaluate=self._compute_metrics,
+            lower_is_better=meaningful_metrics(self.sample_evaluator.lower_is_better, self.classes),
+            client_state=frozenset(client_keys),
+            generators=self.generators_of,
+            notes=self._check_copying,
+            first_only=frozenset(LOWER_IS_BETTER) - {"finite"},
+        )
+
+    def _compute_metrics(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
+        return self._evaluation.compute_metrics(self.generators_of(state, eval_data.client_state), eval_data)
+
+    def _check_copying(self, state: Tensors, eval_data: EvalData) -> list[str]:
+        return self._evaluation.check_copying(self.generators_of(state, eval_data.client_state), eval_data)
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
-        """Return an image grid after every evaluation, and the slower tables only after the last."""
-        dataset = context.dataset
-        shown = context.honest if context.members == "clients" else context.honest[:64]
-        client_state = {**context.block(shown).client_state, CLIENT: shown} if self.scattered else {}
-        if context.members == "clients":
-            generators = self.trained(state, client_state)
-        else:
-            parts = []
-            for peer in shown.tolist():
-                peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
-                parts.append(
-                    self.trained(peer_state, {name: value[peer : peer + 1] for name, value in client_state.items()})
-                )
-            generators = join_generators(parts)
-        words = describe_exchange(len(generators.rows), self.training_broadcast(state), context)
-        exhibits: list[ReportItem] = [Text("generated-words", "Generated samples", words, section=SECTION)]
-        if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
-            exhibits += membership_items(generators, context)
-        seed = self.run_info.streams.seed_for("judged")
-        if is_image(dataset.input_shape):
-            exhibits.append(sample_grid(generators, self.learner.model, seed, dataset))
-        if context.last:
-            if len(dataset.classes) > 1 and self.classifiers:
-                samples, labels = self._draw(generators, self.judge.wanted(context.samples))
-                exhibits.append(baseline_table(self.classifiers, context))
-                exhibits.append(class_table(self.judge, samples, labels, dataset))
-            if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
-                exhibits += copying_items(self._draw(generators, samples_to_search(dataset.input_shape))[0], dataset)
-        return exhibits
+        generators = self._honest_generators(state, context)
+        return self._evaluation.build_report(generators, self.training_broadcast(state), context)
 
-    @abstractmethod
-    def trained(self, state: Tensors, client_state: Tensors) -> Generators:
-        """Return the generators of a state without leading dimensions."""
+    def _honest_generators(self, state: Tensors, context: ReportContext) -> Generators:
+        """Return the generators of the server or the honest clients, or in gossip those of some honest peers."""
+        is_gossip = context.members != "clients"
+        members = context.honest[:MAX_REPORTED_PEERS] if is_gossip else context.honest
+        client_state = {}
+        if self.has_local_generators:
+            client_state = {**context.block(members).client_state, CLIENT: members}
+        if not is_gossip:
+            return self.generators_of(state, client_state)
+        generators = []
+        for peer in members.tolist():
+            peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
+            peer_client_state = {name: value[peer : peer + 1] for name, value in client_state.items()}
+            generators.append(self.generators_of(peer_state, peer_client_state))
+        return join_generators(generators)
 
 
-def trainer_with(learner: Learner, constants: Tensors) -> Trainer:
-    return replace(learner.trainer, model=learner.model.with_buffers(constants)) if constants else learner.trainer
+def make_trainer(learner: Learner, class_statistics: Tensors) -> Trainer:
+    """Return the learner's trainer, with a model whose buffers are these class statistics."""
+    if not class_statistics:
+        return learner.trainer
+    return replace(learner.trainer, model=learner.model.with_buffers(class_statistics))

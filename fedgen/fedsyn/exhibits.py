@@ -9,13 +9,14 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
+from fedgen.basics.scaling import Scaling
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.metric_names import baselines_of, in_words
 from fedgen.exhibits import Images, ReportItem, Table, Text
 from fedgen.generative.gan import is_image, pixels_of, range_of
-from fedgen.generative.sampling import Generators, gan_of
+from fedgen.generative.sampling import Generators, build_gan
 from fedgen.judging.faults import CopyCheck, describe_copying
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.judging.membership import audit_generator
@@ -23,47 +24,54 @@ from fedgen.models.model import Model
 
 SECTION = "Generated samples"
 
-PAIRS = 10
-"""The number of closest pairs that are shown."""
+CLOSEST_PAIRS = 10
+"""The number of generated samples that are shown with their nearest training samples."""
 
-MOST_CLASSES, MOST_SAMPLES, REAL = 10, 10, 3
-"""The size of the image grid: its rows, and the generated and real samples per row."""
-
-
-def describe_exchange(generators: int, sends: Broadcast, context: ReportContext) -> str:
-    down, up = human_bytes(4 * sends.start.shape[-1]), human_bytes(4 * sends.reply_layout.size)
-    of = "the generator" if generators == 1 else f"the generators of {generators} {context.members}"
-    exchange = (
-        f"In a round every client receives {down} and sends {up}"
-        if context.members == "clients"
-        else f"In a round every peer sends each of its neighbours {up}"
-    )
-    metrics = (
-        "Metrics named TSTR (train on synthetic, test on real) are accuracies on real samples of a classifier, such as "
-        "k nearest neighbours (knn), that learned from generated samples alone."
-        if len(context.dataset.classes) > 1
-        else "Density measures how realistic the samples are, and coverage how much of the real data they cover."
-    )
-    return f"{exchange}. Samples are those of {of}. They may reveal training data: nothing here bounds that. {metrics}"
+MAX_GRID_ROWS = 10
+REAL_PER_ROW = 3
+MAX_GENERATED_PER_ROW = 10
+MAX_GRID_VALUES = 2**17
+"""The grid of images has fewer columns if the generated ones would exceed this number of pixel values."""
 
 
-def sample_grid(generators: Generators, model: Model, seed: int, dataset: Dataset) -> Images:
+def describe_exchange(generator_count: int, broadcast: Broadcast, context: ReportContext) -> Text:
+    """Say what is sent in a round, where the samples come from, and what the metrics mean."""
+    download = human_bytes(torch.float32.itemsize * broadcast.start.shape[-1])
+    upload = human_bytes(torch.float32.itemsize * broadcast.reply_layout.size)
+    if context.members == "clients":
+        traffic = f"In a round every client receives {download} and sends {upload}"
+    else:
+        traffic = f"In a round every peer sends each of its neighbours {upload}"
+    source = "the generator" if generator_count == 1 else f"the generators of {generator_count} {context.members}"
+    if len(context.dataset.classes) > 1:
+        metrics = (
+            "Metrics named TSTR (train on synthetic, test on real) are accuracies on real samples of a classifier, "
+            "such as k nearest neighbours (knn), that learned from generated samples alone."
+        )
+    else:
+        metrics = "Density measures how realistic the samples are, and coverage how much of the real data they cover."
+    text = f"{traffic}. Samples are those of {source}. They may reveal training data: nothing here bounds that."
+    return Text("generated-words", "Generated samples", f"{text} {metrics}", section=SECTION)
+
+
+def draw_sample_grid(generators: Generators, model: Model, seed: int, dataset: Dataset) -> Images:
     """Draw one row per class, with its first real samples (zeros if there are none) and generated ones."""
-    classes = torch.arange(min(len(dataset.classes), MOST_CLASSES))
-    columns = min(MOST_SAMPLES, max(2, (1 << 17) // (len(classes) * dataset.x[0].numel())))
-    fake = generators.sampler(model).draw_values(classes.repeat_interleave(columns), seed)
+    classes = torch.arange(min(len(dataset.classes), MAX_GRID_ROWS))
+    columns_that_fit = MAX_GRID_VALUES // (len(classes) * dataset.x[0].numel())
+    columns = min(MAX_GENERATED_PER_ROW, max(2, columns_that_fit))
+    samples = generators.sampler(model).draw_values(classes.repeat_interleave(columns), seed)
     rows = []
-    for label, generated in zip(classes.tolist(), fake.unflatten(0, (len(classes), columns)), strict=True):
-        real = dataset.x[dataset.y == label][:REAL]
-        real = real if dataset.scaling is None else dataset.scaling.restored(real)
-        rows.append(torch.cat([real, real.new_zeros(REAL - len(real), *real.shape[1:]), generated]))
-    low, high = range_of(gan_of(model).design.form.output, dataset.x, dataset.scaling)
+    for label, generated in enumerate(samples.split(columns)):
+        real = _undo_scaling(dataset.x[dataset.y == label][:REAL_PER_ROW], dataset.scaling)
+        padding = real.new_zeros(REAL_PER_ROW - len(real), *real.shape[1:])
+        rows.append(torch.cat([real, padding, generated]))
+    low, high = range_of(build_gan(model).design.form.output, dataset.x, dataset.scaling)
     return Images(
         "generated",
         "Real samples, and generated ones to the right",
         pixels_of(torch.cat(rows), low, high),
-        columns=REAL + columns,
-        split=REAL,
+        columns=REAL_PER_ROW + columns,
+        split=REAL_PER_ROW,
         series=True,
         caption=f"Rows: {', '.join(dataset.classes[: len(classes)])}. The real samples are training samples, shown "
         "because this is a simulation.",
@@ -71,72 +79,94 @@ def sample_grid(generators: Generators, model: Model, seed: int, dataset: Datase
     )
 
 
-def class_table(judge: SampleEvaluator, samples: Tensor, labels: Tensor, dataset: Dataset) -> Table:
+def tabulate_classes(evaluator: SampleEvaluator, samples: Tensor, labels: Tensor, dataset: Dataset) -> Table:
     """Tabulate the accuracy per class of classifiers trained on the generated samples."""
-    accuracies = judge.tstr(samples, labels, dataset.test_x, dataset.test_y, len(dataset.classes)).per_class
-    order = torch.stack(list(accuracies.values())).nan_to_num(2).min(0).values.argsort(stable=True).tolist()
-    shares = [*zip(*(map(_per_cent, accuracy) for accuracy in accuracies.values()), strict=True)]
-    tested = torch.bincount(dataset.test_y, minlength=len(dataset.classes)).tolist()
-    drawn = torch.bincount(labels, minlength=len(dataset.classes)).tolist()
+    class_count = len(dataset.classes)
+    accuracies = evaluator.tstr(samples, labels, dataset.test_x, dataset.test_y, class_count).per_class
+    # A class without test samples has no accuracy, and comes last.
+    worst_accuracy = torch.stack(list(accuracies.values())).nan_to_num(2).min(0).values
+    test_counts = torch.bincount(dataset.test_y, minlength=class_count).tolist()
+    generated_counts = torch.bincount(labels, minlength=class_count).tolist()
+    rows = []
+    for label in worst_accuracy.argsort(stable=True).tolist():
+        percentages = [_format_percent(accuracy[label]) for accuracy in accuracies.values()]
+        rows.append((dataset.classes[label], *percentages, generated_counts[label], test_counts[label]))
     return Table(
         "generated-classes",
         "Accuracy on real test samples, class by class",
         ("class", *map(in_words, accuracies), "generated", "test samples"),
-        tuple((dataset.classes[label], *shares[label], drawn[label], tested[label]) for label in order),
+        tuple(rows),
         caption="Classifiers are trained on generated samples only; the worst class comes first.",
         section=SECTION,
     )
 
 
-def baseline_table(classifiers: Sequence[str], context: ReportContext) -> Table:
+def tabulate_baselines(classifiers: Sequence[str], context: ReportContext) -> Table:
     """Tabulate the round's TSTR against the Gaussian baseline and the real training samples."""
-    columns = [{"the generator": name, **baselines_of(name)} for name in map("tstr_{}_accuracy".format, classifiers)]
+    percentages: dict[str, list[str]] = {}  # what was trained on -> the accuracy of each classifier
+    for classifier in classifiers:
+        metric = f"tstr_{classifier}_accuracy"
+        for source, name in {"the generator": metric, **baselines_of(metric)}.items():
+            percentages.setdefault(source, []).append(_format_percent(context.metrics.get(name)))
     return Table(
         "generated-baselines",
         "Accuracy on real test samples, beside the baselines",
         ("trained on", *map(in_words, classifiers)),
-        tuple((row, *(_per_cent(context.metrics.get(each[row])) for each in columns)) for row in columns[0]),
+        tuple((source, *cells) for source, cells in percentages.items()),
         caption="The baseline fits one Gaussian per class to the pooled training data, and needs no training. Its "
         "classes share the covariance beyond their first principal axes.",
         section=SECTION,
     )
 
 
-def copying_items(samples: Tensor, dataset: Dataset) -> list[ReportItem]:
+def report_copying(samples: Tensor, dataset: Dataset) -> list[ReportItem]:
     """Compare generated and held-out samples by their nearest training samples, and show the closest pairs."""
     check = CopyCheck.of(samples, dataset.x[:], dataset.test_x)
-    clause = describe_copying(check if isinstance(check, Verdict) else check.verdict)
-    words = Text("generated-copying", "Copies of training samples", f"{clause.capitalize()}.", section=SECTION)
-    if isinstance(check, Verdict):
-        return [words]
-    generated = check.generated
-    levels = torch.tensor([0.0, 0.05, 0.5])
-    table = Table(
+    if isinstance(check, Verdict):  # the samples could not be compared
+        return [_describe_verdict(check)]
+    items: list[ReportItem] = [_describe_verdict(check.verdict), _tabulate_distances(check)]
+    if is_image(dataset.input_shape):
+        items.append(_show_closest_pairs(check, dataset.scaling))
+    return items
+
+
+def _describe_verdict(verdict: Verdict) -> Text:
+    sentence = f"{describe_copying(verdict).capitalize()}."
+    return Text("generated-copying", "Copies of training samples", sentence, section=SECTION)
+
+
+def _tabulate_distances(check: CopyCheck) -> Table:
+    rows = []
+    for name, neighbours in (("generated", check.generated), ("held out", check.held_out)):
+        quantiles = neighbours.distances[:, 0].quantile(torch.tensor([0.0, 0.05, 0.5]))
+        near_copies = _format_percent(neighbours.copies(check.close))
+        rows.append((name, *(f"{distance:.3g}" for distance in quantiles), near_copies))
+    return Table(
         "generated-copies",
         "Distance to the nearest training sample",
         ("samples", "smallest", "5th percentile", "median", "near copies"),
-        tuple(
-            (name, *map("{:.3g}".format, each.distances[:, 0].quantile(levels)), _per_cent(each.copies(check.close)))
-            for name, each in (("generated", generated), ("held out", check.held_out))
-        ),
+        tuple(rows),
         caption="Root mean square difference. A near copy is at most half as far from its nearest training sample as "
         f"from the second nearest distinct one, or within {check.close:.3g} of it. A generator that copies has smaller "
         "distances and more near copies than held-out data; blur lowers only the distances. Their absence is no "
         "privacy guarantee.",
         section=SECTION,
     )
-    if not is_image(dataset.input_shape):
-        return [words, table]
-    nearest, second = generated.distances.unbind(1)
-    closest = (nearest / second.clamp_min(2 * check.close)).nan_to_num(0).argsort(stable=True)[:PAIRS]
-    pairs = torch.cat([check.samples[closest], check.training[generated.index[closest]]])
-    pairs = pairs if dataset.scaling is None else dataset.scaling.restored(pairs)
+
+
+def _show_closest_pairs(check: CopyCheck, scaling: Scaling | None) -> Images:
+    """Show the samples that are much nearer to one training sample than to any other."""
+    nearest, second_nearest = check.generated.distances.unbind(1)
+    ratios = (nearest / second_nearest.clamp_min(2 * check.close)).nan_to_num(0)
+    closest = ratios.argsort(stable=True)[:CLOSEST_PAIRS]
+    pairs = torch.cat([check.samples[closest], check.training[check.generated.index[closest]]])
+    pairs = _undo_scaling(pairs, scaling)
     pixels = pixels_of(pairs, float(pairs.min()), float(pairs.max()))
     title = "The generated samples that are most like copies, above their nearest training samples"
-    return [words, table, Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)]
+    return Images("generated-nearest", title, pixels, columns=len(closest), section=SECTION)
 
 
-def membership_items(generators: Generators, context: ReportContext) -> list[ReportItem]:
+def report_membership(generators: Generators, context: ReportContext) -> list[ReportItem]:
     """State whether the generator's class statistics identify training samples; nothing if it holds none."""
     audit = audit_generator(generators.constants, context.dataset, context.training)
     if audit is None:
@@ -144,5 +174,9 @@ def membership_items(generators: Generators, context: ReportContext) -> list[Rep
     return [Text("generated-membership", "Membership audit", audit.summary, section=SECTION)]
 
 
-def _per_cent(value: Tensor | float | None) -> str:
+def _undo_scaling(x: Tensor, scaling: Scaling | None) -> Tensor:
+    return x if scaling is None else scaling.restored(x)
+
+
+def _format_percent(value: Tensor | float | None) -> str:
     return f"{100 * float(value):.1f} %" if value is not None and isfinite(value) else "–"

@@ -17,8 +17,11 @@ from fedgen.parameters import Tensors
 
 PHASE = "gaussian.statistics"
 
-MINIMUM_COUNT, SAMPLES_PER_AXIS = 8, 4
-"""The smallest class that a client sends, and the samples per axis: n - 1 axes would expose n samples."""
+MINIMUM_COUNT = 8
+"""A client sends no statistics of a class of which it has fewer samples."""
+
+SAMPLES_PER_AXIS = 4
+"""A client sends one principal axis per this many samples, because n - 1 axes would expose n samples."""
 
 BOUND = 3.0
 """Under a robust rule, the limit on counts and norms in multiples of the clients' median (see `robust_pooled`)."""
@@ -46,16 +49,18 @@ class GaussianSetup:
             setting="model.networks",
         )
 
-    def upload(self, block: Block) -> Update:
-        def samples(places: Tensor) -> tuple[Tensor, Tensor]:
-            x, y = block.samples.take(places)
-            distinct = is_distinct(x, y)  # copies would buy axes, and draw the mean towards one image
+    def upload_statistics(self, block: Block) -> Update:
+        """Compute the class means and principal axes of each client of the block."""
+
+        def read_distinct_samples(indices: Tensor) -> tuple[Tensor, Tensor]:
+            x, y = block.samples.take(indices)
+            distinct = is_distinct(x, y)  # duplicates would allow more axes, and pull the mean towards one image
             return x[distinct].flatten(1), y[distinct]
 
-        rows = self.exchange.rows(samples, block)
+        rows = self.exchange.rows(read_distinct_samples, block)
         return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
 
-    def pool(self, inbox: Inbox) -> Tensors:
+    def pool_statistics(self, inbox: Inbox) -> Tensors:
         """Return the GAN's buffers, on the host. The variance outside the principal axes is left to training."""
         latent = self.gan.get_buffer("generator.axes").shape[1]
         geometry = geometry_of(self.exchange.pool(inbox).statistics, rank=latent, size=latent)

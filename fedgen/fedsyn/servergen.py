@@ -19,38 +19,47 @@ from fedgen.fedsyn.base import (
     EMA,
     GENERATOR,
     LABEL_DISTRIBUTION,
-    NETWORK,
-    Decay,
+    LOCAL_NETWORKS,
+    EmaDecay,
     Generative,
-    trainer_with,
+    make_trainer,
 )
+from fedgen.generative.discriminator_filter import DiscriminatorFilter
 from fedgen.generative.gaussian import gaussian_buffer_names
-from fedgen.generative.sampling import Generators, Jury, valid_distribution
+from fedgen.generative.labels import normalise_distribution
+from fedgen.generative.sampling import Generators
 from fedgen.machine.device import on_host
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import for_objective
 from fedgen.training.trainer import Trainer
 
-JURY = "jury"
+STORED_DISCRIMINATORS = "jury"
+"""The state key of each client's last discriminator and reported label counts, which only `keep` < 1 needs."""
 
-OPTIMIZER = "optimizer."
+OPTIMIZER_PREFIX = "optimizer."
+"""The prefix of the state keys that hold the moments of the generator's optimiser."""
 
 
 @register("method", "servergen")
+@with_old_members
 @dataclass(frozen=True, kw_only=True)
 class ServerGen(Generative):
     """Clients train discriminators on their own samples; the server trains the generator against all of them.
 
-    row of client k = (D_k, its label distribution pi_k), weight n_k; D_k is never averaged.
-    `generator_steps` times:  g_k = gradient in G of the mean loss of G against D_k over labels drawn from pi_k;
-    G <- optimiser(G, -aggregate of the -g_k);  ema <- d ema + (1 - d) G
+    Client k sends its discriminator D_k and its label distribution pi_k, with the weight n_k. The discriminators are
+    never averaged. The server then takes `generator_steps` steps:
 
-    Under the mean, D_k weighs n_k pi_k(y) on samples of label y: it counts only for labels that it has seen.
-    Attacks act on the discriminators; a second admission and the rule see the rows -g_k.  The generator's optimiser is
-    `training.optimizer`, with its schedule.  With keep < 1 the server also stores the clients' last discriminators, and
-    keeps the fraction `keep` of each label's generated samples that they score highest.
+        g_k = gradient in G of the mean loss of G against D_k, over labels drawn from pi_k
+        G <- optimiser(G, aggregate of the g_k)
+        ema <- d ema + (1 - d) G
+
+    Under the mean, D_k has the weight n_k pi_k(y) on samples of label y, so it counts only for labels that it has seen.
+    Attacks act on the discriminators, while the rule and a second admission see the updates -g_k. The generator's
+    optimiser is `training.optimizer`, with its schedule. With keep < 1, the server also stores the clients' last
+    discriminators, and keeps the fraction `keep` of each label's generated samples that they score highest.
 
     Source: S. Augenstein et al., Generative models for effective ML on private, decentralized datasets, arXiv
     1911.06679 (2020), algorithm 2, where the server trains the generator, against one averaged discriminator; Y. Zhang
@@ -67,7 +76,7 @@ class ServerGen(Generative):
     generator_lr: Annotated[
         float | None, Field(gt=0, description="learning rate of the generator; default: that of training.optimizer")
     ] = None
-    ema: Decay = 0.99
+    ema: EmaDecay = 0.99
     keep: Annotated[
         float,
         Field(gt=0, le=1, description="fraction of each label's samples that is kept, by discriminator score; 1: all"),
@@ -75,154 +84,184 @@ class ServerGen(Generative):
 
     @property
     def layout(self) -> Layout:
-        return self.part(self.objective(GENERATOR).columns)
+        """The layout of the server's model, which is the generator."""
+        return self.layout_of_columns(self.columns_of(GENERATOR))
 
     @property
-    def sent(self) -> Layout:
-        """The layout of a client's row: its discriminator and its label distribution."""
-        return self.with_label_distribution(self.part(self.objective(DISCRIMINATOR).columns))
+    def discriminator_layout(self) -> Layout:
+        return self.layout_of_columns(self.columns_of(DISCRIMINATOR))
+
+    @property
+    def update_layout(self) -> Layout:
+        """The layout of what a client sends: its discriminator and its label distribution."""
+        return self.with_label_distribution(self.discriminator_layout)
 
     @property
     def exposes(self) -> Literal["", "rows", "networks"]:
+        """What the result reveals of single clients: their updates, if the discriminators are stored."""
         return "rows" if self.keep < 1 else ""
 
     @property
     def aggregates(self) -> int:
+        """How often the rule is applied in a round."""
         return self.generator_steps
 
     def check_new_run(self) -> None:
         super().check_new_run()
-        if self.generator_batch < (smallest := self.learner.model.smallest_batch):
+        smallest_batch = self.learner.model.smallest_batch
+        if self.generator_batch < smallest_batch:
             raise SettingError(
                 f"training.method.generator_batch = {self.generator_batch}: the networks cannot be trained on a single "
-                f"sample, as they normalise over their batch (BatchNorm); give at least {smallest}"
+                f"sample, as they normalise over their batch (BatchNorm); give at least {smallest_batch}"
             )
 
     def initial_training_state(self, replica: int) -> Tensors:
-        row = self.learner.model.initial(self.run_info.streams, replica)
-        model = row[self.objective(GENERATOR).columns].clone()
-        fresh = for_objective(self.learner.trainer.optimizer, GENERATOR).state(model[None])
-        kept = {OPTIMIZER + name: value for name, value in fresh.items()}
-        label_distribution = row.new_full((self.classes,), 1 / self.classes)
-        return {"model": model, EMA: model.clone(), LABEL_DISTRIBUTION: label_distribution, **kept, **self._jury(row)}
+        gan = self.learner.model.initial(self.run_info.streams, replica)
+        generator = gan[self.columns_of(GENERATOR)].clone()
+        state = {
+            "model": generator,
+            EMA: generator.clone(),
+            LABEL_DISTRIBUTION: gan.new_full((self.classes,), 1 / self.classes),
+        }
+        moments = for_objective(self.learner.trainer.optimizer, GENERATOR).state(generator[None])
+        for name, value in moments.items():
+            state[OPTIMIZER_PREFIX + name] = value
+        if self.keep < 1:
+            state[STORED_DISCRIMINATORS] = gan.new_zeros(self.run_info.clients, self.update_layout.size)
+        return state
 
     def training_broadcast(self, state: Tensors) -> Broadcast:
-        return Broadcast(state["model"], self.sent, reduce="derive", values=True)
+        """Ask for whole discriminators instead of changes, and leave it to this method to apply the rule."""
+        return Broadcast(start=state["model"], reply_layout=self.update_layout, reduce="derive", values=True)
 
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
-        discriminators = self.objective(DISCRIMINATOR).columns
-        begun = replace(block, start=self._whole(block.start, self.local_parameters(block, discriminators)))
-        trained = trainer.train(begun, objectives={DISCRIMINATOR})
-        own = trained.rows[:, discriminators]
-        state = {**trained.client_state, **NETWORK.keeping(own)}
+        columns = self.columns_of(DISCRIMINATOR)
+        parts = [(self.columns_of(GENERATOR), block.start), (columns, self.local_parameters(block, columns))]
+        gans = self.assemble_models(parts, len(block.clients))
+        trained = trainer.train(replace(block, start=gans), objectives={DISCRIMINATOR})
+        discriminators = trained.rows[:, columns]
         return Update(
-            torch.cat([own, self.label_distribution_of(block)], 1), block.counts.double(), state, trained.metrics
+            rows=torch.cat([discriminators, self.label_distribution_of(block)], 1),
+            weights=block.counts.double(),
+            client_state={**trained.client_state, **LOCAL_NETWORKS.keeping(discriminators)},
+            metrics=trained.metrics,
         )
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         assert inbox.updates is not None
         train = partial(self._train_generator, state, inbox, round)
-        changed, jury_rows = train(inbox.updates.collect) if inbox.once is None else inbox.once(train)
-        if jury_rows is not None:
-            changed[JURY] = state[JURY].index_copy(0, inbox.clients.to(jury_rows.device), jury_rows)
+        if inbox.once is None:
+            changed, rows_to_store = train(inbox.updates.collect)
+        else:  # every worker runs this function, but only one has to train
+            changed, rows_to_store = inbox.once(train)
+        if rows_to_store is not None:
+            senders = inbox.clients.to(rows_to_store.device)
+            changed[STORED_DISCRIMINATORS] = state[STORED_DISCRIMINATORS].index_copy(0, senders, rows_to_store)
         return state | changed
 
     def _train_generator(
-        self, state: Tensors, inbox: Inbox, round: int, collect: Collect
+        self, state: Tensors, inbox: Inbox, round: int, collect_updates: Collect
     ) -> tuple[Tensors, Tensor | None]:
-        """Return the tensors of the state that change, and the senders' new rows of the jury if there is one."""
+        """Return the tensors of the state that change, and the senders' rows of `STORED_DISCRIMINATORS`, if any."""
         assert inbox.derive is not None
-        rows = collect()
+        updates = collect_updates()
         clients = inbox.clients
-        if inbox.root is not None:
-            rows = torch.cat([rows, inbox.root[None].to(rows)])
+        senders = len(clients)
+        if inbox.root is not None:  # a rule such as FLTrust adds a discriminator that the server has trained itself
+            updates = torch.cat([updates, inbox.root[None].to(updates)])
             clients = torch.cat([clients, torch.tensor([self.run_info.clients])])
-        discriminators, sent_distributions = rows.split([self.sent.size - self.classes, self.classes], 1)
-        distributions = on_host(valid_distribution(sent_distributions))
-        count = len(inbox.clients)
+        discriminators, reported_distributions = self.split_label_distribution(updates)
+        label_distributions = on_host(normalise_distribution(reported_distributions))
+
         shares = inbox.weights / inbox.weights.sum()
-        new = {**state, LABEL_DISTRIBUTION: (shares @ distributions[:count]).to(state[LABEL_DISTRIBUTION])}
-        jury_rows = None
-        if JURY in state:
-            counts = (inbox.weights[:, None] * distributions[:count]).to(rows)
-            jury_rows = torch.cat([discriminators[:count], counts], 1)
+        mean_distribution = shares @ label_distributions[:senders]
+        new_state = {**state, LABEL_DISTRIBUTION: mean_distribution.to(state[LABEL_DISTRIBUTION])}
         for step in range(self.generator_steps):
-            gradients = self._gradients(inbox, new, discriminators, distributions, clients, round, step)
-            root = None if inbox.root is None else -gradients[count]
-            update = inbox.derive(Derived(-gradients[:count], self.layout, new["model"], root)).aggregate
-            new = self._step_generator(new, update, round, round * self.generator_steps + step)
-        return {name: value for name, value in new.items() if value is not state.get(name)}, jury_rows
+            gradients = self._compute_gradients(
+                inbox, new_state, discriminators, label_distributions, clients, round, step
+            )
+            root_update = None if inbox.root is None else -gradients[senders]
+            update = inbox.derive(Derived(-gradients[:senders], self.layout, new_state["model"], root_update)).aggregate
+            new_state = self._step_generator(new_state, update, round, round * self.generator_steps + step)
 
-    def trained(self, state: Tensors, client_state: Tensors) -> Generators:
-        jury = None
-        if JURY in state:
-            rows, sent = state[JURY].split([self.sent.size - self.classes, self.classes], 1)
-            counts = self.known.to(sent) * (sent > 0).any(1, keepdim=True)  # reported counts cannot raise a weight
-            jury = Jury(rows, self.part(self.objective(DISCRIMINATOR).columns), counts, self.keep)
-        label_distribution = self.known.sum(0)
-        return Generators(
-            state[EMA][None], self.layout, label_distribution, jury, None, self.run_info.scaling, self.constants(state)
-        )
+        changed = {name: value for name, value in new_state.items() if value is not state.get(name)}
+        if STORED_DISCRIMINATORS not in state:
+            return changed, None
+        reported_counts = (inbox.weights[:, None] * label_distributions[:senders]).to(updates)
+        return changed, torch.cat([discriminators[:senders], reported_counts], 1)
 
-    def _jury(self, row: Tensor) -> Tensors:
-        """Create the state [clients, sent] of each client's last discriminator and reported label counts."""
-        return {} if self.keep == 1 else {JURY: row.new_zeros(self.run_info.clients, self.sent.size)}
-
-    def _whole(self, generator: Tensor, discriminators: Tensor) -> Tensor:
-        """Assemble model rows [n, d] from generator[p] or [n, p], and discriminators[n, q]."""
-        parts = [
-            (self.objective(GENERATOR).columns, generator),
-            (self.objective(DISCRIMINATOR).columns, discriminators),
-        ]
-        return self.rows_of(parts, len(discriminators))
-
-    def _gradients(
+    def _compute_gradients(
         self,
         inbox: Inbox,
         state: Tensors,
         discriminators: Tensor,
-        distributions: Tensor,
+        label_distributions: Tensor,
         clients: Tensor,
         round: int,
         step: int,
     ) -> Tensor:
         """Return the generator's gradients [n, p] against discriminators[n, q], each on its own label distribution."""
-        streams, generator = self.run_info.streams, state["model"]
+        streams = self.run_info.streams
+        generator = state["model"]
         if not len(clients):
             return generator.new_zeros(0, len(generator))
+        # Labels [n, b] are drawn by inverting each client's cumulative distribution.
         uniform = streams.uniform(f"labels.{step}", round, clients, self.generator_batch).double()
-        bounds = distributions.cumsum(1)
-        y = torch.searchsorted(bounds, uniform * bounds[:, -1:], right=True).clamp_max(self.classes - 1)
-        words = streams.words(f"generator.{step}", round, clients, 1)[:, 0]
-        gradients = partial(_generator_gradients, self.run_info.input_shape, words.tolist())
-        tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": y.to(discriminators.device)}
-        tensors |= self.constants(state)
-        result: Tensor = inbox.on_gpu(gradients, tensors) if inbox.on_gpu else gradients(self.learner, tensors)
-        return result
+        cumulative = label_distributions.cumsum(1)
+        labels = torch.searchsorted(cumulative, uniform * cumulative[:, -1:], right=True).clamp_max(self.classes - 1)
+        noise_seeds = streams.words(f"generator.{step}", round, clients, 1)[:, 0].tolist()
+        compute = partial(_compute_generator_gradients, self.run_info.input_shape, noise_seeds)
+        tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": labels.to(discriminators.device)}
+        tensors |= self.class_statistics(state)
+        if inbox.on_gpu is None:
+            return compute(self.learner, tensors)
+        gradients: Tensor = inbox.on_gpu(compute, tensors)  # the coordinator has no GPU, so a worker computes them
+        return gradients
 
-    def _step_generator(self, state: Tensors, update: Tensor, round: int, updates: int) -> Tensors:
+    def _step_generator(self, state: Tensors, update: Tensor, round: int, previous_steps: int) -> Tensors:
+        """Return the state after one optimiser step along `update`, which is a negative gradient."""
         trainer = self.learner.trainer
         optimizer = for_objective(trainer.optimizer_of(round), GENERATOR)
         if self.generator_lr is not None:
             optimizer = optimizer.scaled(self.generator_lr / trainer.optimizer.lr)
-        optimizer_state = {name: value.clone() for name, value in state.items() if name.startswith(OPTIMIZER)}
-        model = state["model"].clone()
-        moments = {name.removeprefix(OPTIMIZER): value for name, value in optimizer_state.items()}
-        optimizer.step(model[None], -update[None], moments)
-        return {
-            **state,
-            **optimizer_state,
-            "model": model,
-            EMA: self.update_average(state[EMA], model, self.ema, updates),
-        }
+        # The optimiser works in place, so it gets copies.
+        generator = state["model"].clone()
+        optimizer_state = {name: value.clone() for name, value in state.items() if name.startswith(OPTIMIZER_PREFIX)}
+        moments = {name.removeprefix(OPTIMIZER_PREFIX): value for name, value in optimizer_state.items()}
+        optimizer.step(generator[None], -update[None], moments)
+        average = self.update_average(state[EMA], generator, self.ema, previous_steps)
+        return {**state, **optimizer_state, "model": generator, EMA: average}
+
+    def generators_of(self, state: Tensors, client_state: Tensors) -> Generators:
+        sample_filter = None
+        if STORED_DISCRIMINATORS in state:
+            discriminators, reported_counts = self.split_label_distribution(state[STORED_DISCRIMINATORS])
+            has_sent = (reported_counts > 0).any(1, keepdim=True)
+            # The run's own counts are used, so that a client cannot raise its weight by reporting others.
+            counts = self.label_counts.to(reported_counts) * has_sent
+            sample_filter = DiscriminatorFilter(discriminators, self.discriminator_layout, counts, self.keep)
+        return Generators(
+            rows=state[EMA][None],
+            layout=self.layout,
+            label_distribution=self.label_counts.sum(0),
+            sample_filter=sample_filter,
+            scaling=self.run_info.scaling,
+            constants=self.class_statistics(state),
+        )
 
 
-def _generator_gradients(shape: tuple[int, ...], seeds: list[int], learner: Learner, tensors: Tensors) -> Tensor:
-    """Compute gradients [n, p] against discriminators[n, q], on labels[n, b] with noise from seeds[n]."""
-    y = tensors["labels"]
-    rows = tensors[GENERATOR].new_zeros(len(y), learner.model.layout.size)
+def _compute_generator_gradients(
+    sample_shape: tuple[int, ...], noise_seeds: list[int], learner: Learner, tensors: Tensors
+) -> Tensor:
+    """Compute gradients [n, p] from `tensors`: the generator [p], discriminators [n, q] and labels [n, b]."""
+    labels = tensors["labels"]
+    gans = tensors[GENERATOR].new_zeros(len(labels), learner.model.layout.size)
     for objective in learner.model.objectives:
-        rows[:, objective.columns] = tensors[objective.name]
-    blank = rows.new_zeros(1, 1, *shape).expand(*y.shape, *shape)
-    trainer = trainer_with(learner, {name: tensors[name] for name in gaussian_buffer_names(learner.model.skeleton)})
-    return trainer.gradients(GENERATOR, start=rows, samples=Samples.of(blank, y), draw_seeds=torch.tensor(seeds))
+        gans[:, objective.columns] = tensors[objective.name]
+    # The generator's loss needs only labels, so zeros stand in for the real samples.
+    zeros = gans.new_zeros(1, 1, *sample_shape).expand(*labels.shape, *sample_shape)
+    class_statistics = {name: tensors[name] for name in gaussian_buffer_names(learner.model.skeleton)}
+    trainer = make_trainer(learner, class_statistics)
+    return trainer.gradients(
+        GENERATOR, start=gans, samples=Samples.of(zeros, labels), draw_seeds=torch.tensor(noise_seeds)
+    )

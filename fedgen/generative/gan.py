@@ -24,7 +24,7 @@ RANGES: Mapping[Output, tuple[float, float]] = {"unit": (0.0, 1.0), "symmetric":
 
 
 @dataclass(frozen=True)
-class OutputForm:
+class SampleForm:
     """A generator's output stage: sigmoid ("unit"), tanh ("symmetric") or none. `variations` apply in sampling only."""
 
     latent: int
@@ -58,7 +58,7 @@ class Design:
     objective: Objective
     augmentations: tuple[Augmentation, ...]
     classes: int
-    form: OutputForm
+    form: SampleForm
     diversity: float = 0.0
     separate: bool = False
 

@@ -18,10 +18,10 @@ from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
-from fedgen.generative.gan import Design, Gan, Output, OutputForm
+from fedgen.generative.gan import Design, Gan, Output, SampleForm
+from fedgen.generative.module_tensors import load_into
 from fedgen.generative.objectives.adc import Adc
 from fedgen.generative.plain import PlainNetworks
-from fedgen.generative.sampling import load_into
 from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Count, PartKind, build_nested, name_of
@@ -103,7 +103,7 @@ class GanModel:
         objective: Objective = build_nested("objective", self.objective)
         augmentations = tuple(build_nested("augmentation", each) for each in self.augment)
         variations = tuple(build_nested("augmentation", each) for each in self.vary)
-        form = OutputForm(latent, input_shape, "linear" if is_plain else self.output, variations)
+        form = SampleForm(latent, input_shape, "linear" if is_plain else self.output, variations)
         design = Design(objective, augmentations, outputs, form, self.diversity)
         if is_plain and objective.conditional and not is_custom(objective):
             raise SettingError(

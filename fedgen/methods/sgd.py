@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -20,7 +20,8 @@ from fedgen.training.server_optimizers import apply_server_optimizer, initial_se
 class LocalSgd(Method):
     """Local SGD (FedAvg): clients train the model on their own samples and send the update.
 
-    row of client k = w_k - w, weight n_k;  model <- server_optimizer(model, aggregate)
+    Client k trains the model w to w_k, and sends w_k - w with the weight n_k, its number of samples. The server's
+    optimiser then takes a step along the aggregate.
 
     Source: H. B. McMahan et al., Communication-efficient learning of deep networks from decentralized data,
     arXiv 1602.05629 (2017), algorithm 1; with a server optimiser, S. Reddi et al., Adaptive federated optimization,
@@ -33,6 +34,13 @@ class LocalSgd(Method):
 
     display_name = "FedAvg"
 
+    supports_client_sum: ClassVar[bool] = True
+    """Whether the engine may add the updates while it trains. Subclasses send other updates, and do not inherit it."""
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        cls.supports_client_sum = vars(cls).get("supports_client_sum", False)
+
     @property
     def layout(self) -> Layout:
         return self.learner.model.layout
@@ -42,18 +50,23 @@ class LocalSgd(Method):
         return initial_server_state(self.learner.server_optimizer, model, self.layout)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        return Broadcast(state["model"], self.layout)
+        return Broadcast(start=state["model"], reply_layout=self.layout)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         trained = self.learner.trainer.train(block)
-        rows = trained.rows.sub_(block.start)
-        return Update(rows, block.counts.double(), trained.client_state, trained.metrics, trained.extras)
+        return Update(
+            rows=trained.rows.sub_(block.start),
+            weights=block.counts.double(),
+            client_state=trained.client_state,
+            metrics=trained.metrics,
+            extras=trained.extras,
+        )
 
     def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
-        if type(self) is not LocalSgd:  # others send other rows
+        if not self.supports_client_sum:
             return None
-        weights = block.counts.double()
-        return self.learner.trainer.add(block, torch.ones_like(weights) if equal else weights)
+        weights = torch.ones_like(block.counts) if equal else block.counts
+        return self.learner.trainer.add(block, weights.double())
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         return apply_server_optimizer(self.learner.server_optimizer, state, inbox.aggregate, self.layout)

@@ -21,46 +21,69 @@ from fedgen.topology.given import FunctionTopology
 from fedgen.topology.graph import Contact, GivenMixing, Graph, Matrix, Mixing, matrix, mixing_of
 from fedgen.topology.nodes import check_round_names, match_clients
 
+FOREVER = 2**62
+
+MAX_SAMPLED_GRAPHS = 32
+MAX_SAMPLED_PEERS = 32_768
+"""The limits on the random graphs, and on their total peers, from which the mixing speed is estimated."""
+
+MAX_CONNECTION_ATTEMPTS = 100
+"""How often a static random graph is drawn, until it connects all peers."""
+
 
 @dataclass(frozen=True)
 class Churn:
-    """Random absences of `away` rounds that begin in rounds `first` to `last`; `newcomers` are joining rounds."""
+    """Participants that leave for a while, or join late.
+
+    Attributes:
+        probability: The probability that a participant leaves in a round.
+        away: The number of rounds for which it then stays away.
+        first, last: The rounds between which participants may leave.
+        newcomers: The rounds in which the participants with the highest numbers join.
+    """
 
     probability: float = 0.0
     away: int = 20
     first: int = 0
-    last: int = 2**62
+    last: int = FOREVER
     newcomers: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, faults: FaultsSection) -> Churn:
-        return cls(faults.churn, faults.away, *(faults.churn_rounds or (0, 2**62)), faults.newcomers or ())
+        first, last = faults.churn_rounds or (0, FOREVER)
+        return cls(probability=faults.churn, away=faults.away, first=first, last=last, newcomers=faults.newcomers or ())
 
-    def came(self, participants: int) -> Array:
-        """Return each participant's first round int64[N]; far in the past for founders."""
-        first = np.full(participants, -(2**62))
-        first[participants - len(self.newcomers) :] = sorted(self.newcomers)
-        return first
+    def joining_rounds(self, participants: int) -> Array:
+        """Return each participant's first round int64[N]; far in the past for those that are no newcomers."""
+        rounds = np.full(participants, -FOREVER)
+        rounds[participants - len(self.newcomers) :] = sorted(self.newcomers)
+        return rounds
 
     def gone(self, streams: Streams, participants: int, round: int) -> Array:
         """Return bool[N], the participants that left in the last `away` rounds or have not joined yet."""
-        gone: Array = self.came(participants) > round
+        is_absent: Array = self.joining_rounds(participants) > round
         if self.probability:
-            for left in range(max(self.first, round - self.away + 1), min(self.last, round) + 1):
-                drawn = streams.uniform("churn", left, torch.arange(participants), 1)
-                gone |= drawn[:, 0].numpy() < self.probability
-        return gone
-
-
-DRAWN, DRAWN_PEERS = 32, 32_768
-"""The limits on the random graphs, and on their total peers, from which the mixing speed is estimated."""
+            for leaving_round in range(max(self.first, round - self.away + 1), min(self.last, round) + 1):
+                uniform = streams.uniform("churn", leaving_round, torch.arange(participants), 1)
+                is_absent |= uniform[:, 0].numpy() < self.probability
+        return is_absent
 
 
 @dataclass(frozen=True)
 class GossipNetwork:
     """The communication graph of every round, as the tables [gossip] and [faults] describe it.
 
+    A topology that changes gives a sequence of graphs, each of which lasts for `topology.redraw` rounds.
+
     Attributes:
+        topology: The component that makes the graphs.
+        peers: The number N of peers.
+        mixing: The rule that gives the edges their weights.
+        streams: The random streams of the experiment.
+        protocol: Whether a peer pushes its model to its contacts, pulls theirs, or both.
+        name: The topology's name, for messages.
+        loss, late: The probabilities that a message is lost, and that it is late.
+        churn: The absences of peers.
         client_names: The peers' names, if they have any.
         rounds: The planned rounds, beyond which a user's function is not asked for a graph.
         other_weights: A setting of mixing weights that a matrix would override, or "".
@@ -74,11 +97,11 @@ class GossipNetwork:
     name: str = "topology"
     loss: float = 0.0
     late: float = 0.0
-    churn: Churn = field(default_factory=lambda: Churn())
+    churn: Churn = field(default_factory=Churn)
     client_names: Sequence[str] = ()
-    rounds: int = DRAWN
+    rounds: int = MAX_SAMPLED_GRAPHS
     other_weights: str = ""
-    _last: dict[int, Graph] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _latest_graph: dict[int, Graph] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
     def static(self) -> bool:
@@ -87,14 +110,14 @@ class GossipNetwork:
 
     def graph(self, round: int) -> Graph:
         """Return the graph of a round. Raises SettingError if a static graph is disconnected."""
-        drawing = 0 if self.static else max(0, round) // self.topology.redraw
-        if drawing not in self._last:
-            graph = self._draw(drawing)
-            self._last.clear()
-            self._last[drawing] = graph
-        return self._last[drawing]
+        index = 0 if self.static else max(0, round) // self.topology.redraw
+        if index not in self._latest_graph:
+            graph = self._draw_graph(index)
+            self._latest_graph.clear()
+            self._latest_graph[index] = graph
+        return self._latest_graph[index]
 
-    def lost(self, round: int, receivers: Array, senders: Array) -> Array:
+    def draw_lost(self, round: int, receivers: Array, senders: Array) -> Array:
         """Return bool[e], the lost messages of a round."""
         return self.draw_values("loss", self.loss, round, receivers, senders)
 
@@ -103,12 +126,12 @@ class GossipNetwork:
         return self.draw_values("late", self.late, round, receivers, senders)
 
     def draw_values(self, purpose: str, probability: float, round: int, receivers: Array, senders: Array) -> Array:
-        """Draw bool[e], an independent event with this probability for each link."""
+        """Draw bool[e], an independent event with this probability for each edge."""
         if not probability:
             return np.zeros(len(receivers), dtype=bool)
-        edges = torch.from_numpy(receivers.astype(np.int64) * self.peers + senders)
-        drawn: Array = self.streams.uniform(purpose, round, edges, 1)[:, 0].numpy() < probability
-        return drawn
+        edge_numbers = torch.from_numpy(receivers.astype(np.int64) * self.peers + senders)
+        occurs: Array = self.streams.uniform(purpose, round, edge_numbers, 1)[:, 0].numpy() < probability
+        return occurs
 
     def gone(self, round: int) -> Array:
         """Return bool[N], the peers that are offline in a round."""
@@ -126,31 +149,33 @@ class GossipNetwork:
         """Return the mixing matrix of a round, csr float64[N, N]."""
         return matrix(self.mixing_in(round), self.graph(round))
 
-    def course(self) -> list[Matrix]:
-        """Return the mixing matrices of one period, or of enough random draws to estimate the mixing speed."""
+    def period_matrices(self) -> list[Matrix]:
+        """Return the mixing matrices of one period, or of enough random graphs to estimate the mixing speed."""
         if self.static:
             return [self.matrix(0)]
-        drawings = self.topology.period(self.peers) or max(2, min(DRAWN, DRAWN_PEERS // self.peers))
+        graph_count = self.topology.period(self.peers)
+        if not graph_count:
+            graph_count = max(2, min(MAX_SAMPLED_GRAPHS, MAX_SAMPLED_PEERS // self.peers))
         if isinstance(self.topology, FunctionTopology):
-            drawings = max(1, min(drawings, self.rounds))
-        return [self.matrix(round) for round in range(drawings * self.topology.redraw)]
+            graph_count = max(1, min(graph_count, self.rounds))
+        return [self.matrix(round) for round in range(graph_count * self.topology.redraw)]
 
-    def contacts(self, drawing: int, generator: np.random.Generator | None = None) -> nx.Graph | Matrix:
-        """Ask the topology for a graph or a mixing matrix. Nodes with the clients' names get their numbers."""
+    def contacts(self, index: int, generator: np.random.Generator | None = None) -> nx.Graph | Matrix:
+        """Ask the topology for its graph or mixing matrix with this index. Nodes with clients' names get numbers."""
         if type(self.topology) is File:
             contacts = self.topology.labelled(self.peers)
         else:
-            contacts = self.topology.contacts(self.peers, drawing, generator or self._generator(drawing))
+            contacts = self.topology.contacts(self.peers, index, generator or self._make_generator(index))
         if isinstance(contacts, nx.Graph) and getattr(self.topology, "match_names", False):
             if isinstance(self.topology, FunctionTopology):  # a note would cover only the first round
-                check_round_names(contacts, self.client_names, drawing)
+                check_round_names(contacts, self.client_names, index)
             return match_clients(contacts, self.client_names)
         return contacts
 
-    def _generator(self, drawing: int) -> np.random.Generator:
-        return np.random.default_rng(self.streams.seed_for("topology", drawing))
+    def _make_generator(self, index: int) -> np.random.Generator:
+        return np.random.default_rng(self.streams.seed_for("topology", index))
 
-    def _graph_of(self, contacts: nx.Graph | Matrix) -> Graph:
+    def _convert_to_graph(self, contacts: nx.Graph | Matrix) -> Graph:
         if isinstance(contacts, nx.Graph):
             convert = Graph.of_weighted if isinstance(self.mixing, GivenMixing) else Graph.of
             return convert(contacts, self.peers, self.protocol)
@@ -161,28 +186,39 @@ class GossipNetwork:
             )
         return Graph.of_matrix(contacts)
 
-    def _draw(self, drawing: int) -> Graph:
+    def _draw_graph(self, index: int) -> Graph:
         if self.peers == 1:  # without neighbours, whatever the topology
             return Graph.of_weighted(nx.empty_graph(1), 1)
-        generator = self._generator(drawing)
-        again = 100 if self.static and isinstance(self.topology, RandomTopology) else 1  # until it connects everybody
-        for _ in range(again):
-            graph = self._graph_of(self.contacts(drawing, generator))
-            if not self.static or len(graph.parts()) == 1:
+        generator = self._make_generator(index)
+        if not self.static:  # a graph that changes need not be connected in every round
+            return self._convert_to_graph(self.contacts(index, generator))
+        attempts = MAX_CONNECTION_ATTEMPTS if isinstance(self.topology, RandomTopology) else 1
+        for _ in range(attempts):
+            graph = self._convert_to_graph(self.contacts(index, generator))
+            components = graph.parts()
+            if len(components) == 1:
                 return graph
-        parts = graph.parts()
-        listed = []
-        for part in parts[:3]:
-            peers = ", ".join(map(str, part[:6])) + (", ..." if len(part) > 6 else "")
-            listed.append(f"{'peer' if len(part) == 1 else f'{len(part)} peers'} {peers}")
+        listed = [_describe_component(peers) for peers in components[:3]]
+        if len(components) > 3:
+            listed.append("...")
         raise SettingError(
-            f"gossip.topology {self.name!r} has {len(parts)} disconnected components: "
-            f"{'; '.join(listed)}{'; ...' if len(parts) > 3 else ''}; give it more edges"
+            f"gossip.topology {self.name!r} has {len(components)} disconnected components: {'; '.join(listed)}; give "
+            "it more edges"
         )
 
 
+def _describe_component(peers: Sequence[int]) -> str:
+    if len(peers) == 1:
+        return f"peer {peers[0]}"
+    listed = ", ".join(str(peer) for peer in peers[:6])
+    if len(peers) > 6:
+        listed += ", ..."
+    return f"{len(peers)} peers {listed}"
+
+
 def network_of(experiment: Experiment, client_names: Sequence[str] = ()) -> GossipNetwork:
-    gossip, faults = experiment.gossip, experiment.faults
+    gossip = experiment.gossip
+    faults = experiment.faults
     choice = gossip.topology
     return GossipNetwork(
         topology=registry.build("topology", choice.name, choice.params),
@@ -196,14 +232,17 @@ def network_of(experiment: Experiment, client_names: Sequence[str] = ()) -> Goss
         churn=Churn.of(faults),
         client_names=client_names,
         rounds=experiment.federation.rounds,
-        other_weights=_other_weights(experiment),
+        other_weights=_name_weight_setting(experiment),
     )
 
 
-def _other_weights(experiment: Experiment) -> str:
+def _name_weight_setting(experiment: Experiment) -> str:
+    """Name a setting with which the experiment chooses mixing weights, or return ""."""
     gossip = experiment.gossip
     if gossip.mixing not in ("uniform", "given"):
         return f'gossip.mixing = "{gossip.mixing}"'
     if gossip.self_weight is not None:
         return "gossip.self_weight"
-    return 'aggregation.weights = "samples"' if experiment.merges_models and experiment.weighs_samples else ""
+    if experiment.merges_models and experiment.weighs_samples:
+        return 'aggregation.weights = "samples"'
+    return ""

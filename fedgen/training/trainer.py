@@ -1,4 +1,8 @@
-"""Local training of a block of clients: the batches, the engine and the optimiser behind one interface for methods."""
+"""Local training of a block of clients, behind one interface for methods.
+
+`Trainer.train` draws the minibatches, describes the work as a `Task`, and passes it to an engine
+(`fedgen/engines/`), which takes the steps and returns `Trained`.
+"""
 
 from __future__ import annotations
 
@@ -76,8 +80,7 @@ class OptimizerStep:
     @property
     def size(self) -> int:
         """The number p of columns that it trains."""
-        first, last = self.objective.columns.start, self.objective.columns.stop
-        return int(last - first)
+        return int(self.objective.columns.stop - self.objective.columns.start)
 
     def state(self, rows: Tensor) -> Tensors:
         """Create the initial optimiser state for rows[n, d], under the names that a task uses."""
@@ -95,8 +98,8 @@ class OptimizerStep:
             step_without(self.optimizer, rows, gradients, state, unused)
             return
         for client in range(len(rows)):
-            own = slice(client, client + 1)
-            self.optimizer.step(rows[own], gradients[own], {name: value[own] for name, value in state.items()})
+            row = slice(client, client + 1)
+            self.optimizer.step(rows[row], gradients[row], {name: value[row] for name, value in state.items()})
 
 
 def optimizer_steps_of(
@@ -110,10 +113,13 @@ def optimizer_steps_of(
         optimizer = fuse_optimizer(optimizer)
     steps = []
     for objective in model.objectives:
-        if objectives is None or objective.name in objectives:
-            own = for_objective(optimizer, objective.name)
-            pace = (paces or {}).get(objective.name, Pace())
-            steps.append(OptimizerStep(objective, own if pace.factor == 1 else own.scaled(pace.factor), pace.every))
+        if objectives is not None and objective.name not in objectives:
+            continue
+        pace = (paces or {}).get(objective.name, Pace())
+        objective_optimizer = for_objective(optimizer, objective.name)
+        if pace.factor != 1:
+            objective_optimizer = objective_optimizer.scaled(pace.factor)
+        steps.append(OptimizerStep(objective, objective_optimizer, every=pace.every))
     return tuple(steps)
 
 
@@ -149,8 +155,9 @@ class Task:
 
     def plain(self, optimizer_step: OptimizerStep) -> bool:
         """Return whether the optimiser step is plain SGD, w <- w - lr g."""
-        nothing = self.adjustment.control is None and self.adjustment.clip_norm is None and not self.adjustment.proximal
-        return nothing and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
+        adjustment = self.adjustment
+        is_adjusted = adjustment.control is not None or adjustment.clip_norm is not None or adjustment.proximal
+        return not is_adjusted and optimizer_step.optimizer == Sgd(lr=optimizer_step.optimizer.lr)
 
     def without_gradient(self, unreached: Collection[str]) -> Collection[str]:
         """Return the parameters that the loss has not reached, unless a further term gives all of them a gradient."""
@@ -163,20 +170,20 @@ class Task:
 
     def parts(self, count: int) -> list[Task]:
         """Split the task into tasks of `count` clients; the last may have fewer."""
-        return [self._part(slice(first, first + count)) for first in range(0, len(self.start), count)]
+        return [self._select(slice(first, first + count)) for first in range(0, len(self.start), count)]
 
-    def _part(self, here: slice) -> Task:
+    def _select(self, clients: slice) -> Task:
         control = self.adjustment.control
         return replace(
             self,
-            start=self.start[here],
-            samples=replace(self.samples, index=self.samples.index[here]),
-            batches=self.batches.part(here),
-            optimizer_state={name: value[here] for name, value in self.optimizer_state.items()},
-            adjustment=replace(self.adjustment, control=None if control is None else control[here]),
-            seeds=None if self.seeds is None else self.seeds[here],
-            buffers={name: value[here] for name, value in self.buffers.items()},
-            draw_seeds=None if self.draw_seeds is None else self.draw_seeds[here],
+            start=self.start[clients],
+            samples=replace(self.samples, index=self.samples.index[clients]),
+            batches=self.batches.part(clients),
+            optimizer_state={name: value[clients] for name, value in self.optimizer_state.items()},
+            adjustment=replace(self.adjustment, control=None if control is None else control[clients]),
+            seeds=None if self.seeds is None else self.seeds[clients],
+            buffers={name: value[clients] for name, value in self.buffers.items()},
+            draw_seeds=None if self.draw_seeds is None else self.draw_seeds[clients],
         )
 
     def seed(self, client: int) -> None:
@@ -218,12 +225,14 @@ def train_in_parts(train: Callable[[Task], Trained], task: Task, count: int) -> 
         trained = train(part)
         if whole is None:
             whole = with_leaves(trained, Tensor, lambda tensor: tensor.new_empty(len(task.start), *tensor.shape[1:]))
-        place = slice(number * count, (number + 1) * count)
-        whole.rows[place], whole.losses[place], whole.steps[place] = trained.rows, trained.losses, trained.steps
+        clients = slice(number * count, (number + 1) * count)
+        whole.rows[clients] = trained.rows
+        whole.losses[clients] = trained.losses
+        whole.steps[clients] = trained.steps
         for name, state in whole.optimizer_state.items():
-            state[place] = trained.optimizer_state[name]
+            state[clients] = trained.optimizer_state[name]
         for name, buffer in whole.buffers.items():
-            buffer[place] = trained.buffers[name]
+            buffer[clients] = trained.buffers[name]
         del trained
     assert whole is not None
     return whole
@@ -290,7 +299,10 @@ class Trainer:
     """Local training as the experiment's [training] table specifies it.
 
     Attributes:
-        stack: The number of clients that are trained at once.
+        model, engine: What is trained, and the implementation of the steps.
+        optimizer, batch_size, epochs, steps, keep_optimizer, schedule, proximal, clip_norm, precision,
+            micro_batch_size, drop_last: The settings of these names.
+        stack: The number of clients that are trained at once. It is halved if the GPU runs out of memory.
         noisy: The DP-SGD implementation, if the samples are private.
         fit: The user's training loop, which replaces the engine and the optimiser.
         augmenter: The augmentation of the batches, if samples differ from step to step.
@@ -322,7 +334,8 @@ class Trainer:
         `fedgen.training.loader` turns them into samples.
         """
         if epochs is None and steps is None:
-            epochs, steps = self.epochs, self.steps
+            epochs = self.epochs
+            steps = self.steps
         batches = draw_batches(block, self.batch_size, epochs, steps, self.model.smallest_batch, self.drop_last)
         return batches if self.augmenter is None else batches.with_draws(block, self.augmenter)
 
@@ -347,6 +360,7 @@ class Trainer:
         return note
 
     def optimizer_of(self, round: int) -> Optimizer:
+        """Return the optimiser with the learning rate that the schedule gives for this round."""
         return self.optimizer.scaled(self.schedule.factor(round))
 
     def train(
@@ -369,37 +383,34 @@ class Trainer:
             raise SettingError("extra_loss needs fedgen's own training of one loss, not training.fit or a GAN")
         if self.fit is not None:
             return self.fit(self, block)
-        task = self._task(block, control, objectives)
+        task = self._build_task(block, control, objectives)
         if extra_loss:
             self.model.check_per_sample("extra_loss")
-            task = replace(
-                task,
-                optimizer_steps=tuple(
-                    replace(optimizer_step, objective=add_term(optimizer_step.objective, extra_loss))
-                    for optimizer_step in task.optimizer_steps
-                ),
-            )
+            with_term = [replace(each, objective=add_term(each.objective, extra_loss)) for each in task.optimizer_steps]
+            task = replace(task, optimizer_steps=tuple(with_term))
+
         if self.noisy is None:
-            if isinstance(self.engine, ClientByClient):
-                expect_clients(block, lambda block: [self.batches(block)], self._custom_requests)
+            if isinstance(self.engine, ClientByClient):  # the order of the samples is known, so they can be read ahead
+                expect_clients(block, lambda block: [self.batches(block)], self._list_custom_requests)
             trained = self._run_engine(task)
         else:
-            most = min(self.stack.most, len(block.clients))
-            with computing_in(self.precision, self.model.device), gpu_errors(most):
-                trained = self.noisy.train(task, block.counts, self.noisy_steps, most)
-        client_state = (
-            {OPTIMIZER_PREFIX + name: value.to(self.model.device) for name, value in trained.optimizer_state.items()}
-            if self.keep_optimizer
-            else {}
-        )
+            max_clients = min(self.stack.most, len(block.clients))
+            with computing_in(self.precision, self.model.device), gpu_errors(max_clients):
+                trained = self.noisy.train(task, block.counts, self.noisy_steps, max_clients)
+
+        client_state = {}
+        if self.keep_optimizer:
+            for name, value in trained.optimizer_state.items():
+                client_state[OPTIMIZER_PREFIX + name] = value.to(self.model.device)
         client_state |= as_client_state(trained.buffers, block.client_state)
-        metrics = _metrics(task.optimizer_steps, trained.losses)
+        metrics = _name_losses(task.optimizer_steps, trained.losses)
         steps = to_without_waiting(trained.steps, trained.rows.device)
         return replace(trained, steps=steps, client_state=client_state, metrics=metrics)
 
-    def _custom_requests(self, block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+    def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+        """Yield the reads that one client of the block will make, for the samples of `training.compute_loss`."""
         assert isinstance(self.model, TaskModel)
-        seed = self._seeds(replace(block, clients=block.clients[row : row + 1]), "module")
+        seed = self._draw_seeds(replace(block, clients=block.clients[index : index + 1]), "module")
         return self.model.task.requests_of_calls(batches, int(seed))
 
     @lazy_property
@@ -411,45 +422,44 @@ class Trainer:
         """Train and return weights[n] @ updates, or None if the rows are needed."""
         if not self.adds:
             return None
-        task = self._task(block, None, None)
+        task = self._build_task(block, control=None, objectives=None)
         summed = cast(SummingEngine, self.engine).add(task, weights)
         if summed is None:
             return None
-        return WeightedSum(summed.total, summed.norms, weights, _metrics(task.optimizer_steps, summed.losses))
+        metrics = _name_losses(task.optimizer_steps, summed.losses)
+        return WeightedSum(total=summed.total, norms=summed.norms, weights=weights, metrics=metrics)
 
-    def _task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
+    def _build_task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
         optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives, self.paces)
-        fresh = {
-            name: value
-            for optimizer_step in optimizer_steps
-            for name, value in optimizer_step.state(block.start).items()
-        }
-        asks = any(
-            optimizer_step.objective.normals + optimizer_step.objective.uniforms for optimizer_step in optimizer_steps
-        )
+        initial_state: Tensors = {}
+        for optimizer_step in optimizer_steps:
+            initial_state |= optimizer_step.state(block.start)
+        objectives_are_random = any(each.objective.normals or each.objective.uniforms for each in optimizer_steps)
         if self.noisy is None:
-            draws = self.engine.draws(self.model)
+            needs_seeds = self.engine.draws(self.model)
             batches = self.batches(block)
-        else:  # steps with noise draw their own
-            draws = self.noisy.repeatable
+        else:  # DP-SGD draws its own batches
+            needs_seeds = self.noisy.repeatable
             batches = all_at_once(len(block.clients), 1)
-            batches = batches if self.augmenter is None else batches.with_draws(block, self.augmenter)
+            if self.augmenter is not None:
+                batches = batches.with_draws(block, self.augmenter)
         return Task(
             model=self.model,
             start=block.start,
             samples=block.samples,
             batches=batches,
             optimizer_steps=optimizer_steps,
-            optimizer_state=self._stored_state(block, fresh),
+            optimizer_state=self._load_optimizer_state(block, initial_state),
             adjustment=Adjustment(self.proximal, self.clip_norm, control),
-            seeds=self._seeds(block, "module") if draws else None,
+            seeds=self._draw_seeds(block, "module") if needs_seeds else None,
             buffers=self.buffers_of(block),
-            draw_seeds=self._seeds(block, "turns") if asks else None,
+            draw_seeds=self._draw_seeds(block, "turns") if objectives_are_random else None,
             micro_batch_size=self.micro_batch_size,
         )
 
     def gradients(self, objective: str, start: Tensor, samples: Samples, draw_seeds: Tensor) -> Tensor:
         """Return the full-batch gradients [n, p] of one objective at start[n, d], without training."""
+        # This optimiser takes no step, and keeps the gradient as its state.
         (optimizer_step,) = optimizer_steps_of(self.model, Standstill(), {objective})
         n, m = samples.index.shape
         trained = self._run_engine(
@@ -470,35 +480,40 @@ class Trainer:
 
     def _run_engine(self, task: Task) -> Trained:
         clients = len(task.start)
-        most = min(self.stack.most, clients_at_once(task.samples, task.batches))
-        with computing_in(self.precision, self.model.device), gpu_errors(min(clients, most)):
-            if clients <= most:
+        max_clients = min(self.stack.most, clients_at_once(task.samples, task.batches))
+        with computing_in(self.precision, self.model.device), gpu_errors(min(clients, max_clients)):
+            if clients <= max_clients:
                 return self.engine.train(task)
-            return train_in_parts(self.engine.train, task, most)
+            return train_in_parts(self.engine.train, task, max_clients)
 
-    def _stored_state(self, block: Block, fresh: Tensors) -> Tensors:
-        """Return the optimiser's state from earlier rounds if the clients have one, on the devices of the fresh one."""
+    def _load_optimizer_state(self, block: Block, initial_state: Tensors) -> Tensors:
+        """Return the optimiser's state from earlier rounds if there is one, on the devices of the initial state."""
         if not self.keep_optimizer:
-            return fresh
-        stored = {
-            name.removeprefix(OPTIMIZER_PREFIX): value
-            for name, value in block.client_state.items()
-            if name.startswith(OPTIMIZER_PREFIX)
-        }
-        return {name: value.to(fresh.get(name, value).device) for name, value in stored.items()} or fresh
+            return initial_state
+        stored_state = {}
+        for key, value in block.client_state.items():
+            if key.startswith(OPTIMIZER_PREFIX):
+                name = key.removeprefix(OPTIMIZER_PREFIX)
+                stored_state[name] = value.to(initial_state.get(name, value).device)
+        return stored_state or initial_state
 
     def buffers_of(self, block: Block) -> Tensors:
         """Return each client's copy {name: [n, ...]} of the buffers that training changes; at first, replica 0's."""
-        first = {name: value.expand(len(block.clients), *value.shape) for name, value in self.model.first_kept.items()}
-        return from_client_state(block.client_state, first)
+        n = len(block.clients)
+        initial = {name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()}
+        return from_client_state(block.client_state, initial)
 
     @staticmethod
-    def _seeds(block: Block, purpose: str) -> Tensor:
+    def _draw_seeds(block: Block, purpose: str) -> Tensor:
         words = block.streams.words(purpose, block.round, block.clients, 1)[:, 0]
         return torch.from_numpy(words.astype("int64"))
 
 
-def _metrics(optimizer_steps: Sequence[OptimizerStep], losses: Tensor) -> Tensors:
-    objectives = [optimizer_step.objective for optimizer_step in optimizer_steps]
-    names = [f"train_{each.prefix.replace('.', '_')}{name}" for each in objectives for name in ("loss", *each.scalars)]
+def _name_losses(optimizer_steps: Sequence[OptimizerStep], losses: Tensor) -> Tensors:
+    """Turn the columns of `Trained.losses` into metrics, such as train_loss or train_generator_loss."""
+    names = []
+    for optimizer_step in optimizer_steps:
+        objective = optimizer_step.objective
+        prefix = objective.prefix.replace(".", "_")
+        names += [f"train_{prefix}{name}" for name in ("loss", *objective.scalars)]
     return dict(zip(names, losses.unbind(1), strict=True))

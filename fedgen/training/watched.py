@@ -47,9 +47,9 @@ class WatchedTrainer(MarksReads, Trainer):
         self._mark("fit", "precision")
         return super().train(block, control, objectives, extra_loss)
 
-    def _task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
+    def _build_task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
         self._mark(*OF_BATCHES, *OF_STEPS)
-        return super()._task(block, control, objectives)
+        return super()._build_task(block, control, objectives)
 
     def _mark(self, *names: str) -> None:
         mark_used(*(KEYS[name] for name in names if getattr(self, name) is self.configured[name]))

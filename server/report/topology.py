@@ -62,7 +62,7 @@ def network_record(network: GossipNetwork) -> dict[str, Json]:
 
 def describe(network: GossipNetwork) -> dict[str, str]:
     """Properties of a network: the graph of round 0, and how fast all rounds mix."""
-    mixing = network.course()
+    mixing = network.period_matrices()
     periodic = network.topology.period(network.peers) is not None
     graph = network.graph(0)
     least, most = int(graph.degrees.min()), int(graph.degrees.max())

@@ -62,21 +62,33 @@ def finish_round(
         skipped: Whether too few updates were admitted, so that the state is unchanged.
         **details: Further fields of the record, such as `bytes`.
     """
-    run_state, round = session.run_state, session.run_state.round
-    mark_used(*(key for report in result.reports for key in report.used))
-    session.reading = sum((report.reading for report in result.reports), session.reading)
-    if any(report.sizes for report in result.reports):
-        mark_used("training.compression")
-    held_out, by_peer = evaluate() if evaluate else ({}, {})
-    note_not_finite(session, held_out)
-    metrics = held_out | result.metrics
+    run_state = session.run_state
+    round = run_state.round
+    _collect_worker_reports(session, result.reports)
+
+    # 1. Everything that can fail comes first, so that an interrupted round leaves no trace.
+    held_out_metrics: Metrics = {}
+    by_peer: Tensors = {}
+    if evaluate is not None:
+        held_out_metrics, by_peer = evaluate()
+    note_not_finite(session, held_out_metrics)
+    metrics = held_out_metrics | result.metrics
     ledger = ledger_after(session, result.broadcast, result.inbox, result.asked, result.reports)
     clock.lap("evaluate")
+
+    # 2. The commit.
     result.commit(run_state)
-    run_state.state, run_state.ledger, run_state.round = result.state, ledger, round + 1
-    if download := session.federation.download_bytes(round) * session.federation.run_info.clients:
-        details["bytes"] = replace(details["bytes"], down=details["bytes"].down + download)
-    last = bool(by_peer) and session.is_last(round, metrics)
+    run_state.state = result.state
+    run_state.ledger = ledger
+    run_state.round = round + 1
+
+    # 3. The record. Only that of the last round lists the metrics of every peer.
+    generator_bytes = session.federation.download_bytes(round) * session.federation.run_info.clients
+    if generator_bytes:
+        details["bytes"] = replace(details["bytes"], down=details["bytes"].down + generator_bytes)
+    peer_metrics = {}
+    if by_peer and session.is_last(round, metrics):
+        peer_metrics = {name: values.tolist() for name, values in by_peer.items()}
     return RoundRecord(
         round=round,
         evaluated=evaluate is not None,
@@ -84,6 +96,15 @@ def finish_round(
         clients=Outcomes(**result.counts),
         skipped=skipped,
         seconds=clock.laps,
-        peers={name: value.tolist() for name, value in by_peer.items()} if last else {},
+        peers=peer_metrics,
         **details,
     )
+
+
+def _collect_worker_reports(session: Session, reports: Sequence[BlockReport]) -> None:
+    """Record which settings took effect in the workers and how long these waited for samples, for the run's notes."""
+    for report in reports:
+        mark_used(*report.used)
+        if report.sizes:
+            mark_used("training.compression")
+        session.reading += report.reading

@@ -1,4 +1,8 @@
-"""Synchronous gossip: in each round, every peer trains, sends its model to its neighbours, and merges theirs."""
+"""Synchronous gossip: in each round, every peer trains, sends its model to its neighbours, and merges theirs.
+
+The state of all N peers is stacked, so `state["model"]` is [N, d]. Who receives what is a sparse matrix of mixing
+weights, in CSR form, with a row per receiver and a column per message.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.clients.peers import Messages
 from fedgen.clients.remote import InitialTensor, move_tensor
 from fedgen.clients.sharded import Sharded, as_sharded, form_of
 from fedgen.contracts import Broadcast
@@ -22,6 +25,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
+from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
 from fedgen.server.rounds.measures import (
@@ -38,183 +42,186 @@ from fedgen.server.rounds.measures import (
     summary,
 )
 from fedgen.server.rounds.peer_clock import PeerClock
-from fedgen.server.rounds.peers import Merging, Sending, inbox_of_all, merge, pack_messages, send, unpack_messages
+from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
+from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
+from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.rejoin import pull_models
 from fedgen.server.rounds.star import note_redrawn
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
-from fedgen.topology.graph import Matrix, by_row, entries
+from fedgen.topology.graph import Matrix, by_row
 from fedgen.tracking.record import RoundRecord, Traffic
 
-
-@dataclass(frozen=True)
-class LateMessages:
-    """Messages that arrive after their round. edges int64[l, 2] holds the receiver and the index in `messages`."""
-
-    edges: Array
-    messages: Messages
-
-    @classmethod
-    def of(cls, messages: Messages, edges: Array) -> LateMessages:
-        """Collect the late ones of this round's messages. edges int64[l, 2] holds their receivers and senders."""
-        senders, places = np.unique(edges[:, 1], return_inverse=True)
-        return cls(np.stack([edges[:, 0], places], axis=1), messages.of(senders))
-
-    def tensors(self) -> Tensors:
-        return {"edges": torch.from_numpy(self.edges), **pack_messages(self.messages)} if len(self.edges) else {}
-
-    @classmethod
-    def restore(cls, tensors: Tensors, device: torch.device) -> LateMessages:
-        """Rebuild late messages from the result of `tensors`, which must not be empty."""
-        return cls(tensors["edges"].numpy(), unpack_messages(tensors, device))
-
-    def joined(self, now: Messages, received: Matrix, mixing: Matrix, gone: Array) -> tuple[Messages, Matrix]:
-        """Append the late messages to those of this round. Return messages[m] and their mixing weights, CSR [N, m].
-
-        A late message counts if its receiver is present, is still a neighbour, and has no newer message from the
-        sender. `mixing` is CSR [N, N], the weights of all neighbours.
-        """
-        receivers, places = self.edges[:, 0], self.edges[:, 1]
-        senders = self.messages.senders[places]
-        weights = entries(mixing, receivers, senders)
-        counts = (weights > 0) & (entries(received, receivers, senders) == 0) & ~gone[receivers]
-        peers = received.shape[0]
-        joined = sparse.csr_array(
-            (
-                np.concatenate([received.data, weights[counts]]),
-                (
-                    np.concatenate([by_row(received, np.arange(peers)), receivers[counts]]),
-                    np.concatenate([received.indices, len(now.senders) + places[counts]]),
-                ),
-            ),
-            shape=(peers, len(now.senders) + len(self.messages.senders)),
-        )
-        joined.sort_indices()
-        return now + self.messages, joined
+CHECKED_ROUNDS = 20
+"""The number of rounds in which a changing graph must let at least one peer merge."""
 
 
 class Gossip(Loop):
     """The loop of decentralised training: all peers train and merge in every round."""
 
+    def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
+        federation = session.federation
+        run_state = session.run_state
+        round = run_state.round
+        stopwatch = Stopwatch()
+
+        # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
+        offline = federation.network.gone(round)
+        state = pull_models(session.tables, run_state.state, round)
+        broadcast = federation.method.broadcast(state, round)
+        is_setup = broadcast.reduce != "aggregate"
+        simulated_clock = PeerClock(session)
+        absent = offline if is_setup else simulated_clock.absent_from_round(offline)
+        blocks = present(federation.cohort(round, everyone=True), absent)
+        note_redrawn(session, blocks)
+        if is_setup:
+            return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
+
+        # 2. They train and send. Attacks change what Byzantine peers send.
+        trained = train_and_send(session, broadcast, blocks)
+        stopwatch.lap("train")
+
+        # 3. The network delivers this round's messages, and the late ones of the previous round.
+        deliveries = _deliver_messages(session, trained, absent, simulated_clock)
+        messages = trained.sent
+        received = deliveries.received
+        if run_state.loop_state:
+            earlier = LateMessages.from_tensors(run_state.loop_state, broadcast.start.device)
+            messages, received = earlier.append_to(messages, received, federation.network.weights(round), absent)
+        note_inboxes(session, received, messages.senders)
+
+        # 4. Every peer merges its inbox and runs `server_update`.
+        merged = merge_inboxes(
+            session,
+            broadcast,
+            blocks,
+            own_models=trained.own,
+            messages=messages,
+            received=received,
+            own_seen=None if trained.failed else trained.own_seen,
+            public=trained.public_models(session),
+        )
+        present_count = sum(len(block) for block in blocks)
+        is_skipped = present_count > 1 and len(merged.alone) == present_count
+        if is_skipped:
+            session.journal.event("skipped", round, reason="no peer received enough messages to merge")
+        stopwatch.lap("aggregate")
+
+        # 5. The new state is evaluated and committed.
+        late = LateMessages.select(messages, deliveries.late_receivers, deliveries.late_senders)
+        links = deliveries.links
+        counts = MessageCounts(sent=len(links.senders), arrived=received.nnz, merged=received.nnz, links=links)
+        record = finish_gossip_round(
+            session, broadcast, trained, merged, counts, evaluate, stopwatch, late.to_tensors(), offline
+        )
+        return simulated_clock.commit(replace(record, skipped=is_skipped))
+
     def check(self, federation: Federation) -> None:
         """Refuse an invalid graph too, and one in which a peer has fewer neighbours than the rule needs."""
         super().check(federation)
         network = federation.network
-        network.weights(0)
+        network.weights(0)  # raises for an invalid graph
         if network.peers > 1:
-            check_inboxes(federation)
+            _check_inbox_sizes(federation)
         check_diffusion(federation.experiment, network)
 
     def initial_state(self, federation: Federation) -> Tensors:
         """Create the states {name: [N, ...]} of all peers. Names in the method's `common` have one shared tensor."""
         peers = federation.experiment.data.clients
-        common = federation.common_state
-        together = {
-            name: value if name in common else value.repeat(peers, *[1] * value.ndim)
-            for name, value in federation.method.initial_state(0).items()
-        }
+        state = dict(federation.method.initial_state(0))
+        own_names = [name for name in state if name not in federation.common_state]
+        for name in own_names:
+            state[name] = state[name].repeat(peers, *[1] * state[name].ndim)
         if not federation.experiment.gossip.seed_agreement:
             for peer in range(1, peers):
-                for name, value in federation.method.initial_state(peer).items():
-                    if name not in common:
-                        together[name][peer] = value
-        return together
+                peer_state = federation.method.initial_state(peer)
+                for name in own_names:
+                    state[name][peer] = peer_state[name]
+        return state
 
     def initial_handles(self, federation: Federation) -> Tensors:
+        """Describe the initial state for a cluster, where each node builds the rows of its own peers."""
         peers = federation.experiment.data.clients
-        replicas = np.zeros(peers, np.int64) if federation.experiment.gossip.seed_agreement else np.arange(peers)
+        # Each distinct initial model is a page of one row.
+        page_of_peer = np.zeros(peers, np.int64) if federation.experiment.gossip.seed_agreement else np.arange(peers)
         state = federation.method.initial_state(0)
         for name in state.keys() - federation.common_state:
-            pages = [
-                (InitialTensor.of(federation, replica, name, state[name]), 0) for replica in range(replicas[-1] + 1)
-            ]
-            state[name] = Sharded.of(form_of(pages[0][0]), pages, replicas.copy(), np.zeros(peers, np.int64))
+            rows = [InitialTensor.of(federation, peer, name, state[name]) for peer in range(page_of_peer[-1] + 1)]
+            pages = [(row, 0) for row in rows]
+            state[name] = Sharded.of(form_of(rows[0]), pages, page_of_peer.copy(), np.zeros(peers, np.int64))
         return state
 
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
+        """Convert a state to the form for a cluster, in which the peers' rows may lie on different nodes."""
         return {name: value if name in federation.common_state else as_sharded(value) for name, value in state.items()}
 
     def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
-        """Mean model of the peers that are honest in this round."""
+        """Return the mean model of the peers that are honest in this round."""
         return mean_of(state["model"], honest_participants(federation, round)).to(state["model"].dtype)
 
     def current_model(self, session: Session, round: int) -> Tensor:
         models = session.federation.for_evaluation(session.run_state.state)["model"]
         if not isinstance(models, Sharded):
             return super().current_model(session, round)
-        return session.tables.rows(models, honest_participants(session.federation, round)).map(mean_row).collect()[0]
-
-    def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
-        federation, run_state = session.federation, session.run_state
-        clock = Stopwatch()
-        method = federation.method
-        round = run_state.round
-        # 1. Peers that are present; those that come back pull a neighbour's model first.
-        gone = federation.network.gone(round)
-        broadcast = method.broadcast(pull_models(session.tables, run_state.state, round), round)
-        time, away = PeerClock(session), gone
-        gone = time.absent_from_round(away) if broadcast.reduce == "aggregate" else away
-        blocks = present(federation.cohort(round, everyone=True), gone)
-        note_redrawn(session, blocks)
-        if broadcast.reduce != "aggregate":
-            return flood(session, broadcast, blocks, evaluate, clock)
-        # 2. They train and send; attacks change what Byzantine peers send.
-        sending = send(session, broadcast, blocks)
-        clock.lap("train")
-        # 3. Every peer merges its inbox and runs `server_update`.
-        messages = sending.sent
-        received, late, links = arriving(session, sending, gone, time)
-        if run_state.loop_state:  # late messages of the round before
-            mixing = federation.network.weights(round)
-            earlier = LateMessages.restore(run_state.loop_state, broadcast.start.device)
-            messages, received = earlier.joined(messages, received, mixing, gone)
-        note_inboxes(session, received, messages.senders)
-        own_seen = None if sending.failed else sending.own_seen
-        merging = merge(session, broadcast, blocks, sending.own, messages, received, own_seen, sending.public(session))
-        if skipped := 1 < sum(map(len, blocks)) == len(merging.alone):
-            session.journal.event("skipped", round, reason="no peer received enough messages to merge")
-        clock.lap("aggregate")
-        delayed = LateMessages.of(messages, late).tensors()
-        counts = Counts(len(links.senders), received.nnz, received.nnz, links)
-        record = conclude(session, broadcast, sending, merging, counts, evaluate, clock, delayed, away)
-        return time.commit(replace(record, skipped=skipped))
+        honest_models = session.tables.rows(models, honest_participants(session.federation, round))
+        return honest_models.map(mean_row).collect()[0]
 
 
-def check_inboxes(federation: Federation) -> None:
-    """Refuse a graph in which a peer cannot merge, and a changing graph in which none can in the first rounds."""
-    experiment = federation.experiment
-    network = federation.network
-    wanted = federation.quorum(0)
-    rounds = 1 if network.static else max(1, min(experiment.federation.rounds, 20))
-    messages = np.stack([awaited_counts(federation, network.graph(round).degrees) for round in range(rounds)])
-    most = messages.max(0) if network.static else messages.max(keepdims=True)[0]
-    short = np.flatnonzero(most < wanted.needed)
-    if not len(short):
-        return
-    most_merged = int(most[short[0]])
-    shortage = (
-        f"peer {short[0]} merges only {most_merged}"
-        if network.static
-        else f"no peer merges more than {most_merged} in the first {format_count(rounds, 'round')}"
-    )
-    fixes = "lower aggregation.f or give gossip.topology more edges"
-    if experiment.virtual_time.inbox < 1:
-        fixes = "lower aggregation.f, give gossip.topology more edges or raise virtual_time.inbox"
-    raise SettingError(
-        f"aggregation.rule {within(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
-        f"{wanted.needed} messages in an inbox to tolerate aggregation.f = {wanted.f}, but {shortage}; {fixes}"
-    )
-
-
-def awaited_counts(federation: Federation, neighbours: Array) -> Array:
-    """Return how many messages int64[N] each peer waits for before it merges; in synchronous gossip, all."""
-    return np.ceil(federation.experiment.virtual_time.inbox * neighbours - 1e-9).astype(np.int64)
+def present(blocks: list[Tensor], absent: Array) -> list[Tensor]:
+    """Remove the absent peers, bool[N], from the blocks, and drop blocks that become empty."""
+    remaining = [block[torch.from_numpy(~absent[block.numpy()])] for block in blocks]
+    return [block for block in remaining if len(block)]
 
 
 @dataclass(frozen=True)
-class Counts:
-    """Messages of a round: those sent, lost ones included, those that arrived, and those merged."""
+class Deliveries:
+    """What the network has done with the messages of a round.
+
+    Attributes:
+        received: CSR [N, N], the mixing weights of the messages that arrive in this round.
+        late_receivers, late_senders: [l], the edges on which a message arrives in the next round.
+        links: All messages that were sent, with their sizes.
+    """
+
+    received: Matrix
+    late_receivers: Array
+    late_senders: Array
+    links: Links
+
+
+def _deliver_messages(
+    session: Session, trained: PeersAfterTraining, absent: Array, simulated_clock: PeerClock
+) -> Deliveries:
+    """Decide for every edge of the graph whether its message is sent, is lost, is late or arrives."""
+    network = session.federation.network
+    round = session.run_state.round
+    weights = network.weights(round)
+    # These arrays have one entry per edge.
+    senders = weights.indices
+    receivers = by_row(weights, np.arange(network.peers))
+    is_sent = ~absent[senders]
+    if trained.silent:
+        is_sent &= ~np.isin(senders, trained.silent)
+    is_under_way = is_sent & ~network.draw_lost(round, receivers, senders)
+    has_receiver = ~absent[receivers]
+
+    links = Links.of(session, trained, receivers[is_sent], senders[is_sent], (is_under_way & has_receiver)[is_sent])
+    timely_links = simulated_clock.in_time(links)
+    misses_deadline = links.arrive & ~timely_links.arrive
+    is_under_way[np.flatnonzero(is_sent)[misses_deadline]] = False
+
+    is_late = is_under_way & network.draw_late(round, receivers, senders)
+    arrives = is_under_way & ~is_late & has_receiver
+    received = weights
+    if not arrives.all():
+        received = sparse.csr_array((weights.data[arrives], (receivers[arrives], senders[arrives])), weights.shape)
+    return Deliveries(received, receivers[is_late], senders[is_late], timely_links)
+
+
+@dataclass(frozen=True)
+class MessageCounts:
+    """The messages of a round: those sent, including lost ones, those that arrived, and those that were merged."""
 
     sent: int
     arrived: int
@@ -222,43 +229,58 @@ class Counts:
     links: Links
 
 
-def conclude(
+def finish_gossip_round(
     session: Session,
     broadcast: Broadcast,
-    sending: Sending,
-    merging: Merging,
-    messages: Counts,
+    trained: PeersAfterTraining,
+    merged: PeersAfterMerge,
+    messages: MessageCounts,
     evaluate: bool,
-    clock: Stopwatch,
+    stopwatch: Stopwatch,
     loop_state: Tensors,
-    gone: Array,
+    offline: Array,
 ) -> RoundRecord:
-    """Finish a round or tick in which peers have merged models; gone bool[N] marks the absent ones."""
-    round, state = session.run_state.round, merging.state
-    client_metrics = own_metrics(session, sending.reports, weighted=False)
-    means = honest_means(session.tables, round, state["model"] if evaluate else None, merging.diagnostics)
-    schedule = messages.links.state(session, gone)
+    """Evaluate and commit a round, or a tick of asynchronous gossip. `loop_state` has the messages in flight."""
+    state = merged.state
+    client_metrics = own_metrics(session, trained.reports, weighted=False)
+    evaluated_models = state["model"] if evaluate else None
+    means = honest_means(session.tables, session.run_state.round, evaluated_models, merged.diagnostics)
+    schedule = messages.links.state(session, offline)
 
     def measure() -> tuple[Metrics, Tensors]:
-        values = evaluate_all_peers(session, state) | assess_peers(session, state, sending.kept)
-        return summarise_peers(session, state, values, sending.kept), values
+        by_peer = evaluate_all_peers(session, state) | assess_peers(session, state, trained.kept)
+        return summarise_peers(session, state, by_peer, trained.kept), by_peer
 
     def commit(run_state: RunState) -> None:
-        sending.commit(run_state)
-        run_state.rule_memory, run_state.memories = merging.stacked, merging.memories
-        run_state.loop_state, run_state.schedule = loop_state, schedule
+        trained.commit(run_state)
+        run_state.rule_memory = merged.batched_memory
+        run_state.memories = merged.memories
+        run_state.loop_state = loop_state
+        run_state.schedule = schedule
 
-    inbox, counts = inbox_of_all(sending.trained), sending.counts(merging.refused)
-    size_bytes = sending.sent.models.shape[1] * broadcast.reply_layout.dtype.itemsize
-    dense = Traffic(up=size_bytes * messages.sent, down=size_bytes * messages.arrived)
+    result = RoundResult(
+        state=state,
+        broadcast=broadcast,
+        inbox=inbox_of_all(trained.peers),
+        asked=trained.peers,
+        reports=trained.reports,
+        counts=trained.count_outcomes(merged.refused),
+        metrics=client_metrics,
+        commit=commit,
+    )
+    if session.federation.experiment.compresses:
+        traffic = messages.links.traffic
+    else:
+        message_bytes = trained.sent.models.shape[1] * broadcast.reply_layout.dtype.itemsize
+        traffic = Traffic(up=message_bytes * messages.sent, down=message_bytes * messages.arrived)
     return finish_round(
         session,
-        RoundResult(state, broadcast, inbox, sending.trained, sending.reports, counts, client_metrics, commit),
+        result,
         measure if evaluate else None,
-        clock,
-        bytes=messages.links.traffic if session.federation.experiment.compresses else dense,
+        stopwatch,
+        bytes=traffic,
         messages=messages.merged,
-        alone=len(merging.alone),
+        alone=len(merged.alone),
         aggregation=means.aggregation,
         factor=means.factor,
         variance=means.variance,
@@ -266,70 +288,77 @@ def conclude(
     )
 
 
-def summarise_peers(session: Session, state: Tensors, values: Tensors, kept: Sequence[PendingState]) -> Metrics:
+def summarise_peers(session: Session, state: Tensors, by_peer: Tensors, kept: Sequence[PendingState]) -> Metrics:
     """Return the metrics over the honest peers, given {metric: float64[N]} of every peer."""
-    metrics = summary(session, values) | evaluate_clients(session, state, kept)
+    metrics = summary(session, by_peer) | evaluate_clients(session, state, kept)
     return metrics | {"consensus_distance": consensus_distance(session.tables, state["model"], session.run_state.round)}
 
 
-def present(blocks: list[Tensor], gone: Array) -> list[Tensor]:
-    kept = [block[torch.from_numpy(~gone[block.numpy()])] for block in blocks]
-    return [block for block in kept if len(block)]
-
-
-def arriving(session: Session, sending: Sending, gone: Array, time: PeerClock) -> tuple[Matrix, Array, Links]:
-    """Return the weights CSR [N, N] of the messages that arrive in this round, the late ones, and all that were sent.
-
-    The late ones are int64[l, 2], receivers and senders. Silent peers and absent ones (gone bool[N]) send nothing. Lost
-    messages and those to absent peers do not arrive.
-    """
-    network, round = session.federation.network, session.run_state.round
-    weights = network.weights(round)
-    receivers = by_row(weights, np.arange(network.peers))
-    sent = ~gone[weights.indices]
-    if sending.silent:
-        sent &= ~np.isin(weights.indices, sending.silent)
-    under_way = sent & ~network.lost(round, receivers, weights.indices)
-    links = Links.of(session, sending, receivers[sent], weights.indices[sent], (under_way & ~gone[receivers])[sent])
-    timely = time.in_time(links)
-    under_way[np.flatnonzero(sent)[links.arrive & ~timely.arrive]] = False
-    late = under_way & network.draw_late(round, receivers, weights.indices)
-    edges = np.stack([receivers[late], weights.indices[late]], axis=1).astype(np.int64)
-    received = under_way & ~late & ~gone[receivers]
-    if received.all():
-        return weights, edges, timely
-    arrived = sparse.csr_array(
-        (weights.data[received], (receivers[received], weights.indices[received])), shape=weights.shape
-    )
-    return arrived, edges, timely
-
-
-def flood(
-    session: Session, broadcast: Broadcast, blocks: list[Tensor], evaluate: bool, clock: Stopwatch
+def run_setup_exchange(
+    session: Session, broadcast: Broadcast, blocks: list[Tensor], evaluate: bool, stopwatch: Stopwatch
 ) -> RoundRecord:
-    """Run a setup exchange. Its rows are flooded through the network, so every peer receives the same ones."""
+    """Run an exchange before round 0. Its replies are flooded through the network, so all peers get the same ones."""
+    federation = session.federation
     run_state = session.run_state
-    method = session.federation.method
     outcome = exchange(session, replace(broadcast, start=broadcast.start[0]), blocks)
-    clock.lap("train")
-    updated = method.server_update(run_state.state, outcome.inbox, run_state.round)
+    stopwatch.lap("train")
+    updated = federation.method.server_update(run_state.state, outcome.inbox, run_state.round)
     state = {name: move_tensor(value, value.device) for name, value in updated.items()}
     if session.pool.remote:
-        state = Gossip().adopt(session.federation, state)
-    clock.lap("aggregate")
+        state = Gossip().adopt(federation, state)
+    stopwatch.lap("aggregate")
 
     def measure() -> tuple[Metrics, Tensors]:
-        return summary(session, evaluate_all_peers(session, state)) | evaluate_clients(session, state, outcome.kept), {}
+        metrics = summary(session, evaluate_all_peers(session, state))
+        return metrics | evaluate_clients(session, state, outcome.kept), {}
 
-    metrics = own_metrics(session, outcome.reports, weighted=True)
     result = RoundResult(
-        state, broadcast, outcome.inbox, torch.cat(blocks), outcome.reports, outcome.counts, metrics, outcome.commit
+        state=state,
+        broadcast=broadcast,
+        inbox=outcome.inbox,
+        asked=torch.cat(blocks),
+        reports=outcome.reports,
+        counts=outcome.counts,
+        metrics=own_metrics(session, outcome.reports, weighted=True),
+        commit=outcome.commit,
     )
-    size_bytes = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
-    sent = outcome.counts["admitted"] + outcome.counts["rejected"]
-    messages = sent * session.federation.network.graph(0).in_weights.nnz
-    traffic = Traffic(up=size_bytes * messages, down=size_bytes * messages)
-    record = finish_round(session, result, measure if evaluate else None, clock, bytes=traffic, messages=messages)
-    time = PeerClock(session)
-    time.flood(size_bytes * sent)
-    return time.commit(record)
+    # Every reply crosses every edge once.
+    reply_bytes = broadcast.reply_layout.size * broadcast.reply_layout.dtype.itemsize
+    replies = outcome.counts["admitted"] + outcome.counts["rejected"]
+    messages = replies * federation.network.graph(0).in_weights.nnz
+    traffic = Traffic(up=reply_bytes * messages, down=reply_bytes * messages)
+    record = finish_round(session, result, measure if evaluate else None, stopwatch, bytes=traffic, messages=messages)
+    simulated_clock = PeerClock(session)
+    simulated_clock.flood(reply_bytes * replies)
+    return simulated_clock.commit(record)
+
+
+def count_awaited_messages(federation: Federation, neighbours: Array) -> Array:
+    """Return how many messages int64[N] each peer waits for before it merges; in synchronous gossip, all."""
+    return np.ceil(federation.experiment.virtual_time.inbox * neighbours - 1e-9).astype(np.int64)
+
+
+def _check_inbox_sizes(federation: Federation) -> None:
+    """Refuse a static graph in which any peer cannot merge, and a changing graph in which none can at first."""
+    experiment = federation.experiment
+    network = federation.network
+    quorum = federation.quorum(0)
+    if network.static:
+        sizes = count_awaited_messages(federation, network.graph(0).degrees)
+        short_peers = np.flatnonzero(sizes < quorum.needed)
+        if not len(short_peers):
+            return
+        shortage = f"peer {short_peers[0]} merges only {sizes[short_peers[0]]}"
+    else:
+        rounds = max(1, min(experiment.federation.rounds, CHECKED_ROUNDS))
+        largest = max(count_awaited_messages(federation, network.graph(round).degrees).max() for round in range(rounds))
+        if largest >= quorum.needed:
+            return
+        shortage = f"no peer merges more than {largest} in the first {format_count(rounds, 'round')}"
+    fixes = "lower aggregation.f or give gossip.topology more edges"
+    if experiment.virtual_time.inbox < 1:
+        fixes = "lower aggregation.f, give gossip.topology more edges or raise virtual_time.inbox"
+    raise SettingError(
+        f"aggregation.rule {within(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
+        f"{quorum.needed} messages in an inbox to tolerate aggregation.f = {quorum.f}, but {shortage}; {fixes}"
+    )

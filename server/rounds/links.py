@@ -9,7 +9,7 @@ import torch
 
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import Sending
+from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.tracking.record import Traffic
 
 BEHIND = "behind"
@@ -31,8 +31,10 @@ class Links:
     behind: Array
 
     @classmethod
-    def of(cls, session: Session, sending: Sending, receivers: Array, senders: Array, arrive: Array) -> Links:
-        federation, models = session.federation, sending.sent.models
+    def of(
+        cls, session: Session, trained_peers: PeersAfterTraining, receivers: Array, senders: Array, arrive: Array
+    ) -> Links:
+        federation, models = session.federation, trained_peers.sent.models
         sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
         if not federation.experiment.compresses:
             return cls(receivers, senders, sizes, arrive, np.empty(0, np.int64))
@@ -41,7 +43,7 @@ class Links:
         else:  # initial models follow from the seed, but an asynchronous peer may merge before it first sends
             behind = _edges_of(session, np.full(len(models), federation.experiment.gossip.clock == "events"))
         compressed = np.zeros(len(models), np.int64)
-        compressed[list(sending.sizes)] = list(sending.sizes.values())
+        compressed[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
         whole = np.isin(receivers.astype(np.int64) * len(models) + senders, behind)
         return cls(receivers, senders, np.where(whole, sizes, compressed[senders]), arrive, behind)
 

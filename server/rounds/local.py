@@ -26,23 +26,26 @@ class LocalLoop(StarLoop):
         self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
     ) -> Metrics:
         federation = session.federation
-        scored = federation.cross_evaluated
-        blocks = [clients[torch.isin(clients, scored)] for clients in federation.cohort(0, everyone=True)]
+        scored_clients = federation.cross_evaluated
+        blocks = [clients[torch.isin(clients, scored_clients)] for clients in federation.cohort(0, everyone=True)]
         blocks = [clients for clients in blocks if len(clients)]
-        items = Placed.of_blocks(
-            blocks,
-            lambda clients: BlockClients(clients, state_after(session, clients, kept), None),
-            [*map(session.node_of, blocks)] if session.pool.remote else (),
-        )
+
+        def with_client_state(clients: torch.Tensor) -> BlockClients:
+            return BlockClients(clients, client_state=state_after(session, clients, kept))
+
+        nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
+        items = Placed.of_blocks(blocks, with_client_state, nodes)
         measuring = Measuring(session.run_state.round + 1, session.shared_state(state))
-        values: Tensors = {}
+        by_client: Tensors = {}
         session.tallies = {}
         for clients, result in zip(blocks, session.evaluated(evaluate_own_models, items, measuring), strict=True):
-            for name, value in result.metrics.items():
-                values.setdefault(name, torch.zeros(federation.run_info.clients, dtype=torch.float64))[clients] = value
+            for name, values in result.metrics.items():
+                if name not in by_client:
+                    by_client[name] = torch.zeros(federation.run_info.clients, dtype=torch.float64)
+                by_client[name][clients] = values
             for name, tally in result.tallies.items():
                 session.tallies[name] = session.tallies.get(name, 0) + tally
-        return summary(session, values, scored) | evaluate_clients(session, state, kept)
+        return summary(session, by_client, scored_clients) | evaluate_clients(session, state, kept)
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         """Write nothing: the clients' models are in the checkpoint."""
@@ -55,8 +58,11 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
     )
     models = {"model": canonical(federation.method.personalised_models(block))}
     everyone = torch.arange(len(block_clients.clients))
-    results = [
-        evaluate_peers(federation, models, PeersPart(number, slice(None), everyone[:0] if number else everyone, models))
-        for number in range(len(federation.evaluations))
-    ]
-    return PeersMetrics({name: value for each in results for name, value in each.metrics.items()}, results[0].tallies)
+    nobody = everyone[:0]
+    # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
+    test = evaluate_peers(federation, models, PeersPart(number=0, peers=slice(None), tallied=everyone, state=models))
+    metrics = dict(test.metrics)
+    for number in range(1, len(federation.evaluations)):
+        part = PeersPart(number=number, peers=slice(None), tallied=nobody, state=models)
+        metrics |= evaluate_peers(federation, models, part).metrics
+    return PeersMetrics(metrics, test.tallies)

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.filtering import exclusion_scores
-from fedgen.aggregation.variance_correction import FACTOR, VARIANCE, variances
+from fedgen.aggregation.variance_correction import FACTOR, VARIANCE
+from fedgen.aggregation.weight_variances import measure_variances
 from fedgen.basics.json_types import Json
 from fedgen.clients.evaluate import (
     EvaluationTarget,
@@ -21,7 +22,7 @@ from fedgen.clients.evaluate import (
     evaluate_peers,
     evaluate_state,
 )
-from fedgen.clients.merging import trust_in
+from fedgen.clients.merge_diagnostics import measure_trust
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Aggregation, Columns, Diagnostics
 from fedgen.contracts.exchange import NOT_REPORTED
@@ -276,7 +277,7 @@ def mean_row(chunk: Tensor, columns: Columns) -> Tensor:
 
 
 def _variances(components: Components, peers: Tensor, models: Tensor) -> Tensors:
-    return {VARIANCE: torch.from_numpy(variances(models, components.method.layout))}
+    return {VARIANCE: torch.from_numpy(measure_variances(models, components.method.layout))}
 
 
 @dataclass(frozen=True)
@@ -352,7 +353,7 @@ def note_trust(session: Session, clients: Tensor, aggregation: Aggregation | Non
         details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.trust.tolist()]
     session.journal.event("aggregated", session.run_state.round, clients=clients.tolist(), **details)
     byzantine = session.federation.byzantine_among(clients, session.run_state.round)
-    values = aggregation.diagnostics.scalars | trust_in(byzantine, aggregation.trust)
+    values = aggregation.diagnostics.scalars | measure_trust(byzantine, aggregation.trust)
     values |= exclusion_scores(aggregation, byzantine, bool(session.federation.experiment.byzantine.clients))
     if session.federation.run_info.cross_silo:  # nobody knows which sites are honest
         values.pop("false_exclusion_rate", None)

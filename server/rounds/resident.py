@@ -1,6 +1,11 @@
-"""The commands of the collective transport, with which every rank runs the rounds on its own copy of the state.
+"""The commands that the coordinator sends to the workers, or ranks, with the collective transport.
 
-The tables of peers and of client state are not copied: their rows are spread over the ranks.
+Every rank runs each round on its own copy of the server's state, and rank 0 reports the result. Tables, which have one
+row per gossip peer or client, are not copied: their rows are spread over the ranks.
+
+The coordinator calls `begin`, sends the state with the `load_` commands, and then calls `run_round` for each round. It
+fetches large tensors with the `read_` commands only when it needs them, as for a checkpoint. `RunState.tables` is the
+nested structure of all tensors of a run state but the clients' own; this file calls it the state tree.
 """
 
 from __future__ import annotations
@@ -44,11 +49,11 @@ JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 @dataclass(frozen=True)
 class Placeholder:
-    """Stands for tensor `number` of a run state. A `table` is sharded by rows."""
+    """Stands for tensor `number` of the state tree, which stays with the ranks."""
 
     number: int
     form: Form
-    table: bool
+    is_sharded: bool
 
 
 @dataclass
@@ -74,9 +79,11 @@ class RankJournal:
         return bytes(self.log)
 
     def commit(self) -> None:
+        """Append the round's entries to the update log. The first entry is preceded by the header."""
         for name, arguments, _ in self.calls:
             if name == "update":
-                self.log += arguments[1] if self.log else b"".join(arguments)
+                header, entry = arguments
+                self.log += entry if self.log else header + entry
 
 
 class RankClients(ClientStore):
@@ -88,29 +95,51 @@ class RankClients(ClientStore):
 
     def commit(self, clients: Tensor, state: Tensors) -> None:
         super().commit(clients, state)
-        for name, table in state.items():
-            self.changed.setdefault(name, (form_of(table), []))[1].extend(clients.tolist())
+        for name, rows in state.items():
+            _, changed_clients = self.changed.setdefault(name, (form_of(rows), []))
+            changed_clients.extend(clients.tolist())
 
 
 @dataclass
 class Resident:
-    """What a rank keeps between commands. `loading` has the pieces that the coordinator has sent, by their tensor."""
+    """What a rank keeps between commands.
+
+    Attributes:
+        loop: The round loop, as a single process would run it.
+        session: Its session, with this rank's copy of the state.
+        journal: The session's journal.
+        clients: The session's client state.
+        loaded_pieces: Number of a table in the state tree -> the rows that the coordinator has sent so far.
+        dealt_pages: The number of pages that have been dealt out, which decides the rank of the next one.
+    """
 
     loop: Loop
     session: Session
     journal: RankJournal
     clients: RankClients
-    loading: dict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
-    pages: int = 0
+    loaded_pieces: dict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
+    dealt_pages: int = 0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RoundReport:
-    """A finished round. `tables` is `RunState.tables` with placeholders, and `ledger` is None if it is unchanged."""
+    """What rank 0 reports of a finished round.
+
+    Attributes:
+        record: The round's record.
+        calls: Its calls to the journal.
+        state_tree: The new state tree, with placeholders for large tensors.
+        changed_clients: Name in the client state -> the shape and dtype, and the clients whose value has changed.
+        ledger: The privacy ledger, or None if it is unchanged.
+        tallies: The tallies of the evaluation, such as a confusion matrix.
+        on_host: In a GPU run, the names of the state's tensors that are on the host.
+        reading: How long the rank has waited for samples.
+        used: The settings that have taken effect.
+    """
 
     record: RoundRecord
     calls: JournalCalls
-    tables: Any
+    state_tree: Any
     changed_clients: dict[str, tuple[Form, list[int]]]
     ledger: Ledger | None
     tallies: Tensors
@@ -120,93 +149,121 @@ class RoundReport:
 
 
 def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tuple[int, int], str], log: bytes) -> None:
-    """Create a session without a state. `load_piece`, `load_clients` and `load_tables` follow."""
+    """Create a session without a state. `load_piece`, `load_clients` and `load_state` follow."""
     journal: Any = RankJournal(bytearray(log))
-    run_state = RunState(round, {}, clients := RankClients(), ledger=ledger)
-    pool, make_transport = loop.wrap_pool(rank.pool), partial(CollectiveTransport, ranks=rank.pool)
+    clients = RankClients()
+    run_state = RunState(round, {}, clients, ledger=ledger)
+    pool = loop.wrap_pool(rank.pool)
+    make_transport = partial(CollectiveTransport, ranks=rank.pool)
     session = Session(rank.pool.federation, pool, run_state, journal, given_up, make_transport=make_transport)
-    rank.resident = Resident(loop, session, journal, clients)
+    rank.resident = Resident(loop=loop, session=session, journal=journal, clients=clients)
 
 
 def load_piece(rank: Rank, number: int, rows: Tensor) -> None:
-    """Receive the next rows of a sharded table."""
-    rank.resident.loading[number].append(_spread(rank, rows))
+    """Receive the next rows of a table in the state tree."""
+    rank.resident.loaded_pieces[number].append(_deal_out(rank, rows))
 
 
 def load_clients(rank: Rank, name: str, clients: Tensor, rows: Tensor) -> None:
-    rank.resident.clients.commit(clients, {name: _spread(rank, rows)})
-    rank.resident.clients.changed.clear()
+    """Receive one tensor of the state of some clients."""
+    rank.resident.clients.commit(clients, {name: _deal_out(rank, rows)})
+    rank.resident.clients.changed.clear()  # the coordinator knows these values
 
 
-def _spread(rank: Rank, rows: Tensor) -> Tensor:
+def _deal_out(rank: Rank, rows: Tensor) -> Tensor:
     """Deal rows[n, ...] out to the ranks in pages. Those that are needed elsewhere move in the next round."""
-    pool, resident = rank.pool, rank.resident
+    pool = rank.pool
+    resident = rank.resident
+    rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))
     pages: list[Tensor] = []
-    for page in rows.split(max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))):
-        resident.pages += 1
-        ref = pool.hold({"": page.clone()}, resident.pages % len(pool.nodes))
+    for page in rows.split(rows_per_page):
+        resident.dealt_pages += 1
+        ref = pool.hold({"": page.clone()}, resident.dealt_pages % len(pool.nodes))
         pages.append(NodeTensor.of(ref, "", form_of(page), pool.fetch))
     return concat_rows(pages)
 
 
-def load_tables(rank: Rank, tables: Any, host_names: tuple[str, ...] = ()) -> None:
-    """Complete the state from `RunState.tables` with placeholders for the pieces; None stands for the initial state."""
+def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) -> None:
+    """Receive the state tree, with placeholders for the tables that came in pieces. None means the initial state."""
     resident: Resident = rank.resident
-    session, run_state = resident.session, resident.session.run_state
-    if tables is None:
+    session = resident.session
+    run_state = session.run_state
+
+    def join_pieces(placeholder: Placeholder) -> Tensor:
+        return concat_rows(resident.loaded_pieces.pop(placeholder.number))
+
+    if state_tree is None:
         run_state.state = resident.loop.initial_handles(session.federation)
     else:
-        tables = with_leaves(tables, Tensor, Tensor.clone)  # else each would keep the whole message alive
-        run_state.tables = with_leaves(tables, Placeholder, lambda each: concat_rows(resident.loading.pop(each.number)))
+        state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
+        run_state.tables = with_leaves(state_tree, Placeholder, join_pieces)
     run_state.state = resident.loop.resident_state(session)
     run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
-    rank.checksums = _checksums(session.run_state)
+    rank.checksums = _compute_checksums(session.run_state)
 
 
 def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_warns: bool) -> RoundReport | None:
-    """Run the next round. `only_warns` allows GPU kernels that are not deterministic."""
+    """Run the next round, which only rank 0 reports. `only_warns` allows GPU kernels that are not deterministic."""
     resident: Resident = rank.resident
-    session, run_state = resident.session, resident.session.run_state
+    session = resident.session
+    run_state = session.run_state
     if only_warns:
         torch.use_deterministic_algorithms(True, warn_only=True)
-    session.tries, session.stopping, ledger = tries, stopping, run_state.ledger
-    resident.journal.calls, resident.clients.changed = [], {}
+    session.tries = tries
+    session.stopping = stopping
+    resident.journal.calls = []
+    resident.clients.changed = {}
+    previous_ledger = run_state.ledger
+
     record = resident.loop.run_round(session, evaluate)
     resident.journal.commit()
-    rank.checksums = _checksums(run_state)
-    if rank.link.rank:
+    rank.checksums = _compute_checksums(run_state)
+    if rank.link.rank != 0:
         return None
-    outline, tensors = extract_leaves(run_state.tables, Tensor)
-    tables = restore_leaves(outline, [_outline(number, tensor) for number, tensor in enumerate(tensors)])
-    new_ledger = None if run_state.ledger is ledger else run_state.ledger
-    tallies = {name: on_host(tally) for name, tally in session.tallies.items()} if record.evaluated else {}
-    names = () if session.federation.learner.device == HOST else run_state.host_names()
-    reading, session.reading = session.reading, ReadingReport()
-    calls, changed = resident.journal.calls, resident.clients.changed
-    return RoundReport(record, calls, tables, changed, new_ledger, tallies, names, reading)
+
+    structure, tensors = extract_leaves(run_state.tables, Tensor)
+    reported_tensors = [_prepare_for_report(number, tensor) for number, tensor in enumerate(tensors)]
+    tallies = session.tallies if record.evaluated else {}
+    is_on_gpu = session.federation.learner.device != HOST
+    report = RoundReport(
+        record=record,
+        calls=resident.journal.calls,
+        state_tree=restore_leaves(structure, reported_tensors),
+        changed_clients=resident.clients.changed,
+        ledger=None if run_state.ledger is previous_ledger else run_state.ledger,
+        tallies={name: on_host(tally) for name, tally in tallies.items()},
+        on_host=run_state.host_names() if is_on_gpu else (),
+        reading=session.reading,
+    )
+    session.reading = ReadingReport()
+    return report
 
 
-def _outline(number: int, tensor: Tensor) -> Tensor | Placeholder:
+def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | Placeholder:
+    """Return a small tensor itself, and a placeholder for a large or remote one."""
     if isinstance(tensor, Remote) or tensor.nbytes > INLINE_BYTES:
-        return Placeholder(number, form_of(tensor), isinstance(tensor, Sharded))
+        return Placeholder(number, form_of(tensor), is_sharded=isinstance(tensor, Sharded))
     return on_host(tensor)
 
 
-def unfinished_calls(rank: Rank) -> JournalCalls:
+def read_unfinished_calls(rank: Rank) -> JournalCalls:
     """Return the journal's entries of a round that failed."""
     resident: Resident = rank.resident
     return resident.journal.calls
 
 
 def read_tensor(rank: Rank, round: int, number: int, rows: Tensor | None) -> Tensor | None:
-    """Return a tensor of the state before `round`, or some rows of a table."""
-    tensor = extract_leaves(_state_before(rank, round).tables, Tensor)[1][number]
-    return _on_first_rank(rank.pool, tensor if rows is None else select_rows(tensor, rows))
+    """Return a tensor of the state tree before `round`, or some of its rows."""
+    _, tensors = extract_leaves(_state_before(rank, round).tables, Tensor)
+    tensor = tensors[number] if rows is None else select_rows(tensors[number], rows)
+    return _gather_on_first_rank(rank.pool, tensor)
 
 
 def read_clients(rank: Rank, round: int, name: str, clients: Tensor) -> Tensor | None:
-    return _on_first_rank(rank.pool, _state_before(rank, round).clients.handles(clients, {name})[name])
+    """Return one tensor of the state that these clients have before `round`."""
+    client_state = _state_before(rank, round).clients.handles(clients, {name})
+    return _gather_on_first_rank(rank.pool, client_state[name])
 
 
 def _state_before(rank: Rank, round: int) -> RunState:
@@ -216,32 +273,45 @@ def _state_before(rank: Rank, round: int) -> RunState:
     return run_state
 
 
-def _on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
-    recipe = portable(tensor)  # on all ranks, so that each renews the snapshot of a replica
-    wanted = resolve_remote(pool.localise(None if pool.link.rank else recipe), pool.federation)
-    return None if wanted is None else on_host(wanted)
+def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
+    """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
+    handle = portable(tensor)  # on all ranks, so that each renews the snapshot of an SPSA replica
+    wanted = handle if pool.link.rank == 0 else None
+    values = resolve_remote(pool.localise(wanted), pool.federation)
+    return None if values is None else on_host(values)
 
 
-def current_model(rank: Rank, round: int) -> Tensor:
+def read_model(rank: Rank, round: int) -> Tensor:
     resident: Resident = rank.resident
     return on_host(resident.loop.current_model(resident.session, round))
 
 
-def whole_tables(rank: Rank, round: int) -> Any:
-    """Return `RunState.tables` if this rank has the complete state before `round`, without the others; else None."""
-    run_state: RunState | None = rank.resident and rank.resident.session.run_state
-    if run_state is None or run_state.round != round or run_state.clients.is_remote or run_state.clients.row_bytes:
+def read_whole_state(rank: Rank, round: int) -> Any:
+    """Return the state tree before `round`, if this rank can provide the whole state without the others; else None."""
+    if rank.resident is None:
         return None
-    is_spread = extract_leaves(run_state.tables, (Sharded, NodeTensor))[1]
-    return None if is_spread else with_leaves(fetch_remote(run_state.tables), Tensor, on_host)
+    run_state: RunState = rank.resident.session.run_state
+    has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes
+    _, spread_tensors = extract_leaves(run_state.tables, (Sharded, NodeTensor))
+    if run_state.round != round or has_client_state or spread_tensors:
+        return None
+    return with_leaves(fetch_remote(run_state.tables), Tensor, on_host)
 
 
-def _checksums(run_state: RunState) -> dict[str, int]:
-    schedule = {name: value for name, value in run_state.schedule.items() if value.nbytes <= SCHEDULE_BYTES}
-    groups = {"state": run_state.state, "rule": run_state.rule_memory, "attack": run_state.attack_memory}
-    groups["schedule"] = schedule
-    tensors = {f"{group}/{name}": tensor for group, named in groups.items() for name, tensor in named.items()}
-    return {name: checksum(tensor) for name, tensor in tensors.items() if not isinstance(tensor, Remote)}
+def _compute_checksums(run_state: RunState) -> dict[str, int]:
+    """Return checksums of the tensors that every rank holds, by which the ranks confirm that their copies agree."""
+    groups = {
+        "state": run_state.state,
+        "rule": run_state.rule_memory,
+        "attack": run_state.attack_memory,
+        "schedule": {name: value for name, value in run_state.schedule.items() if value.nbytes <= SCHEDULE_BYTES},
+    }
+    checksums = {}
+    for group, tensors in groups.items():
+        for name, tensor in tensors.items():
+            if not isinstance(tensor, Remote):
+                checksums[f"{group}/{name}"] = checksum(tensor)
+    return checksums
 
 
 def checksum(tensor: Tensor) -> int:
@@ -256,9 +326,10 @@ def checksum(tensor: Tensor) -> int:
     True
     """
     data = byte_view(canonical(tensor))
-    whole = len(data) - len(data) % (4 * CHECKSUM_COLUMNS)
-    parts = [data[whole:]]
-    if whole:
-        words = data[:whole].view(torch.int32).view(-1, CHECKSUM_COLUMNS)
+    # The bytes are read as a matrix of 32-bit words. Those that fill no whole row are hashed as they are.
+    matrix_bytes = len(data) - len(data) % (4 * CHECKSUM_COLUMNS)
+    parts = [data[matrix_bytes:]]
+    if matrix_bytes:
+        words = data[:matrix_bytes].view(torch.int32).view(-1, CHECKSUM_COLUMNS)
         parts += [byte_view(words.sum(dim, dtype=torch.int32)) for dim in (0, 1)]
     return crc32(on_host(torch.cat(parts)).numpy().tobytes())

@@ -39,9 +39,9 @@ class StarLoop(Loop):
         quorum = federation.quorum(experiment.cohort_size)
         if not quorum.met:
             key = "buffer" if experiment.federation.buffer else "cohort"
-            named = within(experiment.aggregation.rule, experiment.aggregation.wrappers)
+            rule = within(experiment.aggregation.rule, experiment.aggregation.wrappers)
             raise SettingError(
-                f"aggregation.rule = {named} needs at least {quorum.needed} updates to "
+                f"aggregation.rule = {rule} needs at least {quorum.needed} updates to "
                 f"tolerate aggregation.f = {quorum.f}, but federation.{key} gives {quorum.rows}; lower aggregation.f, "
                 f"change the parameters of the rule or raise the {key}"
             )
@@ -53,58 +53,74 @@ class StarLoop(Loop):
         return fetch_remote(state["model"])
 
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
-        method, round = session.federation.method, session.run_state.round
-        clock = Stopwatch()
+        method = session.federation.method
+        round = session.run_state.round
+        stopwatch = Stopwatch()
         self.before_round(session)
+
         # 1. The method makes its broadcast.
         broadcast = check_return_type(method.broadcast(session.run_state.state, round), Broadcast, method, "broadcast")
+
         # 2. The cohort is sampled and cut into blocks.
         plan = _plan_round(session, broadcast)
+
         # 3. The clients train; attacks and admission act on their updates.
         outcome = exchange(plan.training_session(), broadcast, plan.blocks)
-        schedule = plan.schedule(outcome)
+        schedule = plan.schedule(outcome)  # what the simulated clock carries over to the next round
         session.journal.event("admitted", round, clients=outcome.inbox.clients.tolist())
-        clock.lap("train")
+        stopwatch.lap("train")
+
         # 4. The server aggregates. With too few updates the round is skipped, and no state changes.
-        state, skipped = self._aggregate(session, outcome)
-        logged_bytes = 0 if skipped else self.log_update(session, state)
-        traffic = _traffic(session, broadcast, plan.receivers, outcome, logged_bytes)
-        trust = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
+        state, is_skipped = self._aggregate(session, outcome)
+        logged_bytes = 0 if is_skipped else self.log_update(session, state)
+        traffic = _count_traffic(session, broadcast, plan.receivers, outcome, logged_bytes)
+        rule_summary = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
         state = self.after_update(session, state)
-        clock.lap("aggregate")
+        stopwatch.lap("aggregate")
+
         # 5. The new state is evaluated and committed.
         client_metrics = self.training_metrics(session, outcome.reports) | outcome.inbox.metrics
 
         def measure() -> tuple[Metrics, Tensors]:
-            return self.evaluate_state(session, state, [] if skipped else outcome.kept, client_metrics), {}
+            client_states = [] if is_skipped else outcome.kept
+            return self.evaluate_state(session, state, client_states, client_metrics), {}
 
         def commit(run_state: RunState) -> None:
-            if not skipped:
+            if not is_skipped:
                 outcome.commit(run_state)
             run_state.schedule = schedule
 
-        asked = torch.cat([NOBODY, *plan.blocks])
         result = RoundResult(
-            state, broadcast, outcome.inbox, asked, outcome.reports, outcome.counts, client_metrics, commit
+            state=state,
+            broadcast=broadcast,
+            inbox=outcome.inbox,
+            asked=torch.cat([NOBODY, *plan.blocks]),
+            reports=outcome.reports,
+            counts=outcome.counts,
+            metrics=client_metrics,
+            commit=commit,
         )
         evaluation = measure if evaluate else None
-        return plan.extend_record(
-            finish_round(session, result, evaluation, clock, skipped, bytes=traffic, aggregation=trust)
+        record = finish_round(
+            session, result, evaluation, stopwatch, is_skipped, bytes=traffic, aggregation=rule_summary
         )
+        return plan.extend_record(record)
 
     def _aggregate(self, session: Session, outcome: Outcome) -> tuple[Tensors, bool]:
         """Return the server's next state, and whether the round is skipped."""
-        state, round = session.run_state.state, session.run_state.round
-        reason = _skip_reason(session, outcome)
-        try:
-            state = state if reason else self.update_state(session, outcome.inbox)
-        except TooFewRows as error:
-            reason = str(error)
-        if reason:
-            session.journal.event("skipped", round, reason=reason)
+        round = session.run_state.round
+        state = session.run_state.state
+        skip_reason = _explain_skip(session, outcome)
+        if not skip_reason:
+            try:
+                state = self.update_state(session, outcome.inbox)
+            except TooFewRows as error:  # of rows that the method derives from the updates
+                skip_reason = str(error)
+        if skip_reason:
+            session.journal.event("skipped", round, reason=skip_reason)
         elif outcome.final_quorum.lowered:
             session.journal.event("bound_lowered", round, reason=outcome.final_quorum.lowered, f=outcome.final_quorum.f)
-        return state, bool(reason)
+        return state, bool(skip_reason)
 
     # Hooks, in the order in which a round calls them.
 
@@ -114,7 +130,8 @@ class StarLoop(Loop):
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
         """Return the server's state after its update. Raises TooFewRows if the round has to be skipped."""
-        method, run_state = session.federation.method, session.run_state
+        method = session.federation.method
+        run_state = session.run_state
         updated = method.server_update(run_state.state, inbox, run_state.round)
         checked = check_return_type(updated, dict, method, "server_update")
         return {name: canonical(value) for name, value in checked.items()}
@@ -159,47 +176,65 @@ def note_redrawn(session: Session, blocks: list[Tensor]) -> None:
     round = session.run_state.round
     if federation.experiment.byzantine.redraw:
         cohort = torch.cat([NOBODY, *blocks])
-        session.journal.event(
-            "byzantine", round, clients=cohort[federation.byzantine_among(cohort, round)].sort().values.tolist()
-        )
+        attackers = cohort[federation.byzantine_among(cohort, round)]
+        session.journal.event("byzantine", round, clients=sorted(attackers.tolist()))
 
 
-def _skip_reason(session: Session, outcome: Outcome) -> str:
+def _explain_skip(session: Session, outcome: Outcome) -> str:
     """Return the reason why the round is skipped, or "" if enough updates were admitted."""
     quorum = outcome.quorum
+    if not quorum.met:
+        return _explain_missed_quorum(session, outcome)
     experiment = session.federation.experiment
-    everyone = session.run_state.round < 0
-    minimum = experiment.min_clients_of(experiment.data.clients if everyone else experiment.cohort_size)
-    if quorum.met and (minimum == 1 or quorum.rows >= minimum):  # with noise, a round of nobody counts like any other
+    is_setup = session.run_state.round < 0
+    minimum = experiment.min_clients_of(experiment.data.clients if is_setup else experiment.cohort_size)
+    if minimum == 1 or quorum.rows >= minimum:  # with noise, a round without any client counts like any other
         return ""
-    if quorum.met:
-        why = "secure aggregation needs" if experiment.federation.min_clients < minimum else "federation.min_clients ="
-        return f"{quorum.rows} updates were admitted, and {why} {minimum}"
-    less = f" (aggregation.f = {quorum.asked} less {quorum.rejected} rejected)" if quorum.rejected else ""
-    short = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} to tolerate f = {quorum.f}{less}"
+    if minimum > experiment.federation.min_clients:
+        return f"{quorum.rows} updates were admitted, and secure aggregation needs {minimum}"
+    return f"{quorum.rows} updates were admitted, and federation.min_clients = {minimum}"
+
+
+def _explain_missed_quorum(session: Session, outcome: Outcome) -> str:
+    quorum = outcome.quorum
+    message = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} to tolerate f = {quorum.f}"
+    if quorum.rejected:
+        message += f" (aggregation.f = {quorum.asked} less {quorum.rejected} rejected)"
     rejected = torch.tensor(list(outcome.rejected), dtype=torch.int64)
-    byzantine = session.federation.byzantine_among(rejected, session.run_state.round).tolist()
-    honest = next(
-        (reason for reason, attacks in zip(outcome.rejected.values(), byzantine, strict=True) if not attacks), ""
-    )
-    if not honest:
-        return short
-    training = experiment.training
+    honest_rejected = rejected[~session.federation.byzantine_among(rejected, session.run_state.round)].tolist()
+    if not honest_rejected:
+        return message
+    reason = outcome.rejected[honest_rejected[0]]
+    return f"{message}; honest updates were rejected ({reason}): {_advise_on_divergence(session)}"
+
+
+def _advise_on_divergence(session: Session) -> str:
+    training = session.federation.experiment.training
     if training.server is not None and not fetch_remote(session.run_state.state["model"]).isfinite().all():
-        advice = "the global model is not finite, so check training.server"
-    elif training.fit is not None:  # which refuses training.clip_norm
-        advice = "lower training.optimizer.lr or check training.fit"
+        return "the global model is not finite, so check training.server"
+    if training.fit is not None:  # which refuses training.clip_norm
+        return "lower training.optimizer.lr or check training.fit"
+    if session.federation.declared.traits.gradients:
+        return "lower training.optimizer.lr or set training.clip_norm"
+    return "lower training.optimizer.lr"
+
+
+def _count_traffic(
+    session: Session, broadcast: Broadcast, receivers: int, outcome: Outcome, logged_bytes: int
+) -> Traffic:
+    """Count the bytes that all clients upload and download in a round."""
+    federation = session.federation
+    clients = federation.run_info.clients
+    layout = federation.method.layout
+    sizes = message_sizes(outcome, broadcast, layout)
+    if sizes:  # messages differ in size, as with compression
+        upload = sum(sizes.values())
     else:
-        clip = " or set training.clip_norm" if session.federation.declared.traits.gradients else ""
-        advice = f"lower training.optimizer.lr{clip}"
-    return f"{short}; honest updates were rejected ({honest}): {advice}"
-
-
-def _traffic(session: Session, broadcast: Broadcast, receivers: int, outcome: Outcome, logged: int) -> Traffic:
-    """Count a row up per client, the broadcast (for replicas, the `logged` bytes) down, and static tensors once."""
-    federation, clients = session.federation, session.federation.run_info.clients
-    senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
-    sizes = message_sizes(outcome, broadcast, federation.method.layout)
-    up = sum(sizes.values()) if sizes else row_bytes(broadcast, federation.method.layout) * senders
-    down = logged * clients if federation.declared.traits.replicated else broadcast_bytes(broadcast) * receivers
-    return Traffic(up, down + static_bytes(broadcast, session.run_state.round) * clients)
+        senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
+        upload = row_bytes(broadcast, layout) * senders
+    if federation.declared.traits.replicated:  # every client rebuilds the model from the update log
+        download = logged_bytes * clients
+    else:
+        download = broadcast_bytes(broadcast) * receivers
+    download += static_bytes(broadcast, session.run_state.round) * clients
+    return Traffic(up=upload, down=download)

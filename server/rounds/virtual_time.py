@@ -1,272 +1,230 @@
-"""Asynchronous gossip in virtual time: training takes several ticks, and a peer merges when its inbox is full."""
+"""Asynchronous gossip in virtual time: training takes several ticks, and a peer merges when its inbox is full.
+
+A tick is a round of the run. `tick_state.py` holds what is in flight between two ticks.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.clients.peers import Messages
-from fedgen.clients.remote import move_tensor
-from fedgen.clients.sharded import Sharded, columns, replace_rows
+from fedgen.clients.sharded import Sharded, columns
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.machine.libraries import sparse
-from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.gossip import Counts, Gossip, awaited_counts, conclude, flood
+from fedgen.parameters import Array
+from fedgen.server.rounds.gossip import (
+    Gossip,
+    MessageCounts,
+    count_awaited_messages,
+    finish_gossip_round,
+    run_setup_exchange,
+)
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.measures import note_inboxes
 from fedgen.server.rounds.peer_clock import PeerClock
-from fedgen.server.rounds.peers import Sending, merge, pack_messages, send, unpack_messages
+from fedgen.server.rounds.peer_merging import merge_inboxes
+from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.rejoin import pull_models, returning
 from fedgen.server.rounds.star import note_redrawn
+from fedgen.server.rounds.tick_state import (
+    ARRIVAL,
+    MESSAGE,
+    NO_MESSAGE,
+    RECEIVER,
+    SENDER,
+    SENT,
+    TickState,
+    make_zero_table,
+)
 from fedgen.topology.graph import Matrix, entries
 from fedgen.tracking.record import RoundRecord
 
-ARRIVAL, RECEIVER, SENDER, SENT, MESSAGE = range(5)
-"""The columns of a delivery (one message to one receiver): arrival tick, receiver, sender, send tick, message."""
-
-NONE = -1
-
-
-@dataclass(frozen=True)
-class TickState:
-    """The state of virtual time between two ticks, with the deliveries int64[l, 5] in flight.
-
-    Per peer, `due` is the tick at which its training ends, `trained` counts its trainings, and `latest` is its last
-    message (NONE if it cannot be pulled). changed[N, j] is the change since its last merge; j = 0 unless
-    `sends_change`.
-    """
-
-    due: Array
-    trained: Array
-    latest: Array
-    deliveries: Array
-    messages: Messages
-    changed: Tensor
-
-    def tensors(self) -> Tensors:
-        arrays = {"due": self.due, "trained": self.trained, "latest": self.latest, "deliveries": self.deliveries}
-        return {
-            **{name: torch.from_numpy(array) for name, array in arrays.items()},
-            "changed": self.changed,
-            **pack_messages(self.messages),
-        }
-
-    @classmethod
-    def restore(cls, tensors: Tensors, device: torch.device) -> TickState:
-        due, trained, latest, deliveries = (
-            tensors[name].numpy() for name in ("due", "trained", "latest", "deliveries")
-        )
-        messages = unpack_messages(tensors, device)
-        return cls(due, trained, latest, deliveries, messages, move_tensor(tensors["changed"], device))
-
-    def deliver(self, tick: int, gone: Array) -> TickState:
-        """Keep only the newest arrived delivery per sender and receiver; deliveries to absent receivers are lost."""
-        deliveries = self.deliveries
-        deliveries = deliveries[~((deliveries[:, ARRIVAL] == tick) & gone[deliveries[:, RECEIVER]])]
-        here = deliveries[:, ARRIVAL] <= tick
-        waiting = deliveries[here]
-        order = np.lexsort((waiting[:, SENT], waiting[:, SENDER], waiting[:, RECEIVER]))
-        waiting = waiting[order]
-        pairs = waiting[:, [RECEIVER, SENDER]]
-        newest = np.ones(len(waiting), dtype=bool)
-        newest[:-1] = (pairs[1:] != pairs[:-1]).any(axis=1)
-        kept = np.concatenate([waiting[newest], deliveries[~here]])
-        return replace(self, deliveries=kept)
-
-    def inboxes(self, tick: int, needed: Array, weights: Matrix) -> tuple[Array, Array]:
-        """Return the receivers with needed[N] deliveries from current neighbours, and the positions of these."""
-        deliveries = self.deliveries
-        known = entries(weights, deliveries[:, RECEIVER], deliveries[:, SENDER]) > 0
-        here = (deliveries[:, ARRIVAL] <= tick) & known
-        waiting = np.bincount(deliveries[here, RECEIVER], minlength=len(needed))
-        full = (waiting >= needed) & (waiting > 0)
-        return np.flatnonzero(full), np.flatnonzero(here & full[deliveries[:, RECEIVER]])
-
-    def without(self, places: Array) -> TickState:
-        """Remove the deliveries at these places, and messages that no delivery or pull can refer to any more."""
-        deliveries = np.delete(self.deliveries, places, axis=0)
-        wanted = np.union1d(deliveries[:, MESSAGE], self.latest[self.latest != NONE])
-        if len(wanted) == len(self.messages.senders):
-            return replace(self, deliveries=deliveries)
-        deliveries[:, MESSAGE] = np.searchsorted(wanted, deliveries[:, MESSAGE])
-        latest = np.where(self.latest == NONE, NONE, np.searchsorted(wanted, self.latest))
-        return replace(self, latest=latest, deliveries=deliveries, messages=self.messages.of(wanted))
-
-    def forgetting(self, peers: Array) -> TickState:
-        """Reset the training change of peers that have merged or pulled another model."""
-        if not len(peers):
-            return self
-        zeros = _zeros_like(self.changed, len(peers), self.changed.shape[1])
-        return replace(self, changed=replace_rows(self.changed, torch.from_numpy(peers), zeros))
-
-
-def _zeros_like(table: Tensor, rows: int, size: int) -> Tensor:
-    """Zeros[rows, size], which take no memory where the table is on the nodes."""
-    if isinstance(table, Sharded) and size:
-        return Sharded.zeros(((rows, size), table.dtype))
-    return table.new_zeros(rows, size)
-
 
 class VirtualTime(Gossip):
-    """Peers without a server, at different speeds; a round is a tick."""
+    """The loop of gossip peers that work at different speeds."""
 
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
-        federation, run_state = session.federation, session.run_state
-        clock = Stopwatch()
+        federation = session.federation
+        run_state = session.run_state
         tick = run_state.round
-        network = federation.network
-        # 1. Peers that are present; those that come back pull a neighbour's model first.
-        time = PeerClock(session)
-        gone = time.absent_from_tick(network.gone(tick))
+        stopwatch = Stopwatch()
+
+        # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
+        simulated_clock = PeerClock(session)
+        absent = simulated_clock.absent_from_tick(federation.network.gone(tick))
         broadcast = federation.method.broadcast(pull_models(session.tables, run_state.state, tick), tick)
         if broadcast.reduce != "aggregate":
-            return flood(session, broadcast, federation.cohort(tick, everyone=True), evaluate, clock)
-        device = broadcast.start.device
-        now = (
-            TickState.restore(run_state.loop_state, device)
-            if run_state.loop_state
-            else _initial_ticks(federation, broadcast)
-        )
-        now = now.forgetting(returning(federation, tick))
+            return run_setup_exchange(session, broadcast, federation.cohort(tick, everyone=True), evaluate, stopwatch)
+        if run_state.loop_state:
+            state = TickState.from_tensors(run_state.loop_state, broadcast.start.device)
+        else:
+            state = _create_tick_state(federation, broadcast)
+        state = state.reset_changes(returning(federation, tick))
         note_redrawn(session, federation.cohort(tick, everyone=True))
+
         # 2. Peers whose training ends in this tick train and send.
-        ready = np.flatnonzero((now.due <= tick) & ~gone)
-        sending = send(session, broadcast, _blocks(federation, time.finishing(ready)), now.changed, fatal=False)
-        now, links = _send_messages(session, now, sending, ready)
-        clock.lap("train")
-        # 3. Messages arrive; peers with a full inbox merge it and run `server_update`.
-        now = now.deliver(tick, gone)
-        arrived = int((now.deliveries[:, ARRIVAL] == tick).sum())
-        weights = network.weights(tick)
-        receivers, places = now.inboxes(tick, _inbox_sizes(federation, weights, gone), weights)
-        deliveries = now.deliveries[places]
-        received = _received_weights(federation, deliveries, weights, len(now.messages.senders), tick)
-        note_inboxes(session, received, now.messages.senders)
-        public = sending.public(session) if len(receivers) else None
-        blocks = _blocks(federation, receivers)
-        merging = merge(session, broadcast, blocks, sending.own, now.messages, received, public=public)
-        clock.lap("aggregate")
-        # 4. Evaluation; then the tick is committed.
-        counts = Counts(len(links.senders), arrived, len(deliveries), links)
-        later = now.without(places).forgetting(receivers).tensors()
-        record = conclude(session, broadcast, sending, merging, counts, evaluate, clock, later, gone)
+        ready = np.flatnonzero((state.due <= tick) & ~absent)
+        blocks = _split_into_blocks(federation, simulated_clock.finishing(ready))
+        trained = train_and_send(session, broadcast, blocks, state.changed, fatal=False)
+        state, links = _send_messages(session, state, trained, ready)
+        stopwatch.lap("train")
+
+        # 3. Messages arrive. Peers with a full inbox merge it and run `server_update`.
+        state = state.deliver(tick, absent)
+        arrived = int((state.deliveries[:, ARRIVAL] == tick).sum())
+        weights = federation.network.weights(tick)
+        receivers, indices = state.find_full_inboxes(tick, _count_needed_messages(federation, weights, absent), weights)
+        deliveries = state.deliveries[indices]
+        received = _weigh_deliveries(federation, deliveries, weights, len(state.messages.senders), tick)
+        note_inboxes(session, received, state.messages.senders)
+        public = trained.public_models(session) if len(receivers) else None
+        blocks = _split_into_blocks(federation, receivers)
+        merged = merge_inboxes(session, broadcast, blocks, trained.own, state.messages, received, public=public)
+        stopwatch.lap("aggregate")
+
+        # 4. The new state is evaluated and committed.
+        counts = MessageCounts(sent=len(links.senders), arrived=arrived, merged=len(deliveries), links=links)
+        loop_state = state.remove_deliveries(indices).reset_changes(receivers).to_tensors()
+        record = finish_gossip_round(
+            session, broadcast, trained, merged, counts, evaluate, stopwatch, loop_state, absent
+        )
         staleness = float((tick - deliveries[:, SENT]).mean()) if len(deliveries) else None
-        return time.commit(replace(record, staleness=staleness, merged=len(receivers) - len(merging.alone)))
+        return simulated_clock.commit(replace(record, staleness=staleness, merged=len(receivers) - len(merged.alone)))
 
 
-def _initial_ticks(federation: Federation, broadcast: Broadcast) -> TickState:
-    peers, size = broadcast.start.shape
+def _create_tick_state(federation: Federation, broadcast: Broadcast) -> TickState:
+    peers, model_size = broadcast.start.shape
     layout = federation.sent_layout(broadcast.reply_layout)
-    none = broadcast.start.new_empty(0, layout.size, dtype=layout.dtype)
-    nothing = Messages(none, np.empty(0, np.int64), np.empty(0), {})
-    changed = _zeros_like(broadcast.start, peers, layout.size - size)
-    trained = np.zeros(peers, np.int64)
-    due = _durations(federation, np.arange(peers), trained)
-    return TickState(due, trained, np.full(peers, NONE), np.empty((0, 5), np.int64), nothing, changed)
+    no_models = broadcast.start.new_empty(0, layout.size, dtype=layout.dtype)
+    trainings = np.zeros(peers, np.int64)
+    return TickState(
+        due=_draw_durations(federation, np.arange(peers), trainings),
+        trained=trainings,
+        latest=np.full(peers, NO_MESSAGE),
+        deliveries=np.empty((0, 5), np.int64),
+        messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), seen={}),
+        changed=make_zero_table(broadcast.start, peers, layout.size - model_size),
+    )
 
 
-def _durations(federation: Federation, peers: Array, trained: Array) -> Array:
-    """int64[k]: ticks of the next training of each peer."""
-    least, most = federation.experiment.virtual_time.training_ticks
+def _draw_durations(federation: Federation, peers: Array, trainings: Array) -> Array:
+    """Return the ticks int64[k] of the next training of peers[k], given how often each has trained."""
+    settings = federation.experiment.virtual_time
+    shortest, longest = settings.training_ticks
     durations = np.empty(len(peers), np.int64)
-    for count in np.unique(trained):
-        those = trained == count
-        clients = torch.from_numpy(peers[those])
-        words = federation.streams.words("duration", int(count), clients, 1)[:, 0].astype(np.int64)
-        durations[those] = least + words % (most - least + 1)
+    for count in np.unique(trainings):
+        has_count = trainings == count
+        words = federation.streams.words("duration", int(count), torch.from_numpy(peers[has_count]), 1)
+        durations[has_count] = shortest + words[:, 0].astype(np.int64) % (longest - shortest + 1)
     if federation.devices.has_speeds:
-        durations = _ticks(federation, federation.devices.training_s[peers]).clip(min=1)
-    slow = federation.participants.stragglers.numpy()[peers]
-    durations[slow] = np.ceil(durations[slow] * federation.experiment.virtual_time.slowdown)
+        durations = _convert_to_ticks(federation, federation.devices.training_s[peers]).clip(min=1)
+    is_straggler = federation.participants.stragglers.numpy()[peers]
+    durations[is_straggler] = np.ceil(durations[is_straggler] * settings.slowdown)
     return durations
 
 
-def _ticks(federation: Federation, seconds: Array) -> Array:
-    return np.floor(seconds / (federation.experiment.virtual_time.tick_s or 1.0) + 0.5).clip(max=2**60).astype(np.int64)
+def _convert_to_ticks(federation: Federation, seconds: Array) -> Array:
+    tick_s = federation.experiment.virtual_time.tick_s or 1.0
+    return np.floor(seconds / tick_s + 0.5).clip(max=2**60).astype(np.int64)
 
 
-def _delays(federation: Federation, tick: int, edges: Array, purpose: str) -> Array:
-    """int64[e]: ticks that a message takes."""
-    least, most = federation.experiment.virtual_time.delay
-    words = federation.streams.words(f"delay.{purpose}", tick, torch.from_numpy(edges), 1)[:, 0].astype(np.int64)
-    return least + words % (most - least + 1)
+def _draw_delays(federation: Federation, tick: int, edge_numbers: Array, leg: int) -> Array:
+    """Return the ticks int64[e] that one leg of a message's way takes on each edge."""
+    shortest, longest = federation.experiment.virtual_time.delay
+    words = federation.streams.words(f"delay.{leg}", tick, torch.from_numpy(edge_numbers), 1)
+    return shortest + words[:, 0].astype(np.int64) % (longest - shortest + 1)
 
 
-def _send_messages(session: Session, now: TickState, sending: Sending, ready: Array) -> tuple[TickState, Links]:
+def _send_messages(
+    session: Session, state: TickState, trained: PeersAfterTraining, ready: Array
+) -> tuple[TickState, Links]:
     """Let the `ready` peers push and pull models. Return the new state and all messages, including lost ones."""
-    federation, tick = session.federation, session.run_state.round
+    federation = session.federation
     network = federation.network
+    tick = session.run_state.round
     protocol = federation.experiment.gossip.protocol
-    senders = np.setdiff1d(ready, sending.silent)
-    fresh = sending.sent.of(senders)
-    newest = now.latest.copy()
-    newest[senders] = len(now.messages.senders) + np.arange(len(senders))
-    in_weights = network.graph(tick).in_weights.tocoo()
-    pushed = np.flatnonzero(np.isin(in_weights.col, senders) & (protocol != "pull"))
-    # A pull is answered with the neighbour's last message, after two delays.
-    pulled = np.flatnonzero(
-        np.isin(in_weights.row, senders) & (now.latest[in_weights.col] != NONE) & (protocol != "push")
+    active = np.setdiff1d(ready, trained.silent)
+    new_messages = trained.sent.select(active)
+    newest = state.latest.copy()
+    newest[active] = len(state.messages.senders) + np.arange(len(active))
+
+    # A push takes an active peer's new message to a neighbour. A pull fetches the neighbour's last message.
+    edges = network.graph(tick).in_weights.tocoo()  # rows are receivers, and columns senders
+    pushes = np.flatnonzero(np.isin(edges.col, active) & (protocol != "pull"))
+    pulls = np.flatnonzero(np.isin(edges.row, active) & (state.latest[edges.col] != NO_MESSAGE) & (protocol != "push"))
+    used_edges = np.concatenate([pushes, pulls])
+    receivers = edges.row[used_edges].astype(np.int64)
+    senders = edges.col[used_edges].astype(np.int64)
+    links = Links.of(session, trained, receivers, senders, ~network.draw_lost(tick, receivers, senders))
+    is_pull = np.arange(len(used_edges)) >= len(pushes)
+    pushed = _schedule_deliveries(federation, tick, links, ~is_pull, newest, legs=1)
+    pulled = _schedule_deliveries(federation, tick, links, is_pull, state.latest, legs=2)  # request and answer
+
+    # The ready peers begin their next training.
+    trainings = state.trained.copy()
+    trainings[ready] += 1
+    due = state.due.copy()
+    due[ready] = tick + _draw_durations(federation, ready, trainings[ready])
+    message_size = trained.own.shape[1]
+    changed = columns(trained.own, message_size - state.changed.shape[1], message_size)
+    new_state = TickState(
+        due=due,
+        trained=trainings,
+        latest=np.full_like(newest, NO_MESSAGE) if protocol == "push" else newest,
+        deliveries=np.concatenate([state.deliveries, pushed, pulled]),
+        messages=state.messages + new_messages,
+        changed=changed if isinstance(changed, Sharded) else changed.clone(),
     )
-    to, of = (ends[np.concatenate([pushed, pulled])].astype(np.int64) for ends in (in_weights.row, in_weights.col))
-    links = Links.of(session, sending, to, of, ~network.lost(tick, to, of))
-    is_pull = np.arange(len(to)) >= len(pushed)
-    deliveries = [
-        _deliveries(federation, tick, links, ~is_pull, newest, 1),
-        _deliveries(federation, tick, links, is_pull, now.latest, 2),
-    ]
-    trained = now.trained.copy()
-    trained[ready] += 1
-    due = now.due.copy()
-    due[ready] = tick + _durations(federation, ready, trained[ready])
-    latest = np.full_like(newest, NONE) if protocol == "push" else newest
-    size = sending.own.shape[1]
-    changed = columns(sending.own, size - now.changed.shape[1], size)
-    changed = changed if isinstance(changed, Sharded) else changed.clone()
-    deliveries_now = np.concatenate([now.deliveries, *deliveries])
-    return TickState(due, trained, latest, deliveries_now, now.messages + fresh, changed), links
+    return new_state, links
 
 
-def _deliveries(federation: Federation, tick: int, links: Links, chosen: Array, message: Array, ways: int) -> Array:
-    """int64[l, 5]: deliveries of the chosen bool[e] messages of this tick, without lost ones."""
+def _schedule_deliveries(
+    federation: Federation, tick: int, links: Links, selected: Array, message_of_peer: Array, legs: int
+) -> Array:
+    """Return the deliveries int64[l, 5] of the selected links, bool[e], without the lost messages."""
     network = federation.network
-    kept = chosen & links.arrive
-    receivers, senders = links.receivers[kept], links.senders[kept]
-    edges = receivers * network.peers + senders
-    arrival = tick + sum(_delays(federation, tick, edges, str(way)) for way in range(ways))
+    is_delivered = selected & links.arrive
+    receivers = links.receivers[is_delivered]
+    senders = links.senders[is_delivered]
+    edge_numbers = receivers * network.peers + senders
+    arrival = tick + sum(_draw_delays(federation, tick, edge_numbers, leg) for leg in range(legs))
     if federation.experiment.timed:
-        arrival += _ticks(federation, federation.devices.transfer_s(links.receivers, links.senders, links.sizes)[kept])
-    # A late message takes as long as the longest training more, after which its receiver has merged.
-    arrival += network.draw_late(tick, receivers, senders) * federation.experiment.virtual_time.training_ticks[1]
-    ticks = np.full(len(receivers), tick)
-    return np.stack([arrival, receivers, senders, ticks, message[senders]], axis=1)
+        transfer_s = federation.devices.transfer_s(links.receivers, links.senders, links.sizes)
+        arrival += _convert_to_ticks(federation, transfer_s[is_delivered])
+    # A late message is further delayed by the longest training, after which its receiver has merged.
+    _, longest_training = federation.experiment.virtual_time.training_ticks
+    arrival += np.where(network.draw_late(tick, receivers, senders), longest_training, 0)
+    sent = np.full(len(receivers), tick)
+    return np.stack([arrival, receivers, senders, sent, message_of_peer[senders]], axis=1)
 
 
-def _inbox_sizes(federation: Federation, weights: Matrix, gone: Array) -> Array:
-    """int64[N]: deliveries that fill an inbox, a share of the present neighbours; unreachably many for absent peers."""
-    there = np.asarray((weights > 0).astype(np.float64) @ (~gone).astype(np.float64))
-    return np.where(gone, np.iinfo(np.int64).max, np.maximum(1, awaited_counts(federation, there)))
+def _count_needed_messages(federation: Federation, weights: Matrix, absent: Array) -> Array:
+    """Return how many deliveries int64[N] fill each inbox: a share of the present neighbours."""
+    present_neighbours = np.asarray((weights > 0).astype(np.float64) @ (~absent).astype(np.float64))
+    needed = np.maximum(1, count_awaited_messages(federation, present_neighbours))
+    return np.where(absent, np.iinfo(np.int64).max, needed)  # an absent peer's inbox is never full
 
 
-def _received_weights(federation: Federation, deliveries: Array, weights: Matrix, messages: int, tick: int) -> Matrix:
-    """Return the mixing weights csr[N, m] of the deliveries, w (1 + t)^-age_decay after t ticks.
+def _weigh_deliveries(federation: Federation, deliveries: Array, weights: Matrix, messages: int, tick: int) -> Matrix:
+    """Return the mixing weights CSR [N, m] of the deliveries, which are w (1 + t)^-age_decay after t ticks.
 
     Source: C. Xie, S. Koyejo, I. Gupta, Asynchronous federated optimization, arXiv 1903.03934 (2019), section 5.2.
     """
     values = entries(weights, deliveries[:, RECEIVER], deliveries[:, SENDER])
     values = values * (1.0 + tick - deliveries[:, SENT]) ** -federation.experiment.virtual_time.age_decay
-    received = sparse.csr_array(
-        (values, (deliveries[:, RECEIVER], deliveries[:, MESSAGE])), shape=(weights.shape[0], messages)
-    )
+    coordinates = (deliveries[:, RECEIVER], deliveries[:, MESSAGE])
+    received = sparse.csr_array((values, coordinates), shape=(weights.shape[0], messages))
     received.sort_indices()
     return received
 
 
-def _blocks(federation: Federation, peers: Array) -> list[Tensor]:
-    block = federation.experiment.training.block
-    assert isinstance(block, int)
-    return [part for part in torch.from_numpy(peers).split(block) if len(part)]
+def _split_into_blocks(federation: Federation, peers: Array) -> list[Tensor]:
+    block_size = federation.experiment.training.block
+    assert isinstance(block_size, int)
+    return [block for block in torch.from_numpy(peers).split(block_size) if len(block)]

@@ -13,9 +13,10 @@ from fedgen.custom.module_copy import deep_copy
 from fedgen.custom.moving import cuda_as_host
 from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation
-from fedgen.generative.gan import OutputForm
+from fedgen.generative.gan import SampleForm
+from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import PlainGenerator
-from fedgen.generative.sampling import Sampler, load_into
+from fedgen.generative.sampling import Sampler
 from fedgen.machine.generator import evaluating, own_global_generators, seed_global_generators
 from fedgen.server.run.best_round import generators_of
 from fedgen.server.store.checkpoint import RunState
@@ -30,7 +31,7 @@ TOLERANCE = 0.02
 class ToDataUnits:
     """A forward hook that applies `model.output`, and undoes `data.standardise`."""
 
-    form: OutputForm
+    form: SampleForm
     scaling: Scaling | None
 
     def __call__(self, module: nn.Module, inputs: object, outputs: Tensor) -> Tensor:
@@ -53,7 +54,7 @@ def generator_module(sampler: Sampler, number: int = 0) -> nn.Module:
 def generator_mismatch(federation: Federation, run_state: RunState) -> str:
     """Say how the samples of `result.model()` differ from those that the run has evaluated; "" if they do not."""
     generators = generators_of(federation, run_state)
-    sampler = generators and generators.of_data(federation.dataset.scaling).sampler(federation.learner.model)
+    sampler = generators and generators.with_scaling(federation.dataset.scaling).sampler(federation.learner.model)
     if not isinstance(sampler, Sampler):
         return ""
     z = torch.randn(CHECKED, sampler.form.latent, generator=torch.Generator().manual_seed(0))

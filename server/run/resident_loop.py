@@ -86,7 +86,7 @@ class ResidentLoop(Loop):
         return self._inner.final_model(federation, state, round)
 
     def current_model(self, session: Session, round: int) -> Tensor:
-        model: Tensor = self._group.call(resident.current_model, round)
+        model: Tensor = self._group.call(resident.read_model, round)
         return model
 
     def wrap_pool(self, pool: Pool) -> Pool:
@@ -118,9 +118,11 @@ class ResidentLoop(Loop):
         except FedgenError as error:
             if self._group.is_intact:
                 with suppress(WorkLost):
-                    _repeat(session, self._group.call(resident.unfinished_calls))
+                    _repeat(session, self._group.call(resident.read_unfinished_calls))
             elif not isinstance(error, StopRequested):
-                run_state.tables = self._group.ask_survivors(resident.whole_tables, run_state.round) or run_state.tables
+                run_state.tables = (
+                    self._group.ask_survivors(resident.read_whole_state, run_state.round) or run_state.tables
+                )
             raise
         finally:
             self._backlog.blocks = 0
@@ -139,22 +141,22 @@ class ResidentLoop(Loop):
         log = session.journal.updates()
         group.call(resident.begin, self._inner, run_state.round, run_state.ledger, session.given_up, log)
         if run_state.round == -session.federation.method.setup_rounds:
-            group.call(resident.load_tables, None)
+            group.call(resident.load_state, None)
             return
         outline, tensors = extract_leaves(run_state.tables, Tensor)
         for number, tensor in enumerate(tensors):
             if isinstance(tensor, Sharded) and len(tensor):
                 for piece in tensor.pieces(PIECE_BYTES):
                     group.call(resident.load_piece, number, piece)
-                tensors[number] = Placeholder(number, form_of(tensor), table=True)
+                tensors[number] = Placeholder(number, form_of(tensor), is_sharded=True)
         for name, clients, rows in run_state.clients.by_piece():
             group.call(resident.load_clients, name, clients, rows)
-        group.call(resident.load_tables, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
+        group.call(resident.load_state, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
 
     def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
         """Let the run state stand for that of the workers after a round."""
         self._round = run_state.round = run_state.round + 1
-        run_state.tables = with_leaves(report.tables, Placeholder, self._remote)
+        run_state.tables = with_leaves(report.state_tree, Placeholder, self._remote)
         run_state.on_host = report.on_host
         run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
         for name, ((shape, dtype), changed) in report.changed_clients.items():
@@ -167,7 +169,7 @@ class ResidentLoop(Loop):
 
     def _remote(self, placeholder: Placeholder) -> Tensor:
         read = partial(self._group.call, resident.read_tensor, self._round, placeholder.number)
-        if placeholder.table:
+        if placeholder.is_sharded:
             return as_sharded(ResidentTable.of(placeholder.form, read))
         return ResidentTensor.of(placeholder.form, read)
 

@@ -21,7 +21,7 @@ from fedgen.files.atomic import check_new, write_files
 from fedgen.files.table_file import LIBRARIES as TABLES
 from fedgen.files.table_file import check_library
 from fedgen.generative.gan import is_image, pixels_of, range_of
-from fedgen.generative.sampling import Labels
+from fedgen.generative.labels import Labels
 from fedgen.server.drawing.canvas import mosaic, png
 from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported, load_generator

@@ -15,8 +15,9 @@ from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.local_path import local_path
+from fedgen.generative.labels import normalise_distribution
 from fedgen.generative.plain import MODULES
-from fedgen.generative.sampling import Generators, Sampler, valid_distribution
+from fedgen.generative.sampling import Generators, Sampler
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.private_card import public_origin
@@ -205,12 +206,17 @@ def _verify(folder: Path, original: StandaloneGenerator, classes: int, has_progr
     """Compare a few samples of the exported folder with the run's. Raises SettingError."""
     loaded = load_generator(folder, own_code=True).sampler
     y = torch.arange(8) % classes
-    if isinstance(original, Sampler) and isinstance(loaded, Sampler) and original.selection and loaded.selection:
+    if (
+        isinstance(original, Sampler)
+        and isinstance(loaded, Sampler)
+        and original.sample_filter
+        and loaded.sample_filter
+    ):
         # Rounding may change which candidates a jury keeps, so its scores are compared instead.
-        selection, other = original.selection, loaded.selection
-        original, loaded = replace(original, selection=None), replace(loaded, selection=None)
+        selection, other = original.sample_filter, loaded.sample_filter
+        original, loaded = replace(original, sample_filter=None), replace(loaded, sample_filter=None)
         x = original.draw(y, 0)
-        scores = [each.jury.likeness(each.gan.eval(), x, y) for each in (other, selection)]
+        scores = [each.discriminators.score(each.gan.eval(), x, y) for each in (other, selection)]
         compare("the scores of its jury", *scores)
     expected = original.draw_values(y, 0)
     compare("the samples of fedgen.load_generator", loaded.draw_values(y, 0), expected)
@@ -254,7 +260,7 @@ def card_of(source: RunGenerators, files: Mapping[str, bytes], described: Mappin
         **({} if privacy or source.membership is None else {"membership": source.membership.to_json()}),
         "classes": list(trained.classes),
         "table": table,
-        "label_law": valid_distribution(trained.label_distribution).tolist(),
+        "label_law": normalise_distribution(trained.label_distribution).tolist(),
         "data": {
             "dataset": source.federation.dataset.name,
             "sha256": source.recorded.publishable_sha256(experiment, bool(privacy)),

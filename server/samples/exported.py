@@ -25,11 +25,13 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.generative.base import GanNetworks, Objective
-from fedgen.generative.gan import Design, Gan, Output, OutputForm
+from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
+from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.model import GanModel
+from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import MODULES
-from fedgen.generative.sampling import Jury, JurySelection, Sampler, load_into
+from fedgen.generative.sampling import Sampler
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_generator
 from fedgen.models.tensor_kinds import travelling
@@ -265,10 +267,10 @@ def _networks(card: GanCard) -> GanNetworks:
     return networks
 
 
-def _generator(folder: Path, card: GanCard) -> tuple[nn.Module, OutputForm]:
+def _generator(folder: Path, card: GanCard) -> tuple[nn.Module, SampleForm]:
     with _building_modules(folder, card):
         variations = tuple(_part_of("augmentation", each) for each in card.vary)
-        form = OutputForm(card.latent, card.shape, card.output, variations)
+        form = SampleForm(card.latent, card.shape, card.output, variations)
         for variation in variations:
             variation.width(card.shape)  # refuses samples of a shape that it does not take
         return _networks(card).generator(card.latent, len(card.classes), card.shape), form
@@ -279,7 +281,7 @@ def _part_of(kind: str, named: Choice) -> Any:
     return registry.build(kind, choice.name, choice.params)
 
 
-def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Module, form: OutputForm) -> JurySelection:
+def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Module, form: SampleForm) -> LoadedFilter:
     tensors = checked_tensors(folder, JURY, card)
     with _building_modules(folder, card):
         objective: Objective = _part_of("objective", card.objective)
@@ -291,7 +293,7 @@ def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Modu
     expected |= {name: (of.members, *shape) for name, shape in layout.shapes.items()}
     _check_shapes(folder / JURY, tensors, {**expected, COUNTS: (of.members, len(card.classes))})
     load_into(gan, {name: value for name, value in tensors.items() if name != COUNTS and name not in discriminators})
-    return JurySelection(Jury(layout.flatten(tensors), layout, tensors[COUNTS], of.keep), gan)
+    return LoadedFilter(DiscriminatorFilter(layout.flatten(tensors), layout, tensors[COUNTS], of.keep), gan)
 
 
 @contextmanager

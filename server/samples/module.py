@@ -29,7 +29,7 @@ def trained_generator(folder: Path, client: str | int | None, best: bool) -> nn.
         number = client_number(folder, str(client), federation.owners, len(federation.shards))
         own = generators_of(federation, source.run_state, torch.tensor([number]))
         assert own is not None
-        generators = own.of_data(federation.dataset.scaling)
+        generators = own.with_scaling(federation.dataset.scaling)
     sampler = generators.sampler(federation.learner.model)
     assert isinstance(sampler, Sampler)
     return generator_module(sampler)

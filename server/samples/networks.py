@@ -15,10 +15,12 @@ from torch.func import functional_call
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
 from fedgen.federation.learning import maker_of
-from fedgen.generative.gan import Gan, OutputForm
+from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
+from fedgen.generative.gan import Gan, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
+from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import MODULES
-from fedgen.generative.sampling import Generators, Jury, JurySelection, Sampler, gan_of, load_into
+from fedgen.generative.sampling import Generators, Sampler, build_gan
 from fedgen.machine.generator import own_generator
 from fedgen.models.low_rank import merge_adapters
 from fedgen.models.tensor_kinds import travelling
@@ -38,7 +40,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
     constants = source.generators.constants if isinstance(source.generators, Generators) else {}
 
     def merge(tensors: Tensors) -> Gan:
-        gan = gan_of(federation.learner.model)
+        gan = build_gan(federation.learner.model)
         load_into(gan, constants | tensors)
         merge_adapters(gan)
         return gan
@@ -48,17 +50,15 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
     assert isinstance(plain, Gan)
     named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]
     generators = [merge(each).generator.state_dict() for each in named]
-    selection = sampler.selection
+    selection = sampler.sample_filter
     if selection is not None:
-        jury = selection.jury
+        jury = selection.discriminators
         members = [merge(jury.layout.view(row)).state_dict() for row in jury.rows]
         plain.load_state_dict(members[0])
         trained = travelling(plain).items()
         layout = Layout({name: tuple(value.shape) for name, value in trained if not name.startswith("generator.")})
-        selection = JurySelection(
-            replace(jury, rows=torch.stack([*map(layout.flatten, members)]), layout=layout), plain
-        )
-    return replace(sampler, generator=plain.generator, tensors=generators, selection=selection)
+        selection = LoadedFilter(replace(jury, rows=torch.stack([*map(layout.flatten, members)]), layout=layout), plain)
+    return replace(sampler, generator=plain.generator, tensors=generators, sample_filter=selection)
 
 
 def files_of(source: RunGenerators, generators: Generators, sampler: Sampler) -> dict[str, bytes]:
@@ -79,8 +79,8 @@ def files_of(source: RunGenerators, generators: Generators, sampler: Sampler) ->
 def describe_networks(source: RunGenerators, sampler: Sampler) -> dict[str, Json]:
     """Return the card's description of the networks."""
     settings = source.federation.experiment.model.params
-    selection = sampler.selection
-    model = gan_of(source.federation.learner.model)
+    selection = sampler.sample_filter
+    model = build_gan(source.federation.learner.model)
     discriminators = (model.discriminator, model.head)
     return {
         "format": OF_NETWORKS,
@@ -94,14 +94,14 @@ def describe_networks(source: RunGenerators, sampler: Sampler) -> dict[str, Json
         "conditional": source.trained.has_labels,
         "jury": None
         if selection is None
-        else {"members": int(trained_members(selection.jury).sum()), "keep": selection.jury.keep},
+        else {"members": int(trained_members(selection.discriminators).sum()), "keep": selection.discriminators.keep},
         "latent": sampler.form.latent,
         "shape": list(sampler.form.shape),
         "output": sampler.form.output,
         "vary": [_complete_part("augmentation", choice) for choice in settings["vary"]],
         "range": None if source.trained.shown is None else list(source.trained.shown),
         "scaled": sampler.scaling is not None,
-        "known": None if sampler.known is None else sampler.known.tolist(),
+        "known": None if sampler.label_counts is None else sampler.label_counts.tolist(),
     }
 
 
@@ -124,17 +124,17 @@ def stack_generators(generators: list[Tensors], shared: Collection[str]) -> Tens
     return {name: first[name] if name in shared else torch.stack([each[name] for each in generators]) for name in first}
 
 
-def trained_members(jury: Jury) -> Tensor:
+def trained_members(jury: DiscriminatorFilter) -> Tensor:
     """bool[m]: the members that have learned from a sample; no other is ever asked."""
     return (jury.counts > 0).any(1)
 
 
 def _jury(sampler: Sampler) -> Tensors:
     """Return the jury's parameters {name: [m, ...]}, constants and sample counts by label; empty without a jury."""
-    selection = sampler.selection
+    selection = sampler.sample_filter
     if selection is None:
         return {}
-    jury = selection.jury
+    jury = selection.discriminators
     asked = trained_members(jury)
     state = selection.gan.state_dict()
     constants = {name: value for name, value in state.items() if not name.startswith("generator.")}
@@ -169,8 +169,8 @@ def programs_of(sampler: Sampler) -> tuple[dict[str, bytes], dict[str, Json]] | 
     wanted: dict[str, tuple[nn.Module, tuple[Tensor, ...]]] = {
         GENERATOR_PROGRAM: (_drawing(sampler), (noise, y, number) if several else (noise, y))
     }
-    if sampler.selection is not None:
-        wanted[JURY_PROGRAM] = (SampleScorer(sampler.selection, sampler.scaling), (x, y, number))
+    if sampler.sample_filter is not None:
+        wanted[JURY_PROGRAM] = (SampleScorer(sampler.sample_filter, sampler.scaling), (x, y, number))
     widths = [each.width(form.shape) for each in form.variations]
     if widths:
         wanted[VARY] = (Varying(form, widths), (x, torch.rand(2, sum(widths), generator=random)))
@@ -204,7 +204,7 @@ def _drawing(sampler: Sampler) -> nn.Module:
 class Drawing(nn.Module):
     """(noise[n, latent], labels[n]) -> x[n, ...] in the units of the data."""
 
-    def __init__(self, generator: nn.Module, form: OutputForm, scaling: Scaling | None) -> None:
+    def __init__(self, generator: nn.Module, form: SampleForm, scaling: Scaling | None) -> None:
         super().__init__()
         self.generator = generator
         self.form = form
@@ -239,15 +239,15 @@ class SampleScorer(nn.Module):
 
     shares: Tensor
 
-    def __init__(self, selection: JurySelection, scaling: Scaling | None) -> None:
+    def __init__(self, selection: LoadedFilter, scaling: Scaling | None) -> None:
         super().__init__()
-        jury: Jury = selection.jury
+        jury: DiscriminatorFilter = selection.discriminators
         has_learned = trained_members(jury).cpu()
         gan = deepcopy(selection.gan).cpu()
         gan.generator = nn.Identity()
         members = {f"gan.{name}": value for name, value in jury.layout.view(jury.rows.cpu()[has_learned]).items()}
         self.member = OneOfSeveral(Likeness(gan, scaling), members)
-        self.register_buffer("shares", jury.shares[has_learned])
+        self.register_buffer("shares", jury.weights[has_learned])
 
     def forward(self, x: Tensor, y: Tensor, number: Tensor) -> Tensor:
         likeness: Tensor = self.member(x, y, number).double().nan_to_num(0).clamp(0, 1)
@@ -269,7 +269,7 @@ class Likeness(nn.Module):
 class Varying(nn.Module):
     """(x[n, ...] in the units of the data, uniform numbers u[n, sum of widths]) -> x after all variations."""
 
-    def __init__(self, form: OutputForm, widths: list[int]) -> None:
+    def __init__(self, form: SampleForm, widths: list[int]) -> None:
         super().__init__()
         self.form = form
         self.widths = widths

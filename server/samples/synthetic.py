@@ -68,5 +68,5 @@ def _size_bytes(sampler: StandaloneGenerator) -> int:
     """Return the size of the generators, and of the discriminators that filter their samples."""
     parts: object = sampler
     if isinstance(sampler, Sampler):
-        parts = sampler.state_dicts(), sampler.selection and sampler.selection.jury
+        parts = sampler.state_dicts(), sampler.sample_filter and sampler.sample_filter.discriminators
     return sum(leaf.nbytes for leaf in extract_leaves(parts, (Tensor, np.ndarray))[1])

@@ -23,7 +23,8 @@ from fedgen.contracts.table import RowCondition, TableSchema, Where
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.generative.gan import is_image, range_of
-from fedgen.generative.sampling import LIKE_DATA, Generators, Labels, asked_labels, drawn_labels
+from fedgen.generative.labels import LIKE_DATA, Labels, draw_labels, resolve_labels
+from fedgen.generative.sampling import Generators
 from fedgen.judging.membership import MembershipAudit, audit_generator
 from fedgen.machine.process import one_thread, process_kept
 from fedgen.old_names import with_old_members
@@ -176,7 +177,7 @@ class TrainedGenerator:
         conditions = registry.tables().conditions_of(where, self._columns) if where else ()
         sampler = self.sampler.condition_on(conditions) if conditions else self.sampler
         label_distribution = self._label_distribution(sampler, conditions)
-        y = asked_labels(labels, n, seed, label_distribution, self.classes, sampler.even)
+        y = resolve_labels(labels, n, seed, label_distribution, self.classes, sampler.even)
         if conditions and bool((label_distribution[y] <= 0).any()):
             named = self.classes[int(y[label_distribution[y] <= 0][0])]
             raise SettingError(f"no row with the label {named!r} satisfies `where`; leave one of them out")
@@ -190,7 +191,7 @@ class TrainedGenerator:
                 good &= condition.holds(table)[0]
             return good
 
-        free = partial(drawn_labels, label_distribution) if like_data else None
+        free = partial(draw_labels, label_distribution) if like_data else None
         with one_thread():
             return rejection_sample(sampler.draw_values, fits, y, seed, free)
 
@@ -301,8 +302,8 @@ def generators_of_run(folder: Path, best: bool = False) -> RunGenerators:
             'runs of methods such as "fedsyn" and "servergen"'
         )
     if best:
-        generators = generators.holding(_of_best_round(folder, run_state))
-    return RunGenerators(recorded, federation, run_state, generators.of_data(federation.dataset.scaling), best)
+        generators = generators.with_tensors(_of_best_round(folder, run_state))
+    return RunGenerators(recorded, federation, run_state, generators.with_scaling(federation.dataset.scaling), best)
 
 
 @process_kept()

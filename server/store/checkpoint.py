@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves
-from fedgen.clients.merging import Memories
+from fedgen.clients.merge_records import Memories
 from fedgen.clients.remote import Remote, move_tensor
 from fedgen.clients.sharded import Sharded
 from fedgen.errors import FedgenError, SettingError

@@ -10,9 +10,9 @@ from tracer import Tracer
 from fedgen import registry
 from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.voices import Voices
-from fedgen.clients import merging
+from fedgen.clients import inbox_attacks, merging
 from fedgen.contracts import Context
-from fedgen.server.rounds import peers
+from fedgen.server.rounds import peer_merging
 
 RULES = [
     ("voices", {}),
@@ -72,7 +72,7 @@ def test_a_run_has_the_hash_of_one_that_merges_each_inbox_alone(aggregation, tab
     experiment = tiny(**GOSSIP, aggregation={**aggregation, "f": 1}, **tables)
     together = run_in(experiment)
     monkeypatch.setattr(merging, "weighing_rule", lambda *_: None)
-    monkeypatch.setattr(merging, "batched_rule", lambda _: None)
+    monkeypatch.setattr(inbox_attacks, "batched_rule", lambda _: None)
     alone = run_in(experiment, "alone")
     assert together.sha256 == alone.sha256
     assert together.records[-1].aggregation == alone.records[-1].aggregation
@@ -113,7 +113,7 @@ def test_a_custom_subclass_gets_one_inbox_at_a_time(tiny, run_in, monkeypatch):
 
 @pytest.mark.parametrize("norm", ["none", "batch"])
 def test_a_gpu_is_waited_for_as_often_with_more_inboxes(norm, tiny, run_in, monkeypatch):
-    waits, merge_peers = [], peers.merge_peers
+    waits, merge_peers = [], peer_merging.merge_peers
 
     def counting(*arguments):
         with tracer.counting() as counts:
@@ -121,7 +121,7 @@ def test_a_gpu_is_waited_for_as_often_with_more_inboxes(norm, tiny, run_in, monk
         waits.append(counts.syncs)
         return report
 
-    monkeypatch.setattr(peers, "merge_peers", counting)
+    monkeypatch.setattr(peer_merging, "merge_peers", counting)
     model = {"name": "mlp", "hidden": [8], "norm": norm}
     with Tracer() as tracer:
         for clients in (8, 16):

@@ -14,7 +14,8 @@ from torch import Tensor
 from fedgen import Experiment, Result
 from fedgen.aggregation.delta_sum import DeltaSum, with_delta
 from fedgen.aggregation.mean import Mean
-from fedgen.clients.merging import Delivery, Memories, Merge, merge_peers
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs
+from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe
 from fedgen.contracts import Broadcast, Context, Inboxes
 from fedgen.errors import SettingError
@@ -66,7 +67,7 @@ def test_peers_merge_as_the_reference_of_one_receiver_says(rule: str, wrappers: 
     rows, graph, size = rows_of(federation), federation.network.graph(0), federation.method.layout.size
     layout = with_delta(federation.method.layout)
     seen = observe(federation, rows)
-    merge = Merge(0, layout, rows, {}, Messages(rows, np.arange(PEERS), np.ones(PEERS), seen), seen)
+    merge = MergeInputs(0, layout, rows, {}, Messages(rows, np.arange(PEERS), np.ones(PEERS), seen), seen)
     for receivers in torch.arange(PEERS).split(5):
         report = merge_peers(
             federation, merge, Delivery(receivers, graph.in_weights[receivers.numpy()], {}, Memories())

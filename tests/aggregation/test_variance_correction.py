@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from fedgen import Experiment, Result, registry, run
 from fedgen.aggregation.mean import Mean
 from fedgen.aggregation.trimmed_mean import TrimmedMean
-from fedgen.aggregation.variance_correction import DRIFT, FACTOR, RowMoments, VarianceCorrection, rescale, variances
+from fedgen.aggregation.variance_correction import DRIFT, FACTOR, VarianceCorrection
+from fedgen.aggregation.weight_variances import measure_variances, measure_variances_of_updates, rescale_weights
 from fedgen.contracts import BatchedMerge, Context, Inboxes, Rule
 from fedgen.federation import Federation
 from fedgen.models.tensor_kinds import running_statistics, scale_free
@@ -56,7 +57,7 @@ def merging(rule: Rule) -> BatchedMerge:
 
 def spread(models: Tensor) -> float:
     """The mean variance of the larger weight."""
-    return float(variances(models, LAYOUT)[:, 0].mean())
+    return float(measure_variances(models, LAYOUT)[:, 0].mean())
 
 
 # The law.
@@ -172,8 +173,8 @@ def test_batched_correction_equals_correcting_each_inbox_alone(
 @given(st.integers(0, 1000))
 def test_moments_of_slices_are_those_of_rows(seed: int) -> None:
     rows, reference = strangers(3, seed), strangers(1, seed + 1)[0]
-    whole = torch.from_numpy(variances(reference + rows, LAYOUT))
-    sliced = torch.from_numpy(RowMoments(reference, LAYOUT).variances(LocalRows(rows, 192)))
+    whole = torch.from_numpy(measure_variances(reference + rows, LAYOUT))
+    sliced = torch.from_numpy(measure_variances_of_updates(LocalRows(rows, 192), reference, LAYOUT))
     torch.testing.assert_close(sliced, whole, rtol=1e-4, atol=1e-6)
 
 
@@ -181,7 +182,7 @@ def test_moments_of_slices_are_those_of_rows(seed: int) -> None:
 def test_rescaling_multiplies_deviations_and_keeps_the_mean(factor: float, offset: float) -> None:
     models = strangers(2) + offset
     changed = models.clone()
-    rescale(changed, np.array([[factor, 1.0], [1.0, 1.0]]), LAYOUT)
+    rescale_weights(changed, np.array([[factor, 1.0], [1.0, 1.0]]), LAYOUT)
     before, after = LAYOUT.view(models), LAYOUT.view(changed)
     assert torch.equal(changed[1], models[1])
     assert torch.equal(after["b.weight"], before["b.weight"])
@@ -198,13 +199,13 @@ def test_small_factors_are_skipped_until_their_product_is_worth_it() -> None:
     rule = VarianceCorrection(inner=Mean())
     own, drift, layout = np.ones((1, 2)), np.zeros((1, 2)), LAYOUT
     models, scales = strangers(1), []
-    first = variances(models, layout)[0, 0]
+    first = measure_variances(models, layout)[0, 0]
     for _ in range(12):
         shrunk = models * exp(-0.004)
-        own = variances(models, layout)
+        own = measure_variances(models, layout)
         correction = rule._correct(shrunk, own, own, drift, layout)
         drift, models = correction[DRIFT].numpy(), shrunk
-        scales.append(0.5 * log(variances(models, layout)[0, 0] / first))
+        scales.append(0.5 * log(measure_variances(models, layout)[0, 0] / first))
     assert max(map(abs, scales)) < 0.021, "the drift stays within the tolerance"
     assert min(scales) < -0.015, "and is let be inside it"
     assert scales[4] == pytest.approx(0.0, abs=1e-4), "then all of it is made good"

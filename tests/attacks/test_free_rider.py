@@ -13,7 +13,7 @@ from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import send
+from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.rejoin import pull_models, returning
 from fedgen.server.rounds.tables import LocalTables
 from fedgen.server.rounds.virtual_time import VirtualTime
@@ -54,7 +54,7 @@ def test_a_free_rider_sends_the_model_from_before_training(update: str, wrappers
     session = session_of(federation, loop)
     for round in range(2):
         broadcast = federation.method.broadcast(session.run_state.state, round)
-        sending = send(session, broadcast, federation.cohort(round, everyone=True))
+        sending = train_and_send(session, broadcast, federation.cohort(round, everyone=True))
         size = broadcast.start.shape[1]
         assert torch.equal(sending.sent.models[[2, 5], :size], broadcast.start[[2, 5]])
         assert not sending.sent.models[[2, 5], size:].any(), "nothing was learnt"
@@ -75,7 +75,7 @@ def test_the_disguise_noise_is_added_to_the_model() -> None:
     federation = riding([], noise=0.1)
     session = session_of(federation, Gossip())
     state = session.run_state.state
-    sending = send(session, federation.method.broadcast(state, 0), federation.cohort(0, everyone=True))
+    sending = train_and_send(session, federation.method.broadcast(state, 0), federation.cohort(0, everyone=True))
     disguise = sending.sent.models[2] - state["model"][2]
     assert 0.09 < float(disguise.std()) < 0.11
 

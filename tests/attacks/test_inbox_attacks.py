@@ -12,7 +12,9 @@ import torch
 from torch import Tensor
 
 from fedgen import Experiment, Result, registry, resume, run
-from fedgen.clients.merging import Delivery, Memories, Merge, Receivers, attacked_inboxes, merge_peers
+from fedgen.clients.inbox_attacks import attack_inboxes
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, Receivers
+from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Mail, Messages, observe
 from fedgen.contracts import AttackContext, Context
 from fedgen.errors import SettingError
@@ -71,7 +73,7 @@ def test_every_inbox_is_attacked_as_the_reference_of_one_receiver_says(attack: A
     received = federation.network.mixing.weights(federation.network.graph(0))
     seen = observe(federation, own)
     messages = Messages(own, np.arange(PEERS), weights.numpy(), seen)
-    merge = Merge(0, federation.method.layout, own, {}, messages, seen)
+    merge = MergeInputs(0, federation.method.layout, own, {}, messages, seen)
     for receivers in torch.arange(PEERS).split(5):
         report = merge_peers(federation, merge, Delivery(receivers, received[receivers.numpy()], {}, Memories()))
         for receiver, merged in zip(receivers.tolist(), report.state["model"], strict=True):
@@ -90,8 +92,8 @@ def test_every_neighbour_receives_other_noise_and_honest_peers_send_one_message(
     peers = Receivers(
         torch.arange(PEERS), own, {}, Mail(messages, federation.network.graph(0).in_weights), {}, Memories()
     )
-    merge = Merge(0, federation.method.layout, own, {}, messages)
-    mail = attacked_inboxes(federation, merge, peers).mail
+    merge = MergeInputs(0, federation.method.layout, own, {}, messages)
+    mail = attack_inboxes(federation, merge, peers).mail
     lies = np.flatnonzero(mail.received.indices >= PEERS)  # behind the honest messages
     assert sorted(mail.messages.senders[mail.received.indices[lies]].tolist()) == sorted(ATTACKERS * 6)
     receivers = np.repeat(np.arange(PEERS), np.diff(mail.received.indptr))[lies]

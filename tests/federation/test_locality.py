@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.clients.evaluate import Measuring
-from fedgen.clients.merging import Merge
+from fedgen.clients.merge_records import MergeInputs
 from fedgen.clients.peers import Mail
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.errors import SettingError
@@ -129,11 +129,15 @@ class Sites(SerialPool):
 
     def seen(self, who: Tensor, item: Any, shared: Any) -> tuple[list[Any], Any]:
         """Items and what they share, as the one peer sees them; in a star all see the same."""
-        if isinstance(shared, Merge):
+        if isinstance(shared, MergeInputs):
             mail = Mail(shared.messages, item.received).received_only()
-            own = {name: value if name in self.common else alone(value, who) for name, value in shared.others.items()}
+            own = {
+                name: value if name in self.common else alone(value, who) for name, value in shared.other_state.items()
+            }
             own_seen = shared.own_seen and {name: alone(value, who) for name, value in shared.own_seen.items()}
-            shared = replace(shared, own=alone(shared.own, who), others=own, messages=mail.messages, own_seen=own_seen)
+            shared = replace(
+                shared, own=alone(shared.own, who), other_state=own, messages=mail.messages, own_seen=own_seen
+            )
             return [replace(item, received=mail.received)], shared
         if shared.broadcast.start.dim() == 2:
             start = alone(shared.broadcast.start, who)

@@ -26,7 +26,8 @@ from fedgen.federation import Federation
 from fedgen.fedsyn.base import EMA, GENERATOR, LABEL_DISTRIBUTION
 from fedgen.fedsyn.method import FedSyn
 from fedgen.fedsyn.servergen import ServerGen
-from fedgen.generative.sampling import Generators, valid_distribution
+from fedgen.generative.labels import normalise_distribution
+from fedgen.generative.sampling import Generators
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.rows import LocalRows
@@ -69,7 +70,9 @@ def derives(
 
 
 def inbox_of(method: ServerGen, rows: Tensor, weights: Tensor) -> Inbox:
-    context = Context(torch.zeros(method.sent.size), method.sent, torch.arange(len(rows)), 0, streams=Streams(0))
+    context = Context(
+        torch.zeros(method.update_layout.size), method.update_layout, torch.arange(len(rows)), 0, streams=Streams(0)
+    )
     derive = derives(Mean(), weights, context, Limits(1e6, 1e6), lambda client, reason: None)
     return Inbox(context.clients, weights, LocalRows(rows), lambda: pytest.fail("rows are derived"), derive=derive)
 
@@ -95,7 +98,7 @@ def test_the_servers_step_is_autograds_on_the_mixture_of_the_clients_losses() ->
     generator = state["model"].clone().requires_grad_()
     total = torch.zeros(())
     for client in range(3):
-        judge, label_distribution = rows[client].split([method.sent.size - 10, 10])
+        judge, label_distribution = rows[client].split([method.update_layout.size - 10, 10])
         labels = torch.tensor(
             [int((label_distribution.double().cumsum(0) <= u).sum()) for u in uniform[client].double()]
         )
@@ -269,13 +272,13 @@ def test_the_jury_selects_the_most_realistic_samples_of_each_label() -> None:
     federation, method, state, rows, weights = served(keep=0.25, generator_steps=1)
     state = method.server_update(state, inbox_of(method, rows, weights), 0)
     generators = method.state_evaluator().generators(state, {})
-    jury = generators.jury
+    jury = generators.sample_filter
     assert jury is not None
     model = federation.learner.model
     labels = torch.tensor([1, 7, 7, 1, 1])
-    y = jury.candidates(labels)
+    y = jury.list_candidates(labels)
     assert torch.bincount(y, minlength=8).tolist() == [0, 12, 0, 0, 0, 0, 0, 8]
-    x = replace(generators, jury=None).draw(model, y, seed=2)
+    x = replace(generators, sample_filter=None).draw(model, y, seed=2)
     gan = model.fresh()
     likeness = torch.zeros(len(y), dtype=torch.float64)
     counts = jury.counts.double()
@@ -290,9 +293,9 @@ def test_the_jury_selects_the_most_realistic_samples_of_each_label() -> None:
         found = {tuple(each.flatten().tolist()) for each in chosen[labels == label]}
         assert found == {tuple(each.flatten().tolist()) for each in best}
     with torch.no_grad():
-        honest = jury.likeness(gan, x, y)
-        lying = replace(jury, rows=torch.cat([jury.rows[:1] * -1000, jury.rows[1:]])).likeness(gan, x, y)
-        silent = replace(jury, rows=torch.cat([jury.rows[:1] * torch.nan, jury.rows[1:]])).likeness(gan, x, y)
+        honest = jury.score(gan, x, y)
+        lying = replace(jury, rows=torch.cat([jury.rows[:1] * -1000, jury.rows[1:]])).score(gan, x, y)
+        silent = replace(jury, rows=torch.cat([jury.rows[:1] * torch.nan, jury.rows[1:]])).score(gan, x, y)
     share = (counts[0] / counts.sum(0)).nan_to_num(0)[y]
     assert ((lying - honest).abs() <= share + 1e-9).all()
     assert silent.isfinite().all()
@@ -323,7 +326,7 @@ def test_generators_compose_with_the_other_methods(method: str, tables: dict[str
 
 
 def test_label_distributions_of_attackers_are_valid() -> None:
-    distributions = valid_distribution(
+    distributions = normalise_distribution(
         torch.tensor([[-1.0, -2.0, 0.0], [float("nan"), float("inf"), 1.0], [2.0, 2.0, 4.0]])
     )
     torch.testing.assert_close(distributions.sum(1), torch.ones(3, dtype=torch.float64))
@@ -359,7 +362,9 @@ def test_every_rule_can_train_a_generator(
     if wrapper:
         built = registry.build("rule_wrapper", wrapper, {}, **supplied, inner=built)
     root = rows[0] if built.root_samples else None
-    context = Context(torch.zeros(method.sent.size), method.sent, torch.arange(12), 1, streams=federation.streams)
+    context = Context(
+        torch.zeros(method.update_layout.size), method.update_layout, torch.arange(12), 1, streams=federation.streams
+    )
     derive = derives(built, weights, context, Limits(1e6, 1e6), lambda client, reason: None)
     inbox = Inbox(
         torch.arange(12), weights, LocalRows(rows), lambda: pytest.fail("rows are derived"), derive=derive, root=root
@@ -433,6 +438,6 @@ def test_a_round_of_distributions_and_discriminators_counts_its_traffic(tmp_path
     method = federation.method
     assert isinstance(method, ServerGen)
     traffic = last_line(tmp_path / "run")["bytes"]
-    assert traffic == {"up": 6 * 4 * method.sent.size, "down": 6 * 4 * method.layout.size}
+    assert traffic == {"up": 6 * 4 * method.update_layout.size, "down": 6 * 4 * method.layout.size}
     assert replace(method) == method
     assert np.isfinite([value for value in result.metrics.values() if value is not None]).all()

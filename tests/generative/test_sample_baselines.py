@@ -10,7 +10,7 @@ from torch import nn
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.fedsyn.exhibits import copying_items
+from fedgen.fedsyn.exhibits import report_copying
 from fedgen.judging.baselines import OWN_AXES, Neighbours, sample_gaussians
 from fedgen.server.screen.run_view import end_line
 
@@ -80,7 +80,7 @@ def test_copies_are_distinguished_from_held_out_and_blurred_samples(federation):
     distances, _ = NearestNeighbors(n_neighbors=2).fit(data.x.flatten(1)).kneighbors(data.test_x.flatten(1))
     np.testing.assert_allclose(held_out.distances, distances / 8, atol=1e-5)
     assert Neighbours.of(blurred, data.x).copies() == 0
-    words, table, pairs = copying_items(noisy, data)
+    words, table, pairs = report_copying(noisy, data)
     assert words.text.startswith("The generator copies training samples: about 100 %")
     assert [row[-1] for row in table.rows] == ["100.0 %", f"{100 * held_out.copies():.1f} %"]
     assert held_out.copies() < 0.02

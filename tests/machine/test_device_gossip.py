@@ -17,7 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fedgen import registry
 from fedgen.aggregation.base import BaseRule
-from fedgen.aggregation.variance_correction import variances
+from fedgen.aggregation.weight_variances import measure_variances
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Layout, Tensors
@@ -240,4 +240,6 @@ def test_variances_are_the_same_on_the_gpu(gpu: torch.device) -> None:
     layout = Layout({"first": (4, 5), "bias": (4,), "second": (2, 4)})
     models = torch.randn(7, layout.size, generator=torch.Generator().manual_seed(0))
     for known in (layout, Layout({"bias": (4,)})):
-        np.testing.assert_allclose(variances(models.to(gpu), known), variances(models, known), rtol=1e-5)
+        np.testing.assert_allclose(
+            measure_variances(models.to(gpu), known), measure_variances(models, known), rtol=1e-5
+        )

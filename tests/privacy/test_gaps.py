@@ -215,7 +215,7 @@ def test_noisy_statistics_do_not_cover_a_model_that_also_has_exact_ones(
 def test_a_generator_under_a_release_does_not_know_the_label_counts(tiny: Tiny) -> None:
     gan = {"name": "gan", "networks": "mlp"}
     method: Any = Federation(tiny(model=gan, training={"method": "fedsyn"}, privacy=LOCAL)).method
-    assert method.known.unique().tolist() == [1]
+    assert method.label_counts.unique().tolist() == [1]
 
 
 def test_clipping_is_accurate_for_millions_of_values() -> None:

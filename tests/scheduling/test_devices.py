@@ -15,7 +15,8 @@ from scipy import stats
 
 from fedgen import Experiment, SettingError, registry, resume
 from fedgen.data.device_trace import read_trace
-from fedgen.scheduling.devices import Devices, Windows
+from fedgen.scheduling.availability import Windows
+from fedgen.scheduling.devices import Devices
 from fedgen.streams import Streams
 
 

@@ -66,9 +66,9 @@ def test_peers_agree_as_fast_as_the_second_eigenvalue_says(
     if not mixed.static:
         apart = distances(mixed, 400)
         assert apart[-1] < 1e-6
-        factor = shrinking(mixed.course(), mixed.topology.period(mixed.peers) is not None)
+        factor = shrinking(mixed.period_matrices(), mixed.topology.period(mixed.peers) is not None)
         if factor < 1e-3:  # all agree after a period
-            assert apart[len(mixed.course())] < 1e-9
+            assert apart[len(mixed.period_matrices())] < 1e-9
             return
         last = np.flatnonzero(apart > 1e-9)[-1]
         assert log(apart[last] / apart[last // 4]) / (last - last // 4) == pytest.approx(log(factor), rel=0.1)
@@ -271,11 +271,11 @@ def test_time_varying_graphs_mix_as_the_product_of_their_matrices(
     for step in steps:
         product = (keep * np.eye(peers) + (1 - keep) * np.roll(np.eye(peers), step, 0)) @ product
     expected = np.sort(np.abs(np.linalg.eigvals(product)))[-2] ** (1 / len(steps))
-    assert shrinking(changing.course()) == pytest.approx(expected, abs=1e-3)
+    assert shrinking(changing.period_matrices()) == pytest.approx(expected, abs=1e-3)
     if (peers, keep) == (16, 0.5):
-        assert shrinking(changing.course()) < 1e-3
+        assert shrinking(changing.period_matrices()) < 1e-3
         variance = 1 / 2 + 0.9 / 4 + 0.9**2 / 8 + 0.9**3 / (1 - 0.9) / 16  # of 2, 4, 8, 16, 16, ... numbers
-        assert effective_neighbours(changing.course()) == pytest.approx(1 / (1 - 0.9) / variance, rel=1e-4)
+        assert effective_neighbours(changing.period_matrices()) == pytest.approx(1 / (1 - 0.9) / variance, rel=1e-4)
 
 
 @pytest.mark.parametrize("ending", ["svg", "png"])

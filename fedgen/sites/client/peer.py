@@ -14,7 +14,8 @@ from torch import Tensor
 
 from fedgen.basics.wire import Malformed, bundle, decode, encode
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
-from fedgen.clients.merging import Delivery, Memories, Merge, MergeReport, merge_peers
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport
+from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe, train_peers
 from fedgen.federation import Federation
 from fedgen.machine.libraries import sparse
@@ -25,7 +26,7 @@ from fedgen.sites.client.offer import RunManifest
 
 ROW, KEPT = "row", "client_state/"
 
-PARTS = ("state", "client_state", "stacked", "memory")
+PARTS = ("state", "client_state", "batched_memory", "memory")
 
 
 @dataclass(frozen=True)
@@ -127,11 +128,11 @@ class Peer:
         others = self.expand_to_all_peers({name: value for name, value in before.state.items() if name not in excluded})
         own_rows = row.expand(federation.experiment.data.clients, -1)
         round_mixing = federation.network.mixing_in(round)
-        merge = Merge(round, self.layout(before, round), own_rows, others, messages, mixing=round_mixing)
+        merge = MergeInputs(round, self.layout(before, round), own_rows, others, messages, mixing=round_mixing)
         memories = Memories({self.client: before.memory} if before.memory else {})
         report = merge_peers(federation, merge, Delivery(torch.tensor([self.client]), inbox, before.stacked, memories))
         state = {**before.state, **{name: value[0] for name, value in report.state.items()}}
-        after = PeerState(state, client_state, report.stacked, report.memories.rule.get(self.client, {}))
+        after = PeerState(state, client_state, report.batched_memory, report.memories.rule.get(self.client, {}))
         return after, report
 
 

@@ -112,7 +112,7 @@ def test_the_generator_of_servergen_trains_on_a_worker(compare: Compare, monkeyp
         return plain(self, *args, **options)
 
     monkeypatch.setattr(Trainer, "gradients", gradients)
-    monkeypatch.setattr(ServerGen, "_assess", lambda *args: {})  # it trains classifiers, for seconds
+    monkeypatch.setattr(ServerGen, "_compute_metrics", lambda *args: {})  # it trains classifiers, for seconds
     compare({"model": GAN, "training": {"method": {"name": "servergen", "generator_steps": 2}}})
     assert devices == [pretended.GPU] * 8
 

@@ -19,16 +19,8 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.virtual_time import (
-    MESSAGE,
-    NONE,
-    RECEIVER,
-    SENDER,
-    SENT,
-    TickState,
-    VirtualTime,
-    _received_weights,
-)
+from fedgen.server.rounds.tick_state import MESSAGE, NO_MESSAGE, RECEIVER, SENDER, SENT, TickState
+from fedgen.server.rounds.virtual_time import VirtualTime, _weigh_deliveries
 from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.journal import Journal, read_lines
 from fedgen.topology.graph import entries
@@ -96,7 +88,7 @@ def test_stale_messages_get_lower_weights() -> None:
     weights = federation.network.mixing.weights(federation.network.graph(0))
     near = federation.network.graph(0).inbox(2)[:2]
     deliveries = np.array([[9, 2, near[0], 9, 0], [9, 2, near[1], 6, 1]])
-    heard = _received_weights(federation, deliveries, weights, 2, tick=9)
+    heard = _weigh_deliveries(federation, deliveries, weights, 2, tick=9)
     assert heard.toarray()[2].tolist() == [1.0, 0.25]
     assert heard.sum() == 1.25
 
@@ -138,14 +130,14 @@ def test_removing_deliveries_frees_their_unreferenced_messages(seed: int) -> Non
     generator = np.random.default_rng(seed)
     now = _tick_state(generator, deliveries=30, ticks=5)
     read = generator.choice(30, 12, replace=False)
-    after = now.without(read)
+    after = now.remove_deliveries(read)
     assert len(after.deliveries) == 18
     kept = np.delete(now.deliveries, read, axis=0)
     assert torch.equal(after.messages.models[after.deliveries[:, MESSAGE]], now.messages.models[kept[:, MESSAGE]])
-    wanted = set(kept[:, MESSAGE].tolist()) | set(now.latest[now.latest != NONE].tolist())
+    wanted = set(kept[:, MESSAGE].tolist()) | set(now.latest[now.latest != NO_MESSAGE].tolist())
     assert len(after.messages.senders) == len(wanted)
-    assert (after.latest == NONE).tolist() == (now.latest == NONE).tolist()
-    held = now.latest != NONE
+    assert (after.latest == NO_MESSAGE).tolist() == (now.latest == NO_MESSAGE).tolist()
+    held = now.latest != NO_MESSAGE
     assert torch.equal(after.messages.models[after.latest[held]], now.messages.models[now.latest[held]])
 
 
@@ -168,7 +160,7 @@ def _tick_state(generator: np.random.Generator, deliveries: int, ticks: int) -> 
         axis=1,
     )
     messages = Messages(torch.randn(20, 3), np.arange(20) % PEERS, np.ones(20), {"length": torch.randn(20)})
-    latest = np.where(np.arange(PEERS) < 4, generator.integers(0, 20, PEERS), NONE)
+    latest = np.where(np.arange(PEERS) < 4, generator.integers(0, 20, PEERS), NO_MESSAGE)
     return TickState(
         np.zeros(PEERS, np.int64), np.zeros(PEERS, np.int64), latest, held, messages, torch.empty(PEERS, 0)
     )

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedgen import Experiment, Result, registry, resume, run
-from fedgen.clients.merging import Delivery, Memories, Merge, merge_peers
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs
+from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe
 from fedgen.contracts import Broadcast, Context, Inbox, Update
 from fedgen.errors import FedgenError, SettingError
@@ -99,7 +100,7 @@ def merged(federation: Federation, own: Tensor, sent: Tensor, counts: Tensor, bl
     heard = federation.network.mixing.weights(federation.network.graph(0))
     own_seen, seen = observe(federation, own), observe(federation, sent)
     messages = Messages(sent, np.arange(PEERS), counts.numpy(), seen)
-    merge = Merge(0, federation.method.layout, own, {}, messages, own_seen)
+    merge = MergeInputs(0, federation.method.layout, own, {}, messages, own_seen)
     result = torch.empty_like(own)
     for receivers in torch.arange(PEERS).split(blocks):
         report = merge_peers(federation, merge, Delivery(receivers, heard[receivers.numpy()], {}, Memories()))
@@ -165,7 +166,7 @@ def test_a_message_is_refused_by_its_distance_from_the_receiver() -> None:
     ones, heard = torch.ones(PEERS).double(), federation.network.graph(0).in_weights
     seen = observe(federation, own)
     messages = Messages(own, np.arange(PEERS), ones.numpy(), seen)
-    merge = Merge(0, federation.method.layout, own, {}, messages)
+    merge = MergeInputs(0, federation.method.layout, own, {}, messages)
     report = merge_peers(federation, merge, Delivery(torch.arange(PEERS), heard, {}, Memories()))
     assert {sender: times for sender, (_, times) in report.refused.items()} == {0: 1, PEERS - 1: 1}
     assert "above aggregation.norm_limit 3" in report.refused[0][0]

@@ -214,8 +214,8 @@ def test_generators_of_clients_are_asked_for_labels_that_they_know(
     settings = settings.replace(data={"partition": {"name": "file", "path": str(tmp_path / "shards.json")}})
     run(settings, tmp_path / "run")
     source = generators_of_run(tmp_path / "run")
-    assert source.generators.known is not None
-    assert source.generators.known.tolist() == [[40, 0], [0, 40], [20, 20]]
+    assert source.generators.label_counts is not None
+    assert source.generators.label_counts.tolist() == [[40, 0], [0, 40], [20, 20]]
     assert len(source.federation.real[1]) == 120, "samples that no client holds are not judged"
     sampler = source.generators.sampler(source.federation.learner.model)
     asked = sampler._draw_sources(torch.arange(3000) % 2, torch.Generator().manual_seed(0))

@@ -21,9 +21,10 @@ import fedgen
 from fedgen import Experiment, run
 from fedgen.errors import SettingError
 from fedgen.fedsyn.base import EMA
-from fedgen.generative.gan import OutputForm
+from fedgen.generative.gan import SampleForm
+from fedgen.generative.labels import resolve_labels
 from fedgen.generative.networks.dcgan import Dcgan28
-from fedgen.generative.sampling import Generators, Sampler, asked_labels
+from fedgen.generative.sampling import Generators, Sampler
 from fedgen.parameters import Tensors
 from fedgen.server.cli import main
 from fedgen.server.drawing.canvas import mosaic, png
@@ -90,7 +91,7 @@ class Echo(nn.Module):
 
 def echo(channels: int = 1, generators: int = 1, shape: tuple[int, ...] | None = None) -> TrainedGenerator:
     tensors: list[Tensors] = [{"number": torch.tensor(float(number))} for number in range(generators)]
-    sampler = Sampler(Echo(channels), tensors, OutputForm(4, shape or (channels, 3, 4), "linear"))
+    sampler = Sampler(Echo(channels), tensors, SampleForm(4, shape or (channels, 3, 4), "linear"))
     return TrainedGenerator(sampler, torch.ones(10), DIGITS, "an echo")
 
 
@@ -104,9 +105,9 @@ def test_balanced_counts_differ_by_one_at_most_and_labels_are_guaranteed(n: int,
 
 
 def test_default_labels_follow_the_label_distribution_of_the_data() -> None:
-    y = asked_labels(None, 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c"))
+    y = resolve_labels(None, 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c"))
     assert (torch.bincount(y, minlength=3) / 4000 - torch.tensor([0.25, 0.75, 0])).abs().max() < 0.03
-    assert torch.equal(y, asked_labels("like-data", 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c")))
+    assert torch.equal(y, resolve_labels("like-data", 4000, 0, torch.tensor([1.0, 3.0, 0.0]), ("a", "b", "c")))
 
 
 @pytest.mark.parametrize(
@@ -115,7 +116,7 @@ def test_default_labels_follow_the_label_distribution_of_the_data() -> None:
     ids=repr,
 )
 def test_a_label_is_a_name_or_a_number(labels: Any) -> None:
-    assert asked_labels(labels, 3, 0, torch.ones(3), ("dog", "cow", "cat")).tolist() == [2, 2, 2]
+    assert resolve_labels(labels, 3, 0, torch.ones(3), ("dog", "cow", "cat")).tolist() == [2, 2, 2]
 
 
 @pytest.mark.parametrize(
@@ -123,18 +124,18 @@ def test_a_label_is_a_name_or_a_number(labels: Any) -> None:
 )
 def test_a_label_is_asked_for_by_its_name(label: Any) -> None:
     """Also where the name is a number, and the class of that number another one."""
-    assert asked_labels(label, 1, 0, torch.ones(4), ("9", "3", "7", "5")).tolist() == [1]
+    assert resolve_labels(label, 1, 0, torch.ones(4), ("9", "3", "7", "5")).tolist() == [1]
 
 
 def test_a_class_index_is_not_accepted_in_place_of_a_numeric_class_name() -> None:
     for label in (0, "0", [0], np.array([0])):
         with pytest.raises(SettingError, match=r"label .*0.* is not known: choose from 1, 2, 3$"):
-            asked_labels(label, 1, 0, torch.ones(3), ("1", "2", "3"))
+            resolve_labels(label, 1, 0, torch.ones(3), ("1", "2", "3"))
 
 
 def test_boolean_labels_match_class_names() -> None:
-    assert asked_labels(True, 1, 0, torch.ones(2), ("False", "True")).tolist() == [1]
-    assert asked_labels("TRUE", 1, 0, torch.ones(2), ("True", "False")).tolist() == [0]
+    assert resolve_labels(True, 1, 0, torch.ones(2), ("False", "True")).tolist() == [1]
+    assert resolve_labels("TRUE", 1, 0, torch.ones(2), ("True", "False")).tolist() == [0]
 
 
 @pytest.mark.parametrize(
@@ -149,7 +150,7 @@ def test_boolean_labels_match_class_names() -> None:
 )
 def test_labels_that_are_refused(labels: Any, n: int, words: str) -> None:
     with pytest.raises(SettingError, match=words):
-        asked_labels(labels, n, 0, torch.ones(3), ("dog", "cow", "cat"))
+        resolve_labels(labels, n, 0, torch.ones(3), ("dog", "cow", "cat"))
 
 
 @pytest.mark.parametrize(
@@ -230,14 +231,14 @@ class Views(nn.Module):
 def test_kernels_use_channels_last_only_if_the_module_allows_it() -> None:
     module = Views()
     plain = module(torch.zeros(1, 8), torch.zeros(1))
-    sampler = Sampler(module, [dict(module.state_dict())], OutputForm(8, (3, 3, 3), "linear"))
+    sampler = Sampler(module, [dict(module.state_dict())], SampleForm(8, (3, 3, 3), "linear"))
     assert sampler.draw(torch.zeros(2, dtype=torch.int64), 0).shape == (2, 3, 3, 3)
     assert module.grow.weight.is_contiguous()
     assert torch.equal(module(torch.zeros(1, 8), torch.zeros(1)), plain)
 
     networks = Dcgan28(generator_channels=(8, 4)).generator(8, 10, (1, 28, 28))
     labels = torch.arange(10)
-    sampler = Sampler(networks, [dict(networks.state_dict())], OutputForm(8, (1, 28, 28), "unit"))
+    sampler = Sampler(networks, [dict(networks.state_dict())], SampleForm(8, (1, 28, 28), "unit"))
     z = torch.randn(10, 8, generator=torch.Generator().manual_seed(3))
     expected = networks(z, labels).sigmoid().detach()
     torch.testing.assert_close(sampler.draw(labels, 3), expected)

@@ -1,0 +1,106 @@
+"""Measures and rescales the variance of each weight tensor, for variance correction.
+
+A model is a flat row of d values. It has t weight tensors, which are its parameters with at least two dimensions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import prod
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.contracts import Columns, Rows
+from fedgen.machine.device import HOST, beside, on_host
+from fedgen.parameters import Array, Layout
+from fedgen.rows import inside
+from fedgen.topology.graph import Matrix, weighted_sums
+
+
+def measure_variances(models: Tensor, layout: Layout) -> Array:
+    """Return float64[k, t], the population variance of each weight tensor of models[k, d]; inf on overflow."""
+    if models.device != HOST and layout.weights:
+        return _measure_on_gpu(models, layout)
+    rows = on_host(models).numpy()
+    variances = np.empty((len(models), len(layout.weights)))
+    with np.errstate(all="ignore"):
+        for index, name in enumerate(layout.weights):
+            values = rows[:, layout.columns_of(name)]
+            size = values.shape[1]
+            mean = (values @ np.ones(size, values.dtype)).astype(np.float64) / size
+            mean_square = np.vecdot(values, values).astype(np.float64) / size
+            variances[:, index] = mean_square - mean**2
+    return np.maximum(variances, 0)
+
+
+def _measure_on_gpu(models: Tensor, layout: Layout) -> Array:
+    """Measure all tensors before copying the result to the host, as each copy waits for the GPU."""
+    tensors = [models[:, layout.columns_of(name)] for name in layout.weights]
+    means = torch.stack([values.mean(1) for values in tensors], dim=1).double()
+    mean_squares = torch.stack([values.square().mean(1) for values in tensors], dim=1).double()
+    return np.asarray(on_host((mean_squares - means.square()).clamp_min(0)).numpy())
+
+
+def measure_variances_of_updates(updates: Rows, reference: Tensor, layout: Layout) -> Array:
+    """Return the variances float64[n, t] of the models reference[d] + updates[n, d], without gathering the updates."""
+    sizes = np.array([prod(layout.shapes[name]) for name in layout.weights])
+    by_slice = on_host(updates.map(SliceMoments(reference, layout)).collect()).numpy()
+    slices = by_slice.shape[1] // max(1, 2 * len(sizes))
+    moments = by_slice.reshape(len(by_slice), slices, 2, len(sizes)).sum(1) / sizes
+    means = moments[:, 0]
+    mean_squares = moments[:, 1]
+    variances: Array = np.maximum(mean_squares - means**2, 0)
+    return variances
+
+
+@dataclass(frozen=True)
+class SliceMoments:
+    """Maps one slice of columns of the updates, chunk[n, c], to float64[n, 2 t].
+
+    These are the sums and then the sums of squares of each weight tensor's values in that slice of reference + update.
+    """
+
+    reference: Tensor
+    layout: Layout
+
+    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
+        models = chunk.double() + self.reference[columns].double()
+        if not self.layout.weights:
+            return models[:, :0]
+        tensors = [models[:, inside(self.layout.columns_of(name), columns)] for name in self.layout.weights]
+        sums = [values.sum(1) for values in tensors]
+        sums_of_squares = [values.square().sum(1) for values in tensors]
+        return torch.stack([*sums, *sums_of_squares], dim=1)
+
+
+def rescale_weights(models: Tensor, factors: Array, layout: Layout) -> None:
+    """Set v <- (v - mean(v)) * factor + mean(v) for every weight tensor v of models[k, d], with factors[k, t]."""
+    for index, name in enumerate(layout.weights):
+        if (factors[:, index] == 1).all():
+            continue
+        values = models[:, layout.columns_of(name)]
+        factor = beside(factors[:, index], values).to(values.dtype)[:, None]
+        values.mul_(factor)
+        original_mean = values.mean(1, keepdim=True).div(factor)
+        values.add_(original_mean.mul_(1 - factor))
+
+
+def mix_running_variances(
+    merged: Tensor, own_models: Tensor, sent: Tensor, weights: Matrix, share: Array, layout: Layout
+) -> None:
+    """Add the variance between the peers' running means to the averaged running variances of merged[k, d].
+
+    This is the law of total variance: var = E[var_j] + E[mean_j^2] - E[mean_j]^2. The expectation E gives
+    own_models[k, d] the weight 1 - share[k], and sent[N, d] the weights share * weights.
+    """
+    own_share = beside(1 - share[:, None], merged)
+    neighbours_share = beside(share[:, None], merged)
+    for variance_name, mean_name in layout.running.items():
+        mean_columns = layout.columns_of(mean_name)
+        own_squares = own_models[:, mean_columns].double().square()
+        sent_squares = sent[:, mean_columns].double().square()
+        mean_of_squares = own_share * own_squares + neighbours_share * weighted_sums(weights, sent_squares)
+        between_peers = mean_of_squares - merged[:, mean_columns].double().square()
+        merged[:, layout.columns_of(variance_name)].add_(between_peers.clamp_min(0).to(merged.dtype))

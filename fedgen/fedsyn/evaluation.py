@@ -1,0 +1,91 @@
+"""Evaluates trained generators by their samples, for the metrics, the notes and the report of a run.
+
+The main metric is TSTR (train on synthetic, test on real): the accuracy on real samples of a classifier that has
+learned only from generated ones.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from fedgen.basics.verdict import Verdict
+from fedgen.contracts import Broadcast, ReportContext, RunInfo
+from fedgen.contracts.method import EvalData
+from fedgen.exhibits import ReportItem
+from fedgen.fedsyn import exhibits
+from fedgen.generative.gan import is_image
+from fedgen.generative.sampling import Generators
+from fedgen.judging.faults import CopyCheck, describe_copying, relative_spread, samples_to_search
+from fedgen.judging.judge import SampleEvaluator
+from fedgen.models.model import Model
+
+
+@dataclass(frozen=True)
+class GeneratorEvaluation:
+    """Draws samples from generators of the GAN `model`, and passes them to the `evaluator`."""
+
+    evaluator: SampleEvaluator
+    model: Model
+    run_info: RunInfo
+
+    @property
+    def seed(self) -> int:
+        """The seed of the samples, which is the same in every round."""
+        return self.run_info.streams.seed_for("judged")
+
+    def check_encoder(self) -> None:
+        """Embed two random samples, so that a missing or unsuitable encoder fails before training."""
+        x = torch.rand(2, *self.run_info.input_shape, generator=torch.Generator().manual_seed(0))
+        embed = self.evaluator.embedding(x)
+        if embed is not None:
+            embed(x)
+
+    def draw_samples(self, generators: Generators, count: int) -> tuple[Tensor, Tensor]:
+        """Draw samples [count, ...] and their labels [count]."""
+        labels = generators.labels(count, self.seed)
+        return generators.draw(self.model, labels, self.seed), labels
+
+    def compute_metrics(self, generators: Generators, eval_data: EvalData) -> dict[str, float]:
+        """Return all metrics and the baselines for the test set, and only TSTR for the validation set."""
+        classes = self.run_info.targets.outputs
+        real_x = eval_data.real_x
+        real_y = eval_data.real_y
+        samples, labels = self.draw_samples(generators, self.evaluator.wanted(len(real_y)))
+        is_test_set = eval_data.first
+        if not is_test_set:
+            return self.evaluator.tstr(samples, labels, eval_data.x, eval_data.y, classes).metrics
+        reference = self.evaluator.reference(real_x, real_y, classes)
+        metrics = self.evaluator.against(reference, eval_data.x, eval_data.y, samples, labels).metrics
+        spread = relative_spread(samples, labels, real_x, real_y)
+        if spread is not None:
+            metrics["spread"] = spread
+        return metrics | self.evaluator.baselines(real_x, real_y, eval_data.x, eval_data.y, classes)
+
+    def check_copying(self, generators: Generators, eval_data: EvalData) -> list[str]:
+        """Return a note if the generators copy training samples."""
+        samples, _ = self.draw_samples(generators, samples_to_search(self.run_info.input_shape))
+        check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
+        verdict = check if isinstance(check, Verdict) else check.verdict
+        return [] if verdict.holds else [describe_copying(verdict)]
+
+    def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
+        """Return an image grid after every evaluation, and the slower tables only after the last."""
+        dataset = context.dataset
+        items: list[ReportItem] = [exhibits.describe_exchange(generators.count, broadcast, context)]
+        if context.round < 0 or context.last:  # the class statistics do not change after the setup exchange
+            items += exhibits.report_membership(generators, context)
+        if is_image(dataset.input_shape):
+            items.append(exhibits.draw_sample_grid(generators, self.model, self.seed, dataset))
+        if not context.last:
+            return items
+        if len(dataset.classes) > 1 and self.evaluator.classifiers:
+            samples, labels = self.draw_samples(generators, self.evaluator.wanted(context.samples))
+            items.append(exhibits.tabulate_baselines(self.evaluator.classifiers, context))
+            items.append(exhibits.tabulate_classes(self.evaluator, samples, labels, dataset))
+        if not self.run_info.cross_silo:  # the server of a cross-silo run has no training samples
+            samples, _ = self.draw_samples(generators, samples_to_search(dataset.input_shape))
+            items += exhibits.report_copying(samples, dataset)
+        return items

@@ -1,0 +1,76 @@
+"""Gossip messages that miss their round, and are merged in the next one. Checkpoints keep them in between."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from fedgen.clients.peers import Messages
+from fedgen.machine.libraries import sparse
+from fedgen.parameters import Array, Tensors
+from fedgen.server.rounds.peers import pack_messages, unpack_messages
+from fedgen.topology.graph import Matrix, by_row, entries
+
+
+@dataclass(frozen=True)
+class LateMessages:
+    """The late messages of one round.
+
+    Attributes:
+        edges: int64[l, 2], the receiver of each late delivery and the index of its message.
+        messages: The messages, each of which may be late for several receivers.
+    """
+
+    edges: Array
+    messages: Messages
+
+    @classmethod
+    def select(cls, messages: Messages, receivers: Array, senders: Array) -> LateMessages:
+        """Keep those of a round's messages that are late on the edges from senders[l] to receivers[l]."""
+        distinct_senders, message_indices = np.unique(senders.astype(np.int64), return_inverse=True)
+        edges = np.stack([receivers.astype(np.int64), message_indices], axis=1)
+        return cls(edges, messages.select(distinct_senders))
+
+    def to_tensors(self) -> Tensors:
+        if not len(self.edges):
+            return {}
+        return {"edges": torch.from_numpy(self.edges), **pack_messages(self.messages)}
+
+    @classmethod
+    def from_tensors(cls, tensors: Tensors, device: torch.device) -> LateMessages:
+        """Rebuild late messages from the result of `to_tensors`, which must not be empty."""
+        return cls(tensors["edges"].numpy(), unpack_messages(tensors, device))
+
+    def append_to(self, current: Messages, received: Matrix, mixing: Matrix, absent: Array) -> tuple[Messages, Matrix]:
+        """Add the late messages to the next round's.
+
+        A late message counts if its receiver is present, is still a neighbour, and has no newer message from the
+        sender.
+
+        Args:
+            current: That round's messages, one per peer.
+            received: CSR [N, N], the mixing weights of those that have arrived.
+            mixing: CSR [N, N], the mixing weights of all neighbours.
+            absent: bool[N], the absent peers.
+
+        Returns:
+            All m messages, and the mixing weights CSR [N, m] of those that have arrived.
+        """
+        receivers = self.edges[:, 0]
+        message_indices = self.edges[:, 1]
+        senders = self.messages.senders[message_indices]
+        weights = entries(mixing, receivers, senders)
+        has_newer = entries(received, receivers, senders) != 0
+        is_used = (weights > 0) & ~has_newer & ~absent[receivers]
+
+        peers = received.shape[0]
+        current_count = len(current.senders)
+        all_weights = np.concatenate([received.data, weights[is_used]])
+        rows = np.concatenate([by_row(received, np.arange(peers)), receivers[is_used]])
+        columns = np.concatenate([received.indices, current_count + message_indices[is_used]])
+        shape = (peers, current_count + len(self.messages.senders))
+        all_received = sparse.csr_array((all_weights, (rows, columns)), shape=shape)
+        all_received.sort_indices()
+        return current + self.messages, all_received

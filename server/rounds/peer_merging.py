@@ -1,0 +1,192 @@
+"""The second half of a gossip round, synchronous or asynchronous: peers merge the models that they have received.
+
+The coordinator hands out blocks of receivers and collects the results. Workers merge in `fedgen.clients.merging`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from fedgen.basics.leaves import with_leaves
+from fedgen.basics.used_settings import mark_used
+from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport, Refused, count_refusal
+from fedgen.clients.merging import merge_peers
+from fedgen.clients.peer_tasks import MergeInPlace, PagedMerge, merge_in_place, merge_on_node, restrict_inputs
+from fedgen.clients.peers import Messages
+from fedgen.clients.remote import Remote
+from fedgen.clients.sharded import Paging, columns, place, prune_pages
+from fedgen.contracts import Broadcast, Diagnostics
+from fedgen.errors import FedgenError
+from fedgen.parameters import Tensors
+from fedgen.server.pools.pool import BlockFailure, Placed
+from fedgen.server.pools.shared_memory import is_common
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peers import PeerTables, copy_table, place_plans, run_blocks
+from fedgen.server.rounds.plans import Plan
+from fedgen.server.words import round_name
+from fedgen.topology.graph import Matrix
+
+
+@dataclass(frozen=True)
+class PeersAfterMerge:
+    """All peers after the merge, before anything is committed.
+
+    Attributes:
+        state: {name: [N, ...]}, their next state.
+        refused: The senders whose messages a receiver has rejected.
+        alone: The receivers that had too few messages to merge.
+        batched_memory: {name: [N, ...]}, the memory of a rule that merges all inboxes at once.
+        memories: The memories of any other rule, and of an attack on single inboxes.
+        diagnostics: The rule's diagnostics, with NaN for peers that did not merge.
+    """
+
+    state: Tensors
+    refused: Refused
+    alone: list[int]
+    batched_memory: Tensors
+    memories: Memories
+    diagnostics: Diagnostics
+
+
+def merge_inboxes(
+    session: Session,
+    broadcast: Broadcast,
+    blocks: list[Tensor],
+    own_models: Tensor,
+    messages: Messages,
+    received: Matrix,
+    own_seen: Tensors | None = None,
+    public: Tensor | None = None,
+) -> PeersAfterMerge:
+    """Let the receivers in `blocks` merge the m messages, with the mixing weights `received` (CSR [N, m]).
+
+    `MergeInputs` describes the other arguments.
+    """
+    federation = session.federation
+    run_state = session.run_state
+    peer_count = len(own_models)
+    other_state = {
+        name: table for name, table in run_state.state.items() if name not in federation.common_state | {"model"}
+    }
+    inputs = MergeInputs(
+        round=run_state.round,
+        layout=federation.sent_layout(broadcast.reply_layout),
+        own=own_models,
+        other_state=other_state,
+        messages=messages,
+        own_seen=own_seen if public is None else None,
+        public=public,
+        mixing=federation.network.mixing_in(run_state.round),
+    )
+
+    # The new tables start as copies, unless every row will be overwritten.
+    old_tables = {"model": columns(own_models, 0, broadcast.start.shape[1]), **other_state}
+    if sum(len(block) for block in blocks) == peer_count:
+        new_tables = {name: session.tables.blank(table) for name, table in old_tables.items()}
+    else:
+        new_tables = {name: copy_table(session.tables, table) for name, table in old_tables.items()}
+    batched_memory = PeerTables(peer_count, run_state.rule_memory if federation.merges_batched else None)
+    scalars = PeerTables(peer_count, fill_value=torch.nan)
+    by_weight = PeerTables(peer_count, fill_value=torch.nan)
+    new_memories: list[Memories] = []
+    refused: Refused = {}
+    alone: list[int] = []
+    lowered_f: dict[int, int] = {}
+
+    for report in _merge_blocks(session, inputs, blocks, received, new_tables):
+        if isinstance(report, BlockFailure):
+            raise FedgenError(f"{round_name(run_state.round)}: models could not be merged: {report.reason}")
+        for name, rows in report.state.items():
+            place(new_tables[name], report.receivers, rows)
+        batched_memory.write(report.receivers, report.batched_memory)
+        new_memories.append(with_leaves(report.memories, Tensor, _detach_from_report))
+        scalars.write(report.receivers, _to_float64(report.diagnostics.scalars))
+        by_weight.write(report.receivers, _to_float64(report.diagnostics.by_weight))
+        mark_used(*report.used)
+        alone += report.alone
+        lowered_f |= report.lowered
+        for sender, (reason, receivers) in report.refused.items():
+            count_refusal(refused, sender, reason, receivers)
+
+    alone.sort()
+    _log_events(session, refused, alone, lowered_f)
+    return PeersAfterMerge(
+        state={name: prune_pages(new_tables.get(name, table)) for name, table in run_state.state.items()},
+        refused=refused,
+        alone=alone,
+        batched_memory=batched_memory.tensors,
+        memories=run_state.memories.with_updates(new_memories),
+        diagnostics=Diagnostics(scalars=scalars.tensors, by_weight=by_weight.tensors),
+    )
+
+
+def _merge_blocks(
+    session: Session, inputs: MergeInputs, blocks: list[Tensor], received: Matrix, new_tables: Tensors
+) -> Iterator[MergeReport | BlockFailure]:
+    """Yield each block's report. It lacks the state that a worker has written into `new_tables` by itself."""
+    run_state = session.run_state
+    all_inboxes = Delivery(
+        receivers=torch.arange(len(inputs.own)),
+        received=received,
+        batched_memory=run_state.rule_memory,
+        memories=run_state.memories,
+    )
+    if session.pool.remote:
+        return _merge_on_nodes(session, inputs, blocks, all_inboxes)
+    deliveries = Placed.of_blocks(blocks, all_inboxes.select)
+    in_shared_memory = {name: table for name, table in new_tables.items() if is_common(table)}
+    if in_shared_memory:
+        return session.pool.map(merge_in_place, deliveries, MergeInPlace(inputs, into=in_shared_memory))
+    return session.pool.map(merge_peers, deliveries, inputs)
+
+
+def _merge_on_nodes(
+    session: Session, inputs: MergeInputs, blocks: list[Tensor], all_inboxes: Delivery
+) -> Iterator[MergeReport | BlockFailure]:
+    """Merge each block on the node of its peers, which gets only the messages that they have received."""
+    federation = session.federation
+    row_bytes = inputs.own.nbytes // len(inputs.own)
+    paging = Paging.of(blocks, row_bytes)
+    pages_per_block = paging.pages
+    if not federation.merges_batched or federation.attacks_inboxes("train"):
+        pages_per_block += 1  # for the memories of single inboxes
+
+    def make_input(peers: Tensor, block_sizes: list[int]) -> tuple[MergeInputs, Delivery, list[int]]:
+        return *restrict_inputs(inputs, all_inboxes, peers), block_sizes
+
+    def run(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
+        max_pages = pages_per_block * max(len(plan) for plan in plans)
+        return session.pool.map(merge_on_node, place_plans(session, plans, blocks, make_input), paging, max_pages)
+
+    results = run_blocks(session.tables.plans(dict(enumerate(blocks)), row_bytes), run)
+    for _, result in sorted(results.items()):
+        yield result if isinstance(result, BlockFailure) else result.whole(session.pool.fetch)
+
+
+def _detach_from_report(tensor: Tensor) -> Tensor:
+    """Copy a local tensor, which would otherwise keep the memory of a block's whole report alive."""
+    return tensor if isinstance(tensor, Remote) else tensor.clone()
+
+
+def _to_float64(tensors: Tensors) -> Tensors:
+    return {name: value.double() for name, value in tensors.items()}
+
+
+def _log_events(session: Session, refused: Refused, alone: list[int], lowered_f: Mapping[int, int]) -> None:
+    """Log rejected senders, receivers with too few messages to merge, and those whose rule withstands less than f."""
+    journal = session.journal
+    round = session.run_state.round
+    for sender, (reason, receivers) in sorted(refused.items()):
+        journal.event("rejected", round, client=sender, reason=reason, receivers=receivers)
+    if alone:
+        journal.event("alone", round, clients=alone, reason="too few messages to merge")
+    if lowered_f:
+        f = session.federation.experiment.aggregation.f
+        lowest = min(lowered_f.values())
+        inboxes = f"{len(lowered_f)} inboxes withstand less, down to {lowest}"
+        reason = f"aggregation.f = {f}, and with messages rejected {inboxes}"
+        journal.event("bound_lowered", round, reason=reason, f=lowest, clients=sorted(lowered_f))
