@@ -197,14 +197,14 @@ def test_rescaling_multiplies_deviations_and_keeps_the_mean(factor: float, offse
 
 def test_small_factors_are_skipped_until_their_product_is_worth_it() -> None:
     rule = VarianceCorrection(inner=Mean())
-    own, drift, layout = np.ones((1, 2)), np.zeros((1, 2)), LAYOUT
+    drift, layout = torch.zeros(1, 2, dtype=torch.float64), LAYOUT
     models, scales = strangers(1), []
     first = measure_variances(models, layout)[0, 0]
     for _ in range(12):
         shrunk = models * exp(-0.004)
         own = measure_variances(models, layout)
-        correction = rule._correct(shrunk, own, own, drift, layout)
-        drift, models = correction[DRIFT].numpy(), shrunk
+        _, drift = rule._correct_models(shrunk, own, {DRIFT: drift}, layout)
+        models = shrunk
         scales.append(0.5 * log(measure_variances(models, layout)[0, 0] / first))
     assert max(map(abs, scales)) < 0.021, "the drift stays within the tolerance"
     assert min(scales) < -0.015, "and is let be inside it"
