@@ -43,8 +43,8 @@ class FLDetector(BaseRule):
     distance only in the second of two consecutive rounds. The server keeps n + 2 `window` vectors, so larger models are
     represented by `columns` evenly spaced coordinates.
 
-    Source: Z. Zhang, X. Cao, J. Jia, N. Z. Gong, FLDetector: Detecting malicious clients in federated learning via
-    checking model-updates consistency, arXiv 2207.09209 (2022), algorithms 1 to 3.
+    Source: Z. Zhang, X. Cao, J. Jia, N. Z. Gong, FLDetector: Defending federated learning against model poisoning
+    attacks via detecting malicious clients, arXiv 2207.09209 (2022), algorithms 1 to 3.
     """
 
     window: Annotated[int, Field(ge=1, description="number of past rounds in the Hessian and the score (N)")] = 10

@@ -72,8 +72,8 @@ class Krum(ByScore):
     [2.0]
 
     Source: P. Blanchard et al., Machine learning with adversaries: Byzantine tolerant gradient descent,
-    arXiv 1703.02757 (2017), section 4. Ties, as between two mutually nearest rows, are broken by one more neighbour and
-    then by all rows, never by the order of the rows.
+    NeurIPS 2017, arXiv 1703.02757, section 4. Ties, as between two mutually nearest rows, are broken by one more
+    neighbour and then by all rows, never by the order of the rows.
     """
 
     display_name = "Krum"
@@ -98,7 +98,7 @@ class MultiKrum(ByScore):
     [1.5]
 
     Source: P. Blanchard et al., Machine learning with adversaries: Byzantine tolerant gradient descent,
-    arXiv 1703.02757 (2017), section 5.1.
+    NeurIPS 2017, arXiv 1703.02757, section 5.1.
     """
 
     select: Annotated[

@@ -28,7 +28,7 @@ class Gaussian(BaseAttack):
     [2.0, 7.0]
 
     Source: P. Blanchard et al., Machine learning with adversaries: Byzantine tolerant gradient descent,
-    arXiv 1703.02757 (2017), experiments ("Gaussian Byzantine"), scale 200 there.
+    NeurIPS 2017, arXiv 1703.02757, experiments ("Gaussian Byzantine"), scale 200 there.
     """
 
     scale: Annotated[float, Field(gt=0, description="standard deviation of every coordinate")] = 1.0

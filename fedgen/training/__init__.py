@@ -1,1 +1,1 @@
-"""Training engines: a block of clients from start rows to trained rows."""
+"""Local training of a block of clients: batches, optimisers and schedules. `fedgen.engines` takes the steps."""
