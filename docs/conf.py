@@ -45,7 +45,7 @@ html_show_copyright = False
 
 LINK = re.compile(r"\]\(([\w./-]+)(?:#[\w-]+)?\)")
 LISTED = re.compile(r"^\| (\w+) \| (\[.+\n(?:\| \| .+\n)*)", re.MULTILINE)
-"""A section of the README's table of pages: its caption and its rows."""
+"""A section of the manual's table of pages: its caption and its rows."""
 LISTED_CLASS = re.compile(r"^\| `(fedgen\.[\w.]+)` \|", re.MULTILINE)
 LANGUAGES = {".py": "python", ".toml": "toml", ".csv": "text", ".cff": "yaml"}
 """Files that are shown as pages; others are downloaded."""
@@ -60,13 +60,15 @@ def linked(document: Path, text: str = "", suffixes: Collection[str] = (".md",))
 def sidebar() -> dict[Path, dict[str, list[Path]]]:
     """{document: {caption: the documents below it}}.
 
-    The top level is the README's table of pages. Any other page lies below the first one that links to it.
+    The top level is the manual's table of pages. Any other page lies below the first one that links to it.
     """
     readme = ROOT / "README.md"
-    found = {readme: {caption: linked(readme, lines) for caption, lines in LISTED.findall(readme.read_text("utf-8"))}}
-    listed = [document for documents in found[readme].values() for document in documents]
+    manual = ROOT / "docs/README.md"
+    sections = {caption: linked(manual, lines) for caption, lines in LISTED.findall(manual.read_text("utf-8"))}
+    found = {readme: {"": [manual], **sections}}
+    listed = [document for documents in sections.values() for document in documents]
     waiting = sorted(listed, key=lambda document: document.stem != "README")
-    known = {readme, *waiting}
+    known = {readme, manual, *waiting}
     while waiting:
         document = waiting.pop(0)
         found[document] = {"": [each for each in linked(document) if each not in known]}

@@ -25,7 +25,6 @@ from fedgen import registry
 from fedgen.contracts.targets import ORDINARY
 from fedgen.errors import SettingError
 from fedgen.federation.checks import target_types
-from fedgen.old_names import OLD
 from fedgen.server.cli import parser
 from fedgen.server.reference import key_table, listing
 from fedgen.server.run.result import Result
@@ -34,7 +33,6 @@ from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings import combinations
 from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
-from fedgen.settings.old_keys import MOVED
 from fedgen.settings.stored_parts import read_parts
 from fedgen.tables.schema_file import declaration_of
 
@@ -43,8 +41,6 @@ DOCUMENTS = sorted(
 )
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
 API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
-
-COMPATIBILITY = ROOT / "docs/reference/compatibility.md"
 
 TUTORIAL = ROOT / "docs/tutorial.md"
 """Its blocks need those before them: a slow test follows it from the first to the last."""
@@ -168,17 +164,6 @@ def name_table() -> str:
     return "\n".join(rows) + "\n"
 
 
-def old_name_table() -> str:
-    """Markdown table of the names of released states that work, each once."""
-    rows = {}
-    for row in OLD:
-        form = "{}({}=...)" if row.kind == "argument" else "{}({})" if row.kind == "arguments" else "{}.{}"
-        old, new = (form.format(row.of, name) if row.of else name for name in (row.old, row.new))
-        new = row.new if row.kind == "function" and "." in row.new else new  # moved to another module
-        rows.setdefault(old, row.new if "`" in row.new else f"`{new}`")
-    return "\n".join(["| old | new |", "| --- | --- |", *(f"| `{old}` | {new} |" for old, new in rows.items())]) + "\n"
-
-
 def combination_tables() -> str:
     """The table of combinations by verdict, and what the components declare."""
     lines = []
@@ -209,7 +194,6 @@ TABLES = {
     ROOT / "docs/reference/configuration.md": key_table,
     ROOT / "docs/reference/python.md": name_table,
     ROOT / "docs/references.md": source_lists,
-    COMPATIBILITY: old_name_table,
 }
 """Documents with a table of what the code has."""
 
@@ -290,10 +274,8 @@ def test_every_document_is_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
-def test_every_renamed_key_is_documented() -> None:
-    rows = re.findall(r"^\| `((?:federation|gossip)\.\w+)` \| `([\w.]+)` \|$", COMPATIBILITY.read_text(), re.MULTILINE)
-    assert dict(rows) == MOVED
-    assert len(rows) == len(MOVED)
+def test_the_readme_is_short() -> None:
+    assert len(README.read_text().split()) <= 1200
 
 
 @pytest.mark.parametrize("document", TABLES, ids=names([*TABLES]))

@@ -59,12 +59,9 @@ def oldest() -> list[str]:
 
 
 def follow_the_readme(programs: Path, folder: Path) -> None:
-    """Its experiment and its commands for one machine, in order."""
-    (experiment,) = re.findall(r"```toml\n(.*?)```", README, re.S)
-    (folder / "robust.toml").write_text(experiment)
-    for block in re.findall(r"```sh\n(.*?)```", README, re.S):
-        if block.startswith("fedgen "):
-            called("bash", "-ec", f"PATH={programs}:$PATH\n{block}", cwd=folder)
+    """Its experiment file on one machine, and its first program."""
+    for command in ("init", "run"):
+        called(programs / "fedgen", command, "experiment.toml", cwd=folder)
     (python, *_) = re.findall(r"```python\n(.*?)```", README, re.S)
     assert "completed" in called(programs / "python", "-c", python, cwd=folder)
 
