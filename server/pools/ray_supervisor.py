@@ -14,7 +14,7 @@ from typing import Literal
 from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.readers import sources_of
 from fedgen.clients.worker import Greeting, introduction
-from fedgen.errors import FedgenError, SettingError
+from fedgen.errors import GPU_ASSERTION, FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, chosen_gpu, device_of, gpus
 from fedgen.machine.faults import MachineFault
@@ -329,7 +329,10 @@ class RaySupervisor:
         first, *others = self._dismiss(slot)
         for flight in reversed(others):
             flight.job.waiting.appendleft(flight.number)
-        first.job.count_death(first.number, DEATHS)
+        if GPU_ASSERTION in str(cause) and first.number in first.job.deaths:  # the block is at fault, not the GPU
+            first.job.results[first.number] = BlockFailure(str(cause))
+        else:
+            first.job.count_death(first.number, DEATHS)
 
     def _make_room(self, error: OutOfMemory) -> None:
         """Replace all workers: half as many share a GPU or, if each has its own, train half as many clients at once."""
