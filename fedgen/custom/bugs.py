@@ -13,8 +13,6 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from types import TracebackType
 
 from fedgen.custom.origin import is_user_code
@@ -72,13 +70,17 @@ def raise_unless_custom() -> None:
         _log_and_raise(error)
 
 
-@contextmanager
-def suppress_unless_bug() -> Iterator[None]:
-    """Ignore any exception in the block, as `suppress(Exception)` does, but raise a bug under test."""
-    try:
-        yield
-    except Exception:
+class suppress_unless_bug:  # noqa: N801
+    """Ignores any exception in the block, as `suppress(Exception)` does, but raises a bug under test."""
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, entry: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
         raise_if_bug()
+        return True
 
 
 def _list_entries(error: BaseException) -> list[TracebackType]:

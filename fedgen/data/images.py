@@ -17,6 +17,7 @@ from fedgen.basics.lazy_samples import samples_of
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import CHANNELS
 from fedgen.contracts.intake import InputReader, RawSamples
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.archive import as_real_arrays
 from fedgen.data.intake import (
     ARRAYS,
@@ -162,6 +163,7 @@ def size_of(file: Path | str) -> tuple[int, int] | None:
         with PIL.Image.open(file) as image:
             return image.height, image.width
     except Exception:  # of many kinds; `open_image` says what is wrong
+        raise_if_bug()
         return None
 
 

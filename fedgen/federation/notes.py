@@ -18,6 +18,7 @@ from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy_samples import chunks, is_random
 from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.federation import Federation
@@ -240,6 +241,7 @@ def _schedule(federation: Federation) -> str:
     try:
         still = standstill(federation.learner.trainer.schedule, rounds)
     except Exception:  # a custom schedule; the first client that trains reports the error
+        raise_if_bug()
         return ""
     if still is None:
         return ""
