@@ -43,13 +43,29 @@ def with_known_names(folder: Path, runs: Sequence[Planned]) -> list[Planned]:
     if any(ROUNDS in point for point in [*index.runs.values(), *(run.point for run in runs)]):
         lengths = set()
 
-    def name_of(run: Planned) -> str:
+    def find_name(run: Planned) -> str | None:
         rounds = run.experiment.federation.rounds
         shorter = sorted((each for each in lengths if isinstance(each, int) and each < rounds), reverse=True)
         ids = [run.id, *(id_of(run.experiment, each) for each in shorter)]
-        return next((known[id] for id in ids if id in known), run.name)
+        return next((known[id] for id in ids if id in known), None)
 
-    return [replace(run, name=name_of(run)) for run in runs]
+    # A study that began when SPSA's default eps was a number continues with that number.
+    with_default_eps = [run for run in runs if _has_default_eps(run)]
+    if not any(map(find_name, with_default_eps)) and any(find_name(_with_earlier_eps(run)) for run in with_default_eps):
+        runs = [_with_earlier_eps(run) if _has_default_eps(run) else run for run in runs]
+    return [replace(run, name=find_name(run) or run.name) for run in runs]
+
+
+def _has_default_eps(run: Planned) -> bool:
+    method = run.experiment.training.method
+    return method.name == "spsa" and method.params["eps"] == "auto"
+
+
+def _with_earlier_eps(run: Planned) -> Planned:
+    method = {**run.experiment.training.method.model_dump(), "eps": 1e-3}
+    experiment = run.experiment.replace(training={"method": method})
+    run_id = id_of(experiment, experiment.federation.rounds)
+    return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
 
 def is_done(folder: Path, run: Planned) -> bool:
