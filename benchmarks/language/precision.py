@@ -7,7 +7,7 @@ import random
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
@@ -39,13 +39,13 @@ LONGEST_QUERY = 50
 TEMPLATE = "{% for m in messages %}{{ m.content }}{{ '\\nIntent:\\n' if m.role == 'user' else eos_token }}{% endfor %}"
 """A chat template without the model's system prompt, which is longer than the samples."""
 
-LORA = {"name": "lora", "rank": RANK, "alpha": ALPHA, "target_modules": TARGETS}
+LORA = {"name": "lora", "rank": RANK, "alpha": ALPHA, "target_modules": TARGETS, "freeze_a": True}
 ADAPTERS = {"model.trained": LORA, "model.frozen_dtype": "bfloat16", "training.method.slope": 1.0}
-BASELINE, FROZEN_A = "whole matrices, float32", "adapters with `freeze_a`, bfloat16"
+BASELINE = "whole matrices, float32"
+FROZEN_A = "adapters with `freeze_a`, bfloat16"
 CASES: dict[str, tuple[Changes, float]] = {
     BASELINE: ({}, 6e-4),
-    FROZEN_A: (ADAPTERS | {"model.trained": LORA | {"freeze_a": True}}, 3e-2),
-    "adapters, bfloat16": (ADAPTERS, 1e-2),
+    FROZEN_A: (ADAPTERS, 3e-2),
 }
 """Name -> the changes to examples/spsa-chat.toml, and the first learning rate that is tried."""
 
@@ -66,7 +66,7 @@ def precision(seeds: list[int], tiny: bool) -> str:
             losses = _search_lr(partial(_validate, build, folder, changes), first_lr)
             chosen[name] = changes | {"training.optimizer.lr": min(losses, key=losses.__getitem__)}
             tried_rates[name] = ", ".join(f"{lr:g}: {loss:.3f}" for lr, loss in sorted(losses.items()))
-        chosen["the same with `freeze_a` and `eps = 0.001`"] = chosen[FROZEN_A] | {"training.method.eps": 1e-3}
+        chosen["the same with `eps = 0.001`"] = chosen[FROZEN_A] | {"training.method.eps": 1e-3}
         scores = {
             name: _score(build("test", changes), kept_run(build("validation", changes), folder))
             for name, changes in chosen.items()
@@ -79,14 +79,14 @@ def precision(seeds: list[int], tiny: bool) -> str:
     return table(("trained", "eps", "learning rate: validation loss", "before", "after", "share of the gain"), rows)
 
 
-def _search_lr(validate: Any, first_lr: float) -> dict[float, float]:
+def _search_lr(validate: Callable[[float], float], first_lr: float) -> dict[float, float]:
     """Return {learning rate: validation loss} for a rate, its double, and one more step in the better direction."""
     losses = {lr: validate(lr) for lr in (first_lr, 2 * first_lr)}
     third_lr = 4 * first_lr if losses[2 * first_lr] < losses[first_lr] else first_lr / 2
     return losses | {third_lr: validate(third_lr)}
 
 
-def _validate(build: Any, folder: Path, changes: Changes, lr: float) -> float:
+def _validate(build: Callable[[str, Changes], Experiment], folder: Path, changes: Changes, lr: float) -> float:
     loss = kept_run(build("validation", changes | {"training.optimizer.lr": lr}), folder).metrics["loss"]
     print(changes, lr, loss, file=sys.stderr, flush=True)
     return loss if loss is not None and isfinite(loss) else inf
