@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.harness import measured, table
 from fedgen.spsa import by_numba, by_numpy
-from fedgen.spsa.directions import Stream
+from fedgen.spsa.directions import DirectionStreams
 
 
 def kernel(seeds: list[int], tiny: bool) -> str:
@@ -56,7 +56,7 @@ def _all(size: int, repeats: int) -> str:
 
 
 def _adding(module: ModuleType, weights: torch.Tensor, count: int) -> Callable[[], None]:
-    stream, steps = Stream(0, 0, tuple(range(count))), torch.randn(2**count)
+    stream, steps = DirectionStreams(0, 0, tuple(range(count))), torch.randn(2**count)
     module.add_signs(weights[:1], stream, steps, inf)  # compiles
     return lambda: module.add_signs(weights, stream, steps, inf)
 

@@ -12,8 +12,9 @@ import torch
 from torch import nn
 
 from benchmarks.harness import measured, table
-from fedgen.spsa.recipe import CODES, Recipe
-from fedgen.spsa.replica import Received, Replica
+from fedgen.spsa.codes import CODES
+from fedgen.spsa.recipe import Recipe
+from fedgen.spsa.replica import Messages, Replica
 
 WIDTH, LAYERS = 3_163, 10
 
@@ -38,7 +39,7 @@ def _train(width: int, name: str) -> dict[str, int]:
     torch.set_num_threads(1)
     from fedgen.spsa import directions
 
-    directions.WORK.done = 10**15 if name == "numba" else -(10**15)
+    directions.HOST_WORK.weights = 10**15 if name == "numba" else -(10**15)
     recipe = Recipe(0, np.ones(8), CODES["int8"], lr=lambda step: 1e-3, eps=lambda step: 1e-3)
     _run_case(recipe, torch.randn(1000), 10, 1)  # loads and compiles what is needed
     before = _peak()
@@ -53,7 +54,7 @@ def _run_case(recipe: Recipe, weights: torch.Tensor, width: int, steps: int) -> 
         layer.weight = nn.Parameter(held, requires_grad=False)
     module = nn.Sequential(*layers)
     x = torch.ones(4, width)
-    replica = Replica.begin(recipe, weights)
+    replica = Replica.from_initial(recipe, weights)
 
     def loss() -> float:
         return float(module(x).square().mean())
@@ -61,7 +62,7 @@ def _run_case(recipe: Recipe, weights: torch.Tensor, width: int, steps: int) -> 
     with torch.inference_mode():
         for step in range(steps):
             numbers = [replica.measure(step, client, loss)[0] for client in range(8)]
-            replica.apply(step, Received(np.arange(8), np.stack(numbers)))
+            replica.apply(step, Messages(np.arange(8), np.stack(numbers)))
 
 
 if __name__ == "__main__":

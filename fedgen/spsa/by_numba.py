@@ -1,4 +1,6 @@
-"""Directions computed by numba, at memory bandwidth for one direction and half of it for eight.
+"""Adds directions to the weights with numba, at memory bandwidth for one direction and at half of it for eight.
+
+`by_torch` explains Philox, and its counter, key and blocks.
 
 All compiled code stays in this file, because numba's cache ignores changes to other files. For vectorisation, word q of
 Philox block b is stored as words[q, b]; it holds the signs of the weights 128 b + 32 q + i.
@@ -15,7 +17,7 @@ from torch import Tensor
 
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
-from fedgen.spsa.directions import Stream
+from fedgen.spsa.directions import DirectionStreams
 from fedgen.streams import Words, Words32
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -23,67 +25,84 @@ F = TypeVar("F", bound=Callable[..., Any])
 BLOCKS = 64
 """The number of Philox blocks generated at a time, small enough for the L1 cache."""
 
-_LOW = np.uint64(0xFFFFFFFF)
-_SHIFT = np.uint64(32)
-_M0, _M1 = np.uint64(0xD2511F53), np.uint64(0xCD9E8D57)
-_WEYL0, _WEYL1 = np.uint64(0x9E3779B9), np.uint64(0xBB67AE85)
+_WORD_MASK = np.uint64(0xFFFFFFFF)
+_WORD_BITS = np.uint64(32)
+_MULTIPLIER0 = np.uint64(0xD2511F53)
+_MULTIPLIER1 = np.uint64(0xCD9E8D57)
+_KEY_INCREMENT0 = np.uint64(0x9E3779B9)
+_KEY_INCREMENT1 = np.uint64(0xBB67AE85)
 
-_1, _2, _4 = np.uint32(1), np.uint32(2), np.uint32(4)
-_SINGLES, _PAIRS, _NIBBLES = np.uint32(0x55555555), np.uint32(0x33333333), np.uint32(0x0F0F0F0F)
-
-
-def add_signs(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
-    add = _add_one if len(stream.numbers) == 1 else _add_several
-    for start, chunks in _in_chunks(weights, 128 * BLOCKS):
-        add(chunks, start // 128, *_counters(stream), on_host(table).numpy(), np.float32(limit))
-
-
-def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
-    for start, chunks in _in_chunks(weights, 16 * BLOCKS):
-        _add_bytes(chunks, start // 16, *_counters(stream), on_host(table).numpy(), np.float32(limit))
+# Shifts and masks of the bit transposition. They are typed, as numba would widen plain integers to 64 bits.
+_1 = np.uint32(1)
+_2 = np.uint32(2)
+_4 = np.uint32(4)
+_SINGLES = np.uint32(0x55555555)
+_PAIRS = np.uint32(0x33333333)
+_NIBBLES = np.uint32(0x0F0F0F0F)
 
 
-def _in_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
-    """Yield (start, part) for all whole chunks in place, then for the rest in a padded copy that is written back."""
-    whole = len(vector) // size * size
-    if whole:
-        yield 0, vector[:whole].numpy()
-    if whole < len(vector):
-        rest = vector[whole:].numpy()
+def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
+    add = _add_one if len(streams.numbers) == 1 else _add_several
+    for start, chunks in _split_into_chunks(weights, 128 * BLOCKS):
+        add(chunks, start // 128, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
+
+
+def add_bytes(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
+    for start, chunks in _split_into_chunks(weights, 16 * BLOCKS):
+        _add_bytes(chunks, start // 16, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
+
+
+def _split_into_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
+    """Yield (start, weights) for all whole chunks in place, then for the rest in a padded copy that is written back."""
+    whole_length = len(vector) // size * size
+    if whole_length:
+        yield 0, vector[:whole_length].numpy()
+    if whole_length < len(vector):
+        rest = vector[whole_length:].numpy()
         chunk = np.zeros(size, rest.dtype)
         chunk[: len(rest)] = rest
-        yield whole, chunk
+        yield whole_length, chunk
         rest[:] = chunk[: len(rest)]
 
 
-def _counters(stream: Stream) -> tuple[Words, Words]:
+def _pack_counters(streams: DirectionStreams) -> tuple[Words, Words]:
     """Return the shared counter words with the key, and the counter word of each direction."""
-    return np.array([*stream.counter, *stream.key], np.uint64), np.array(stream.numbers, np.uint64)
+    return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.numbers, np.uint64)
 
 
 def compile_cached(function: F) -> F:
     """Apply numba.njit, with a disk cache if a folder is writable."""
     try:
-        made = numba.njit(cache=True, nogil=True, error_model="numpy")(function)
+        compiled = numba.njit(cache=True, nogil=True, error_model="numpy")(function)
     except RuntimeError:  # numba found no such folder
-        made = numba.njit(nogil=True, error_model="numpy")(function)
-    return cast(F, made)
+        compiled = numba.njit(nogil=True, error_model="numpy")(function)
+    return cast(F, compiled)
 
 
 @compile_cached
-def _draw(words: Words32, first: int, number: np.uint64, shared: Words) -> None:
-    """Fill words[4, BLOCKS] for one direction, from block `first` on."""
-    step, purpose, low_key, high_key = shared
+def _generate_words(words: Words32, first_block: int, number: np.uint64, common_words: Words) -> None:
+    """Fill words[4, BLOCKS] for one direction, from `first_block` on."""
+    stream_step, purpose, low_key, high_key = common_words
     for b in range(BLOCKS):
-        c0 = np.uint64(first + b) & _LOW
-        c1, c2, c3 = number, step, purpose
-        k0, k1 = low_key, high_key
+        word0 = np.uint64(first_block + b) & _WORD_MASK
+        word1 = number
+        word2 = stream_step
+        word3 = purpose
+        key0 = low_key
+        key1 = high_key
         for _ in range(10):
-            p0, p1 = _M0 * c0, _M1 * c2
-            c0, c1 = (p1 >> _SHIFT) ^ c1 ^ k0, p1 & _LOW
-            c2, c3 = (p0 >> _SHIFT) ^ c3 ^ k1, p0 & _LOW
-            k0, k1 = (k0 + _WEYL0) & _LOW, (k1 + _WEYL1) & _LOW
-        words[0, b], words[1, b], words[2, b], words[3, b] = c0, c1, c2, c3
+            product0 = _MULTIPLIER0 * word0
+            product2 = _MULTIPLIER1 * word2
+            word0 = (product2 >> _WORD_BITS) ^ word1 ^ key0
+            word1 = product2 & _WORD_MASK
+            word2 = (product0 >> _WORD_BITS) ^ word3 ^ key1
+            word3 = product0 & _WORD_MASK
+            key0 = (key0 + _KEY_INCREMENT0) & _WORD_MASK
+            key1 = (key1 + _KEY_INCREMENT1) & _WORD_MASK
+        words[0, b] = word0
+        words[1, b] = word1
+        words[2, b] = word2
+        words[3, b] = word3
 
 
 @compile_cached
@@ -93,29 +112,34 @@ def _clamp(weight: np.float32, limit: np.float32) -> np.float32:
 
 
 @compile_cached
-def _add_one(weights: Array, first: int, shared: Words, numbers: Words, table: Array, limit: np.float32) -> None:
+def _add_one(
+    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+) -> None:
     """Add a single direction, keeping both table entries in registers."""
     minus, plus = table
     words = np.empty((4, BLOCKS), np.uint32)
     for block in range(0, len(weights) // 128, BLOCKS):
-        part = weights[128 * block :]
-        _draw(words, first + block, numbers[0], shared)
+        chunk = weights[128 * block :]
+        _generate_words(words, first_block + block, numbers[0], common_words)
         for b in range(BLOCKS):
             for q in range(4):
                 word = words[q, b]
                 for i in range(32):
-                    place = 128 * b + 32 * q + i
-                    step = plus if word >> np.uint32(i) & _1 else minus
-                    part[place] = _clamp(part[place] + step, limit)
+                    position = 128 * b + 32 * q + i
+                    change = plus if word >> np.uint32(i) & _1 else minus
+                    chunk[position] = _clamp(chunk[position] + change, limit)
 
 
 @compile_cached
-def _add_several(weights: Array, first: int, shared: Words, numbers: Words, table: Array, limit: np.float32) -> None:
+def _add_several(
+    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+) -> None:
+    """Add up to eight directions, whose bits for a weight together form its index into the table."""
     words = np.zeros((8, 4, BLOCKS), np.uint32)
     indices = np.empty((8, 4, BLOCKS), np.uint32)
     for block in range(0, len(weights) // 128, BLOCKS):
         for j in range(len(numbers)):
-            _draw(words[j], first + block, numbers[j], shared)
+            _generate_words(words[j], first_block + block, numbers[j], common_words)
         _transpose(words.reshape(8, 4 * BLOCKS), indices.reshape(8, 4 * BLOCKS))
         _look_up(weights[128 * block :], table, indices.reshape(-1).view(np.uint8), limit)
 
@@ -154,20 +178,22 @@ def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) ->
         for q in range(4):
             for k in range(4):
                 for r in range(8):
-                    place = 128 * b + 32 * q + 8 * k + r
+                    position = 128 * b + 32 * q + 8 * k + r
                     index = indices[16 * BLOCKS * r + 4 * BLOCKS * q + 4 * b + k]
-                    weights[place] = _clamp(weights[place] + table[index], limit)
+                    weights[position] = _clamp(weights[position] + table[index], limit)
 
 
 @compile_cached
-def _add_bytes(weights: Array, first: int, shared: Words, numbers: Words, table: Array, limit: np.float32) -> None:
+def _add_bytes(
+    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+) -> None:
     words = np.empty((4, BLOCKS), np.uint32)
     indices = words.reshape(-1).view(np.uint8)
     for block in range(0, len(weights) // 16, BLOCKS):
-        _draw(words, first + block, numbers[0], shared)
+        _generate_words(words, first_block + block, numbers[0], common_words)
         for b in range(BLOCKS):
             for q in range(4):
                 for k in range(4):
-                    place = 16 * (block + b) + 4 * q + k
-                    step = table[indices[4 * BLOCKS * q + 4 * b + k]]
-                    weights[place] = _clamp(weights[place] + step, limit)
+                    position = 16 * (block + b) + 4 * q + k
+                    change = table[indices[4 * BLOCKS * q + 4 * b + k]]
+                    weights[position] = _clamp(weights[position] + change, limit)

@@ -1,4 +1,7 @@
-"""Directions on a GPU by one Triton kernel: a pass reads and writes each weight once, and needs no other memory."""
+"""Adds directions to the weights on a GPU, with one Triton kernel that reads and writes each weight once.
+
+`by_torch` explains Philox, and its counter, key and blocks.
+"""
 
 from __future__ import annotations
 
@@ -9,57 +12,60 @@ import triton.language as tl
 from torch import Tensor
 
 from fedgen.machine.device import on_host
-from fedgen.spsa.directions import Stream
+from fedgen.spsa.directions import DirectionStreams
 
 TILE = 2048
 """The number of weights per kernel program."""
 
 
-def add_signs(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
-    _add(weights, stream, table, limit, bits=1)
+def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
+    _launch(weights, streams, table, limit, bits=1)
 
 
-def add_bytes(weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None:
-    _add(weights, stream, table, limit, bits=8)
+def add_bytes(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
+    _launch(weights, streams, table, limit, bits=8)
 
 
-def _add(weights: Tensor, stream: Stream, table: Tensor, limit: float, bits: int) -> None:
+def _launch(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float, bits: int) -> None:
     """Launch the kernel. Varying arguments go in one tensor, as Triton would recompile for some integer values."""
     if not len(weights):
         return
-    words = np.array([*stream.key, *stream.counter, *stream.numbers], np.uint32).view(np.int32)
-    plan = torch.cat([torch.from_numpy(words), on_host(table).view(torch.int32)]).to(weights.device, non_blocking=True)
+    words = np.array([*streams.key, *streams.counter, *streams.numbers], np.uint32).view(np.int32)
+    arguments = torch.cat([torch.from_numpy(words), on_host(table).view(torch.int32)]).to(
+        weights.device, non_blocking=True
+    )
     programs = triton.cdiv(len(weights), TILE)
-    add_directions[(programs,)](weights, len(weights), plan, limit, len(stream.numbers), bits, TILE)
+    add_directions[(programs,)](weights, len(weights), arguments, limit, len(streams.numbers), bits, TILE)
 
 
 @triton.jit  # type: ignore[untyped-decorator]
 def add_directions(  # type: ignore[no-untyped-def]
-    weights, size, plan, limit, DIRECTIONS: tl.constexpr, BITS: tl.constexpr, TILE: tl.constexpr
+    weights, size, arguments, limit, DIRECTIONS: tl.constexpr, BITS: tl.constexpr, TILE: tl.constexpr
 ):
     """weights[i] <- clamp(weights[i] + table[the BITS random bits of each direction at i], -limit, limit).
 
-    plan int32: Philox's key (2 words), the end of its counter (2), the directions' numbers, the table's float32 bits.
+    The int32 `arguments` are Philox's key (2 words), the end of its counter (2 words), the numbers of the directions,
+    and the bits of the float32 table.
     """
     PER_BLOCK: tl.constexpr = 128 // BITS  # a block of Philox has 128 bits
     BLOCKS: tl.constexpr = TILE // PER_BLOCK
     blocks = tl.program_id(0).to(tl.int64) * BLOCKS + tl.arange(0, BLOCKS)
-    within = tl.arange(0, PER_BLOCK)[None, :]
-    first_bit = within * BITS
+    position_in_block = tl.arange(0, PER_BLOCK)[None, :]
+    first_bit = position_in_block * BITS
     zeros = tl.zeros((BLOCKS,), tl.uint32)
-    seed = tl.load(plan).to(tl.uint32).to(tl.uint64) | (tl.load(plan + 1).to(tl.uint32).to(tl.uint64) << 32)
-    step = zeros + tl.load(plan + 2).to(tl.uint32)
-    purpose = zeros + tl.load(plan + 3).to(tl.uint32)
+    seed = tl.load(arguments).to(tl.uint32).to(tl.uint64) | (tl.load(arguments + 1).to(tl.uint32).to(tl.uint64) << 32)
+    step = zeros + tl.load(arguments + 2).to(tl.uint32)
+    purpose = zeros + tl.load(arguments + 3).to(tl.uint32)
     index = tl.zeros((BLOCKS, PER_BLOCK), tl.uint32)
     for direction in tl.static_range(DIRECTIONS):
-        number = zeros + tl.load(plan + 4 + direction).to(tl.uint32)
+        number = zeros + tl.load(arguments + 4 + direction).to(tl.uint32)
         w0, w1, w2, w3 = tl.philox(seed, blocks.to(tl.uint32), number, step, purpose)
         low = tl.where(first_bit < 32, w0[:, None], w1[:, None])
         high = tl.where(first_bit < 96, w2[:, None], w3[:, None])
         word = tl.where(first_bit < 64, low, high)
         index |= ((word >> (first_bit % 32).to(tl.uint32)) & ((1 << BITS) - 1)) << direction
-    places = blocks[:, None] * PER_BLOCK + within
-    steps = tl.load(plan + 4 + DIRECTIONS + index.to(tl.int32)).to(tl.float32, bitcast=True)
-    moved = tl.load(weights + places, places < size) + steps
+    positions = blocks[:, None] * PER_BLOCK + position_in_block
+    changes = tl.load(arguments + 4 + DIRECTIONS + index.to(tl.int32)).to(tl.float32, bitcast=True)
+    moved = tl.load(weights + positions, positions < size) + changes
     moved = tl.where(moved > limit, limit, tl.where(moved < -limit, -limit, moved))  # NaN stays, as on the host
-    tl.store(weights + places, moved, places < size)
+    tl.store(weights + positions, moved, positions < size)

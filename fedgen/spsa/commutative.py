@@ -12,56 +12,57 @@ from torch import Tensor
 
 from fedgen.parameters import Array
 from fedgen.rows import columns_of
-from fedgen.spsa.directions import add_bytes, add_signs
-from fedgen.spsa.recipe import DIGITS, NORMAL, Grid, Recipe
+from fedgen.spsa.directions import DIRECTIONS_PER_PASS, add_bytes, add_signs
+from fedgen.spsa.grid import GRID_BITS, Grid
+from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
 from fedgen.streams import Streams
 
-HALF = 1 << DIGITS
-"""Weights lie in -HALF .. HALF - 1 units."""
+HALF_WIDTH = 1 << GRID_BITS
+"""Weights lie between -HALF_WIDTH and HALF_WIDTH - 1 units."""
 
-PART = 1 << 22
+CHUNK_SIZE = 1 << 22
 """The number of values that are changed at a time, which bounds the temporary memory."""
 
 
-def units_of(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers: Array) -> Array:
+def compute_units(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers: Array) -> Array:
     """Return int64[n, s], the grid units that numbers[n, s] of clients[n] add along their directions.
 
-    units = -lr * (weight of the client / weight of all clients) / s * slope / unit, rounded stochastically
+    units = -lr * (weight of the client / weight of all clients) / s * derivative / unit, rounded stochastically
     """
-    slopes = recipe.code.decode(numbers, recipe.code.first_level(recipe.typical))
+    derivatives = recipe.code.decode(numbers, recipe.code.choose_first_level(recipe.typical))
     shares = recipe.counts[clients] / recipe.counts.sum() / recipe.samples
-    exact = np.clip(-recipe.lr(step) * shares[:, None] * slopes / grid.unit, -HALF, HALF)
-    chances = Streams(recipe.seed).uniform("spsa.rounding", step, torch.from_numpy(clients), recipe.samples)
-    units: Array = np.floor(exact + chances.numpy()).astype(np.int64)
+    exact_units = np.clip(-recipe.lr(step) * shares[:, None] * derivatives / grid.unit, -HALF_WIDTH, HALF_WIDTH)
+    offsets = Streams(recipe.seed).uniform("spsa.rounding", step, torch.from_numpy(clients), recipe.samples)
+    units: Array = np.floor(exact_units + offsets.numpy()).astype(np.int64)
     return units
 
 
 def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directions: Array, units: Array) -> None:
     """Add m directions, named by steps[m] and directions[m], to weights[k, d] in place, by units int64[k, m]."""
-    needed = np.flatnonzero(units.any(0))
-    together = 8 if recipe.distribution == "signs" else 1  # directions that one pass over the weights adds
-    bound = _wrap(weights, grid)
-    for step in np.unique(steps[needed]).tolist():
-        of_step = needed[steps[needed] == step]
-        for first in range(0, len(of_step), together):
-            part = of_step[first : first + together]
-            tables = _tables(recipe, units[:, part]) * grid.unit
-            _add_tables(
-                recipe, weights, recipe.drawn_in(step), directions[part].tolist(), torch.from_numpy(tables).float()
-            )
-            bound += float(np.abs(tables).max())
-            if bound >= grid.limit:
-                bound = _wrap(weights, grid)
+    moving_indices = np.flatnonzero(units.any(0))
+    directions_per_pass = DIRECTIONS_PER_PASS if recipe.distribution == "signs" else 1
+    magnitude_bound = _wrap_around(weights, grid)
+    for step in np.unique(steps[moving_indices]).tolist():
+        indices_of_step = moving_indices[steps[moving_indices] == step]
+        for start in range(0, len(indices_of_step), directions_per_pass):
+            indices = indices_of_step[start : start + directions_per_pass]
+            tables = _build_tables(recipe, units[:, indices]) * grid.unit
+            stream_step = recipe.find_stream_step(step)
+            _add_tables(recipe, weights, stream_step, directions[indices].tolist(), torch.from_numpy(tables).float())
+            magnitude_bound += float(np.abs(tables).max())
+            if magnitude_bound >= grid.limit:
+                magnitude_bound = _wrap_around(weights, grid)
 
 
-def _tables(recipe: Recipe, units: Array) -> Array:
+def _build_tables(recipe: Recipe, units: Array) -> Array:
     """Return [k, 2^m] or [k, 256]: the change of a weight for each value of its random bits, from units[k, m]."""
     if recipe.distribution == "signs":
-        count = units.shape[1]
-        changes = units @ (2 * (np.arange(1 << count) >> np.arange(count)[:, None] & 1) - 1)
+        direction_count = units.shape[1]
+        bits = (np.arange(1 << direction_count) >> np.arange(direction_count)[:, None]) & 1
+        changes = units @ (2 * bits - 1)
     else:
-        changes = np.rint(NORMAL * units).astype(np.int64)
-    wrapped: Array = (changes + HALF) % (2 * HALF) - HALF
+        changes = np.rint(NORMAL_VALUES * units).astype(np.int64)
+    wrapped: Array = (changes + HALF_WIDTH) % (2 * HALF_WIDTH) - HALF_WIDTH
     return wrapped
 
 
@@ -77,18 +78,18 @@ def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int
     if len(weights) == 1:
         add(weights[0], tables[0])
         return
-    bits = torch.zeros_like(weights[0])  # drawn once for all replicas
-    add(bits, torch.arange(float(tables.shape[1])))
+    table_indices = torch.zeros_like(weights[0])  # drawn once for all replicas
+    add(table_indices, torch.arange(float(tables.shape[1])))
     tables = tables.to(weights.device)
-    for columns in columns_of(len(bits), max(1, PART // len(weights))):
-        weights[:, columns] += tables.gather(1, bits[columns].long().expand(len(weights), -1))
+    for columns in columns_of(len(table_indices), max(1, CHUNK_SIZE // len(weights))):
+        weights[:, columns] += tables.gather(1, table_indices[columns].long().expand(len(weights), -1))
 
 
-def _wrap(weights: Tensor, grid: Grid) -> float:
+def _wrap_around(weights: Tensor, grid: Grid) -> float:
     """Bring weights of up to twice the limit back into the grid, and return a bound on their magnitude."""
-    least, most = map(float, weights.aminmax())
-    if -grid.limit <= least and most < grid.limit:
-        return max(-least, most)
-    for part in weights.split(max(1, PART // len(weights)), dim=1):
-        part -= 2 * grid.limit * ((part >= grid.limit).float() - (part < -grid.limit).float())
+    lowest, highest = map(float, weights.aminmax())
+    if -grid.limit <= lowest and highest < grid.limit:
+        return max(-lowest, highest)
+    for chunk in weights.split(max(1, CHUNK_SIZE // len(weights)), dim=1):
+        chunk -= 2 * grid.limit * ((chunk >= grid.limit).float() - (chunk < -grid.limit).float())
     return grid.limit

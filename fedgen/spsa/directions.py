@@ -1,7 +1,8 @@
 """Random directions generated from (seed, step, number) and added to the weights in place.
 
 A direction has one random bit or byte per weight. The host uses numpy until numba would have repaid its compilation; a
-GPU uses Triton, or else torch. All give the same bits, in memory that does not grow with the weights.
+GPU uses Triton, or else torch. All these *kernels* give the same bits, in memory that does not grow with the weights.
+`by_torch` explains the random generator. A kernel adds to each weight the entry of a *table* that its bits select.
 """
 
 from __future__ import annotations
@@ -27,23 +28,27 @@ from fedgen.streams import Streams, Words32
 
 PURPOSE = "spsa"
 
-SHORT, MOST = 1 << 10, 1 << 8
-"""The maximum length in words, and the maximum number, of the directions that are cached during a step."""
+DIRECTIONS_PER_PASS = 8
+"""The number of directions of signs that one pass over the weights can add."""
+
+LONGEST_CACHED_WORDS = 1 << 10
+MOST_CACHED_DIRECTIONS = 1 << 8
+"""The limits of the cache that keeps short directions during a step."""
 
 
 @dataclass(frozen=True)
-class Stream:
+class DirectionStreams:
     """The directions `numbers` of a step: one stream of random words each."""
 
     seed: int
     step: int
     numbers: Sequence[int]
 
-    def words(self, first: int, size: int) -> Words32:
-        """Return uint32[k, size] from word `first` on."""
-        if size > SHORT:
-            return Streams(self.seed).words(PURPOSE, self.step, torch.tensor(self.numbers), size, first)
-        return _RECENT.words(self, first, size)
+    def generate_words(self, first_word: int, size: int) -> Words32:
+        """Return the random words uint32[k, size] of the k directions, from `first_word` on."""
+        if size > LONGEST_CACHED_WORDS:
+            return Streams(self.seed).words(PURPOSE, self.step, torch.tensor(self.numbers), size, first_word)
+        return _WORD_CACHE.generate_words(self, first_word, size)
 
     @property
     def counter(self) -> tuple[int, int]:
@@ -55,49 +60,53 @@ class Stream:
         return self.seed & 0xFFFFFFFF, self.seed >> 32
 
 
-class Recent:
+class WordCache:
     """A cache of one step's short directions, which are added and removed several times."""
 
     def __init__(self) -> None:
-        self._kept: tuple[tuple[int, ...], dict[int, Words32]] = (), {}
+        # The key and its words are replaced together, so that threads never see one without the other.
+        self._entry: tuple[tuple[int, ...], dict[int, Words32]] = (), {}
 
-    def words(self, stream: Stream, first: int, size: int) -> Words32:
-        drawing = stream.seed, stream.step, first, size
-        of, rows = self._kept
-        if of != drawing or len(rows) > MOST:
-            rows = {}
-        if missing := [number for number in stream.numbers if number not in rows]:
-            drawn = Streams(stream.seed).words(PURPOSE, stream.step, torch.tensor(missing), size, first)
-            rows = {**rows, **dict(zip(missing, drawn, strict=True))}
-            self._kept = drawing, rows
-        return np.stack([rows[number] for number in stream.numbers])
+    def generate_words(self, streams: DirectionStreams, first_word: int, size: int) -> Words32:
+        key = streams.seed, streams.step, first_word, size
+        cached_key, words_by_number = self._entry
+        if cached_key != key or len(words_by_number) > MOST_CACHED_DIRECTIONS:
+            words_by_number = {}
+        missing_numbers = [number for number in streams.numbers if number not in words_by_number]
+        if missing_numbers:
+            new_words = Streams(streams.seed).words(
+                PURPOSE, streams.step, torch.tensor(missing_numbers), size, first_word
+            )
+            words_by_number = {**words_by_number, **dict(zip(missing_numbers, new_words, strict=True))}
+            self._entry = key, words_by_number
+        return np.stack([words_by_number[number] for number in streams.numbers])
 
 
-_RECENT = Recent()
+_WORD_CACHE = WordCache()
 
+COMPILATION_COST = 500_000_000
+"""The time that numba takes to load and compile, as the number of weights that numpy processes meanwhile."""
 
-COMPILATION = 500_000_000
-"""The number of weights that numpy processes while numba would load and compile."""
-CALL = 30_000
-"""The overhead of a call, in weights that numpy processes in that time."""
+CALL_COST = 30_000
+"""The overhead of a call, in the same unit."""
 
 
 @dataclass
 class HostCounter:
     """The number of weights that this process has handled on the host."""
 
-    done: int = 0
+    weights: int = 0
 
 
-WORK = HostCounter()
+HOST_WORK = HostCounter()
 
 
-class Implementation(Protocol):
+class Kernel(Protocol):
     """The interface of the modules by_numba, by_numpy, by_torch and by_triton."""
 
-    def add_signs(self, weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None: ...
+    def add_signs(self, weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None: ...
 
-    def add_bytes(self, weights: Tensor, stream: Stream, table: Tensor, limit: float) -> None: ...
+    def add_bytes(self, weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None: ...
 
 
 def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], table: Tensor, limit: float = inf) -> None:
@@ -110,53 +119,56 @@ def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], tab
     >>> weights
     tensor([-0.5000,  0.5000,  0.5000, -0.5000,  0.5000,  0.5000])
     """
-    stream = _stream(seed, step, numbers)
-    _check(weights)
-    implementation_for(weights).add_signs(
-        weights.detach(), stream, _table(table, 2 ** len(numbers)), _float32_limit(limit)
+    streams = _build_streams(seed, step, numbers)
+    _check_weights(weights)
+    choose_kernel(weights).add_signs(
+        weights.detach(), streams, _check_table(table, 2 ** len(numbers)), _round_limit(limit)
     )
 
 
 def add_bytes(weights: Tensor, seed: int, step: int, number: int, table: Tensor, limit: float = inf) -> None:
     """Apply weights_i <- clamp(weights_i + table[byte_i], -limit, limit) in place, with one direction's bytes."""
-    stream = _stream(seed, step, [number])
-    _check(weights)
-    implementation_for(weights).add_bytes(weights.detach(), stream, _table(table, 256), _float32_limit(limit))
+    streams = _build_streams(seed, step, [number])
+    _check_weights(weights)
+    choose_kernel(weights).add_bytes(weights.detach(), streams, _check_table(table, 256), _round_limit(limit))
 
 
-def implementation_for(vector: Tensor) -> Implementation:
-    """Choose the fastest implementation for this vector; all give the same bits."""
+def choose_kernel(vector: Tensor) -> Kernel:
+    """Choose the fastest kernel for this vector; all give the same bits."""
     if vector.device != HOST:
-        return gpu_implementation(vector.device)
-    WORK.done += CALL + len(vector)
-    return _module("by_numba" if WORK.done > COMPILATION and _numba_is_installed() else "by_numpy")
+        return choose_gpu_kernel(vector.device)
+    HOST_WORK.weights += CALL_COST + len(vector)
+    if HOST_WORK.weights > COMPILATION_COST and _numba_is_installed():
+        return _import_kernel("by_numba")
+    return _import_kernel("by_numpy")
 
 
 @cache
-def gpu_implementation(device: torch.device) -> Implementation:
+def choose_gpu_kernel(device: torch.device) -> Kernel:
     """Return by_triton if it compiles and matches numpy on a small vector, or else by_torch with a note."""
     try:
-        fused = _module("by_triton")
-        if torch.equal(_sample(fused, device), _sample(_module("by_numpy"), HOST)):
-            return fused
+        triton_kernel = _import_kernel("by_triton")
+        if torch.equal(_run_example(triton_kernel, device), _run_example(_import_kernel("by_numpy"), HOST)):
+            return triton_kernel
         reason = "it gave other bits than the CPU"
     except Exception as error:  # no Triton, no C compiler, or a GPU that Triton does not support
         raise_if_bug()
         reason = f"{type(error).__name__}: {error}".partition("\n")[0]
     add_gpu_note(f"SPSA runs without its Triton kernel, more slowly and with the same results ({reason})")
-    return _module("by_torch")
+    return _import_kernel("by_torch")
 
 
-def _sample(implementation: Implementation, device: torch.device) -> Tensor:
+def _run_example(kernel: Kernel, device: torch.device) -> Tensor:
+    """Return the result of both functions of a kernel on a small vector."""
     weights = torch.zeros(5000, device=device)
-    stream = Stream(2**63 + 1, 2, (2**31 + 3,))
-    implementation.add_signs(weights, stream, torch.tensor([-0.5, 0.5]), inf)
-    implementation.add_bytes(weights, stream, torch.arange(256.0), 250.0)
+    streams = DirectionStreams(seed=2**63 + 1, step=2, numbers=(2**31 + 3,))
+    kernel.add_signs(weights, streams, torch.tensor([-0.5, 0.5]), inf)
+    kernel.add_bytes(weights, streams, torch.arange(256.0), 250.0)
     return weights.cpu()
 
 
-def _module(name: str) -> Implementation:
-    return cast(Implementation, import_module(f"fedgen.spsa.{name}"))
+def _import_kernel(name: str) -> Kernel:
+    return cast(Kernel, import_module(f"fedgen.spsa.{name}"))
 
 
 @cache
@@ -164,16 +176,16 @@ def _numba_is_installed() -> bool:
     return find_spec("numba") is not None
 
 
-def _stream(seed: int, step: int, numbers: Sequence[int]) -> Stream:
-    if not 1 <= len(numbers) <= 8:
+def _build_streams(seed: int, step: int, numbers: Sequence[int]) -> DirectionStreams:
+    if not 1 <= len(numbers) <= DIRECTIONS_PER_PASS:
         raise SettingError(f"numbers: expected 1 to 8 directions, got {len(numbers)}; call once for every 8")
     for name, number, bits in (("seed", seed, 64), *(("numbers", number, 32) for number in numbers)):
         if not 0 <= number < 2**bits:
             raise SettingError(f"{name}: expected 0 .. 2**{bits} - 1, got {number}")
-    return Stream(seed, step, tuple(numbers))
+    return DirectionStreams(seed, step, tuple(numbers))
 
 
-def _check(vector: Tensor) -> None:
+def _check_weights(vector: Tensor) -> None:
     if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
         layout = "contiguous" if vector.is_contiguous() else "not contiguous"
         raise SettingError(
@@ -181,13 +193,13 @@ def _check(vector: Tensor) -> None:
         )
 
 
-def _table(table: Tensor, size: int) -> Tensor:
+def _check_table(table: Tensor, size: int) -> Tensor:
     if table.dtype != torch.float32 or table.shape != (size,):
         raise SettingError(f"table: expected torch.float32[{size}], got {table.dtype}{list(table.shape)}")
     return table
 
 
-def _float32_limit(limit: float) -> float:
+def _round_limit(limit: float) -> float:
     if not limit > 0:
         raise SettingError(f"limit: expected a positive number, got {limit}")
     return float(np.float32(limit))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import prod
+from math import ceil, prod
 
 import numpy as np
 from torch import Tensor
@@ -11,84 +11,92 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.exhibits import ReportItem, Table
 from fedgen.parameters import Layout
-from fedgen.spsa.log import HASH, LogFormat
-from fedgen.spsa.recipe import Grid
-from fedgen.spsa.replica import Trust
+from fedgen.spsa.grid import Grid
+from fedgen.spsa.log import HASH_BYTES, LogFormat
+from fedgen.spsa.trust import Trust
 
 SECTION = "One-byte SPSA"
-HEADERS, PACKET = 40, 1460
+HEADER_BYTES = 40
+PACKET_PAYLOAD_BYTES = 1460
 """The IPv4 and TCP header bytes and the maximum payload of a packet. Each gets an empty acknowledgement."""
 
-RANK = 4
+LORA_RANK = 4
 """The LoRA rank of the federated averaging baseline."""
 
 
-def on_the_wire(payload: int) -> int:
+def count_network_bytes(payload: int) -> int:
     """Return the network bytes of a message, with headers and acknowledgements."""
-    return payload + 2 * HEADERS * -(-payload // PACKET)
+    return payload + 2 * HEADER_BYTES * ceil(payload / PACKET_PAYLOAD_BYTES)
 
 
-def traffic(form: LogFormat, layout: Layout, steps: int, last: bytes, shared: bool = False) -> Table:
-    """Tabulate a client's traffic against that of other methods. `last` is the record of the last step."""
-    sent = form.payload(1)
-    payload_bytes = len(last) - len(form.decode(last).digest)
-    hashed = HASH * (steps // form.hash_every) if form.hash_every else 0
-    step = on_the_wire(sent) + on_the_wire(payload_bytes)
-    model = 4 * layout.size
-    adapters = sum(4 * _adapter(*layout.shapes[name]) for name in layout.weights)
-    others = {
+def tabulate_traffic(
+    log_format: LogFormat, layout: Layout, steps: int, last_record: bytes, shared: bool = False
+) -> Table:
+    """Tabulate a client's traffic against that of other methods."""
+    sent_bytes = log_format.count_payload_bytes(1)
+    received_bytes = len(last_record) - len(log_format.decode(last_record).digest)
+    hash_bytes = HASH_BYTES * (steps // log_format.hash_every) if log_format.hash_every else 0
+    step_bytes = count_network_bytes(sent_bytes) + count_network_bytes(received_bytes)
+    model_bytes = 4 * layout.size
+    adapter_bytes = sum(4 * _count_adapter_values(*layout.shapes[name]) for name in layout.weights)
+    payloads_of_other_methods = {
         "FeedSign, one step": 1,
         "FedKSeed, one round": 18_000,  # with 4,096 seeds, as published
-        f"federated averaging of LoRA adapters of rank {RANK}, one round": adapters,
-        "federated averaging, one round": model,
-        "DiLoCo, one exchange every 500 local steps": model,
+        f"federated averaging of LoRA adapters of rank {LORA_RANK}, one round": adapter_bytes,
+        "federated averaging, one round": model_bytes,
+        "DiLoCo, one exchange every 500 local steps": model_bytes,
     }
     exchanges = [
-        ("this run, one step", sent, payload_bytes, step),
+        ("this run, one step", sent_bytes, received_bytes, step_bytes),
         (
             f"this run, {format_count(steps, 'step')}",
-            steps * sent,
-            steps * payload_bytes + hashed,
-            steps * step + hashed,
+            steps * sent_bytes,
+            steps * received_bytes + hash_bytes,
+            steps * step_bytes + hash_bytes,
         ),
-        *((name, payload, payload, 2 * on_the_wire(payload)) for name, payload in others.items()),
+        *(
+            (name, payload, payload, 2 * count_network_bytes(payload))
+            for name, payload in payloads_of_other_methods.items()
+        ),
     ]
-    applied = (
-        "their aggregate. For a client" if shared else f"all received derivatives. For one of {form.clients} clients"
-    )
+    applied = f"all received derivatives. For one of {log_format.clients} clients"
+    if shared:
+        applied = "their aggregate. For a client"
     return Table(
         "traffic",
         "Bytes that a client sends and receives",
         ("exchange", "sent", "received", "both with headers", "steps for as many"),
         tuple(
-            (name, human_bytes(up), human_bytes(down), human_bytes(carried), human_count(carried / step))
+            (name, human_bytes(up), human_bytes(down), human_bytes(carried), human_count(carried / step_bytes))
             for name, up, down, carried in exchanges
         ),
         caption="In a step every client estimates the derivative of its loss along a random direction and sends it as "
-        f"one number; every client then applies {applied} that takes part in every step: {sent} sent and "
-        f"{payload_bytes} received are payload, as everywhere in this report. A real network adds headers and "
-        f"acknowledgements, {2 * HEADERS} bytes for each packet. Other methods are counted for the same trained "
+        f"one number; every client then applies {applied} that takes part in every step: {sent_bytes} sent and "
+        f"{received_bytes} received are payload, as everywhere in this report. A real network adds headers and "
+        f"acknowledgements, {2 * HEADER_BYTES} bytes for each packet. Other methods are counted for the same trained "
         "parameters.",
         section=SECTION,
     )
 
 
-def last_step(form: LogFormat, last: bytes, shared: bool = False) -> Table:
-    """Explain directions and directional derivatives with the numbers of the last step, whose record is `last`."""
-    received = form.decode(last).received
-    words = {1: ("rises", "against it"), -1: ("falls", "along it"), 0: ("stays", "none")}
-    heads = ("direction", "aggregate sent", "loss") if shared else ("client", "number sent", "its loss")
-    names, numbers = (
-        (np.arange(form.samples), received.numbers.reshape(-1))
-        if shared
-        else (received.clients, received.numbers[:, 0])
-    )
+def tabulate_last_step(log_format: LogFormat, last_record: bytes, shared: bool = False) -> Table:
+    """Explain directions and directional derivatives with the numbers of the last step."""
+    received = log_format.decode(last_record).received
+    words_by_sign = {1: ("rises", "against it"), -1: ("falls", "along it"), 0: ("stays", "none")}
+    if shared:
+        heads = ("direction", "aggregate sent", "loss")
+        names = np.arange(log_format.samples)
+        numbers = received.numbers.reshape(-1)
+    else:
+        heads = ("client", "number sent", "its loss")
+        names = received.clients
+        numbers = received.numbers[:, 0]
     return Table(
         "step",
         "Directional derivatives of the last step",
         (*heads[:2], f"{heads[2]} along the direction", "step of all clients"),
         tuple(
-            (int(name), round(float(number), 6), *words[int(np.sign(number))])
+            (int(name), round(float(number), 6), *words_by_sign[int(np.sign(number))])
             for name, number in zip(names[:8], numbers, strict=False)
         ),
         caption="A direction is a random perturbation of all trained weights. Every client can generate it from the "
@@ -98,12 +106,13 @@ def last_step(form: LogFormat, last: bytes, shared: bool = False) -> Table:
     )
 
 
-def _adapter(rows: int, *columns: int) -> int:
+def _count_adapter_values(rows: int, *columns: int) -> int:
     """Count the values of a weight's adapter, or of the weight itself if that is smaller."""
-    return min(RANK * (rows + prod(columns)), rows * prod(columns))
+    return min(LORA_RANK * (rows + prod(columns)), rows * prod(columns))
 
 
-def limit_table(weights: Tensor, grid: Grid) -> Iterator[ReportItem]:
+def tabulate_weights_at_limit(weights: Tensor, grid: Grid) -> Iterator[ReportItem]:
+    """Yield a table if weights have reached the limit of the grid."""
     at_limit = int((weights.abs() >= grid.limit).sum())
     if grid.unit and at_limit:
         yield Table(
@@ -117,16 +126,17 @@ def limit_table(weights: Tensor, grid: Grid) -> Iterator[ReportItem]:
         )
 
 
-def trust_table(trust: Trust) -> Iterator[ReportItem]:
+def tabulate_trust(trust: Trust) -> Iterator[ReportItem]:
+    """Yield a table of the clients' agreement if there were audits."""
     if not trust.audits.any():
         return
-    counts = trust.weights(np.arange(len(trust.audits)))
+    client_weights = trust.weigh(np.arange(len(trust.audits)))
     rows = [
         (
             int(client),
             round(float(trust.agreement[client]), 3),
             int(trust.audits[client]),
-            "yes" if counts[client] else "no",
+            "yes" if client_weights[client] else "no",
         )
         for client in np.argsort(trust.agreement, kind="stable")
     ]

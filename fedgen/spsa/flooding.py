@@ -2,25 +2,27 @@
 
 A peer forwards every message once, in the hop after it first received it, to all neighbours but the one that it came
 from. Packets have sequence numbers. A receiver that has missed one, because it was lost, a peer was offline or the link
-is new, sends a bitmap of the messages that it has, and the neighbour replies with the others.
+is new, sends a bitmap of the messages that it has, and the neighbour replies with the others. In a *hop*, one packet
+crosses each link. The *origin* of a message is the peer that has measured it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from math import ceil
 
 import numpy as np
 import torch
 
 from fedgen.parameters import Array, Tensors
 
-PACKET_BYTES = 4
+PACKET_HEADER_BYTES = 4
 """The sequence number and step at the start of a packet or a request."""
 
 SIGNATURE_BYTES = 64
 """The length of an Ed25519 signature."""
 
-PREFIX = "flood."
+STATE_PREFIX = "flood."
 NOBODY = -1
 
 
@@ -47,7 +49,7 @@ class Moves:
     units: Array
     times: Array
 
-    def of(self, peers: Array) -> Array:
+    def select_units(self, peers: Array) -> Array:
         """Return the units int64[k, m * s] that peers[k] add."""
         units = self.units[peers] if self.units.ndim == 3 else self.units
         moves: Array = (self.times[peers, :, None] * units).reshape(len(peers), -1)
@@ -79,18 +81,30 @@ class Flood:
 
     @classmethod
     def empty(cls, peers: int, width: int) -> Flood:
-        none = np.zeros(0, np.int64)
-        by_peer = np.zeros((peers, 0), bool), np.zeros((peers, 0), np.int32)
-        links = np.ones((peers, peers), bool), np.zeros((peers, peers), np.int64)
-        return cls(none, none, none, np.zeros((0, width), np.int64), *by_peer, *links, np.zeros((), np.int64))
+        """Return the state before the first message, for messages of `width` numbers."""
+        return cls(
+            steps=np.zeros(0, np.int64),
+            origins=np.zeros(0, np.int64),
+            partners=np.zeros(0, np.int64),
+            contents=np.zeros((0, width), np.int64),
+            known=np.zeros((peers, 0), bool),
+            sources=np.zeros((peers, 0), np.int32),
+            complete=np.ones((peers, peers), bool),
+            sent=np.zeros((peers, peers), np.int64),
+            arrived=np.zeros((), np.int64),
+        )
 
     @classmethod
     def restore(cls, tensors: Tensors) -> Flood | None:
-        names = [PREFIX + field.name for field in fields(cls)]
-        return cls(*(tensors[name].numpy() for name in names)) if names[0] in tensors else None
+        """Read the result of `to_tensors` from a loop's state; None if that has none."""
+        keys = [STATE_PREFIX + field.name for field in fields(cls)]
+        if keys[0] not in tensors:
+            return None
+        return cls(*(tensors[key].numpy() for key in keys))
 
-    def tensors(self) -> Tensors:
-        return {PREFIX + name: torch.from_numpy(np.array(value, order="C")) for name, value in vars(self).items()}
+    def to_tensors(self) -> Tensors:
+        """Return the fields as a checkpoint stores them, by their names."""
+        return {STATE_PREFIX + name: torch.from_numpy(np.array(value, order="C")) for name, value in vars(self).items()}
 
     @property
     def counted(self) -> Array:
@@ -100,11 +114,16 @@ class Flood:
         counted[:, conflicts] &= ~self.known[:, conflicts + self.partners[conflicts]]
         return counted
 
-    def changed_messages(self, applied: Array) -> Moves:
+    def find_moves(self, applied: Array) -> Moves:
         """Return the moves that bring each peer from the messages applied bool[N, m] to those that it counts."""
         times = self.counted.astype(np.int8) - applied
-        used = np.flatnonzero(times.any(0))
-        return Moves(self.steps[used], self.origins[used], self.contents[used], times[:, used])
+        changed = np.flatnonzero(times.any(0))
+        return Moves(
+            steps=self.steps[changed],
+            origins=self.origins[changed],
+            units=self.contents[changed],
+            times=times[:, changed],
+        )
 
     def with_messages(self, step: int, origins: Array, partners: Array, contents: Array) -> Flood:
         """Add new messages, which only their origins know."""
@@ -119,53 +138,66 @@ class Flood:
             sources=np.hstack([self.sources, np.where(known, origins, NOBODY).astype(np.int32)]),
         )
 
-    def after(self, hop: Hop) -> Flood:
-        """Send one packet on every link."""
-        receivers, senders = hop.receivers, hop.senders
-        fresh = np.flatnonzero((self.sources != NOBODY).any(0))
-        repaired = ~self.complete[receivers, senders]
-        pushed = self._pushed_messages(hop, fresh) & ~repaired[:, None]
-        requested = self.known[senders[repaired]] & ~self.known[receivers[repaired]]
-        counts = pushed.sum(1)
-        counts[repaired] = requested.sum(1)
+    def advance(self, hop: Hop) -> Flood:
+        """Send one packet on every link, and return the state afterwards."""
+        receivers = hop.receivers
+        senders = hop.senders
+        # 1. A link carries the messages that its sender has just received, or else those that its receiver requests.
+        fresh_messages = np.flatnonzero((self.sources != NOBODY).any(0))
+        needs_repair = ~self.complete[receivers, senders]
+        is_pushed = self._mark_pushed_messages(hop, fresh_messages) & ~needs_repair[:, None]
+        is_requested = self.known[senders[needs_repair]] & ~self.known[receivers[needs_repair]]
+        message_counts = is_pushed.sum(1)
+        message_counts[needs_repair] = is_requested.sum(1)
 
-        sizes = np.where(repaired | (counts > 0), PACKET_BYTES + counts * hop.message_bytes, 0)
-        request = PACKET_BYTES + -(-len(self.steps) // 8)
+        # 2. Packets and requests cost bytes, whether or not they arrive.
+        has_packet = needs_repair | (message_counts > 0)
+        packet_bytes = np.where(has_packet, PACKET_HEADER_BYTES + message_counts * hop.message_bytes, 0)
+        request_bytes = np.where(needs_repair, PACKET_HEADER_BYTES + ceil(len(self.steps) / 8), 0)
         sent = self.sent.copy()
-        sent[receivers, senders] += sizes
-        sent[senders[repaired], receivers[repaired]] += request
-        arrived = self.arrived + (sizes + request * repaired)[~hop.fails].sum()
+        sent[receivers, senders] += packet_bytes
+        sent[senders, receivers] += request_bytes
+        arrived = self.arrived + (packet_bytes + request_bytes)[~hop.fails].sum()
 
-        delivered = ~(hop.fails | hop.forged)
-        (push_links, columns), (repair_links, lacking) = np.nonzero(pushed), np.nonzero(requested)
-        links = np.concatenate([push_links, np.flatnonzero(repaired)[repair_links]])
-        messages = np.concatenate([fresh[columns], lacking])
-        new = delivered[links] & ~self.known[receivers[links], messages]
+        # 3. Each pair of a link and a message is a transfer. Receivers forward in the next hop what is new to them.
+        push_links, fresh_columns = np.nonzero(is_pushed)
+        repair_rows, requested_messages = np.nonzero(is_requested)
+        links = np.concatenate([push_links, np.flatnonzero(needs_repair)[repair_rows]])
+        messages = np.concatenate([fresh_messages[fresh_columns], requested_messages])
+        is_delivered = ~(hop.fails | hop.forged)
+        is_new = is_delivered[links] & ~self.known[receivers[links], messages]
+        new_links = links[is_new]
         sources = np.full_like(self.sources, NOBODY)
-        np.maximum.at(sources, (receivers[links[new]], messages[new]), senders[links[new]].astype(np.int32))
-        complete = self.complete & (self.sources[:, fresh] == NOBODY).all(1)
-        complete[receivers[delivered], senders[delivered]] = True
+        np.maximum.at(sources, (receivers[new_links], messages[is_new]), senders[new_links].astype(np.int32))
         known = self.known | (sources != NOBODY)
+
+        # 4. A receiver has missed something if its sender had messages to forward, and no packet was delivered.
+        complete = self.complete & (self.sources[:, fresh_messages] == NOBODY).all(1)
+        complete[receivers[is_delivered], senders[is_delivered]] = True
         return replace(self, known=known, sources=sources, complete=complete, sent=sent, arrived=np.asarray(arrived))
 
-    def _pushed_messages(self, hop: Hop, fresh: Array) -> Array:
-        """Return bool[e, k]: which of the messages fresh[k] each link carries without a request."""
-        sources = self.sources[:, fresh][hop.senders]
-        carried: Array = (sources != NOBODY) & (sources != hop.receivers[:, None])
-        for column in np.flatnonzero(self.partners[fresh]):  # their origin gives them to alternate neighbours
-            links = np.flatnonzero(hop.senders == self.origins[fresh[column]])
-            withheld = links[int(self.partners[fresh[column]] > 0) :: 2]
-            carried[withheld if len(links) > 1 else links[:0], column] = False
-        return carried
+    def _mark_pushed_messages(self, hop: Hop, fresh_messages: Array) -> Array:
+        """Return bool[e, k]: which of the fresh_messages[k] each link carries without a request."""
+        sources = self.sources[:, fresh_messages][hop.senders]
+        is_carried: Array = (sources != NOBODY) & (sources != hop.receivers[:, None])
+        # The origin of two conflicting messages gives them to alternate neighbours.
+        for column in np.flatnonzero(self.partners[fresh_messages]):
+            message = fresh_messages[column]
+            links = np.flatnonzero(hop.senders == self.origins[message])
+            if len(links) > 1:
+                first_withheld = 1 if self.partners[message] > 0 else 0
+                is_carried[links[first_withheld::2], column] = False
+        return is_carried
 
-    def without_finished(self, needed: Array, whole_steps: bool = False) -> Flood:
-        """Drop the messages that all peers in needed bool[N] have, and that none of these has still to forward.
+    def without_finished(self, is_served: Array, whole_steps: bool = False) -> Flood:
+        """Drop the messages that all peers in is_served bool[N] have, and that none of these has still to forward.
 
         With `whole_steps`, a message stays until all messages of its step are finished.
         """
-        finished = self.known[needed].all(0) & (self.sources[needed] == NOBODY).all(0)
+        is_finished = self.known[is_served].all(0) & (self.sources[is_served] == NOBODY).all(0)
         if whole_steps:
-            finished = ~np.isin(self.steps, self.steps[~finished])
-        kept = np.flatnonzero(~(finished & finished[np.arange(len(finished)) + self.partners]))
-        by_message = {name: getattr(self, name)[kept] for name in ("steps", "origins", "partners", "contents")}
-        return replace(self, **by_message, known=self.known[:, kept], sources=self.sources[:, kept])
+            is_finished = ~np.isin(self.steps, self.steps[~is_finished])
+        is_partner_finished = is_finished[np.arange(len(is_finished)) + self.partners]
+        remaining = np.flatnonzero(~(is_finished & is_partner_finished))
+        by_message = {name: getattr(self, name)[remaining] for name in ("steps", "origins", "partners", "contents")}
+        return replace(self, **by_message, known=self.known[:, remaining], sources=self.sources[:, remaining])

@@ -1,10 +1,15 @@
-"""SPSA without a server: peers flood their bytes and apply each once (after SeedFlood, arXiv 2602.18181)."""
+"""SPSA without a server: peers flood their bytes and apply each once (after SeedFlood, arXiv 2602.18181).
+
+A *drain* delivers all messages that are still in flight at the end of a run. A *forger* is a Byzantine peer that alters
+the messages it forwards, and an *equivocating* peer signs two different messages for one step.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from math import ceil
 
 import numpy as np
 import torch
@@ -22,7 +27,7 @@ from fedgen.server.rounds.derived import note_rejected
 from fedgen.server.rounds.exchange import NOBODY, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip, present, summarise_peers
-from fedgen.server.rounds.loop import Loop, Session, Stopwatch
+from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
     evaluate_all_peers,
@@ -34,18 +39,19 @@ from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.star import note_redrawn
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import LINKS
-from fedgen.spsa.commutative import add_units, units_of
+from fedgen.spsa.commutative import add_units, compute_units
 from fedgen.spsa.exhibits import SECTION
 from fedgen.spsa.flooding import SIGNATURE_BYTES, Flood, Hop, Moves
-from fedgen.spsa.method import Spsa
-from fedgen.spsa.recipe import Grid
-from fedgen.spsa.replica import Received
+from fedgen.spsa.grid import Grid
+from fedgen.spsa.method import Spsa, unwrap_spsa
+from fedgen.spsa.replica import Messages
 from fedgen.spsa.shared import decode
-from fedgen.spsa.shared_flooding import changed_steps, check_quorum, decide_round, message_of
+from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decide_round, find_replacing_moves
+from fedgen.spsa.star_loop import note_rounding_noise
 from fedgen.topology.graph import Graph, by_row
 from fedgen.tracking.record import RoundRecord, Traffic
 
-DRAIN_HOPS = 1000
+MOST_DRAIN_HOPS_PER_PEER = 1000
 """The number of hops per peer after which a drain gives up."""
 
 SHOWN_LINKS = 20
@@ -56,7 +62,7 @@ class Flooding(Gossip):
 
     def check(self, federation: Federation) -> None:
         Loop.check(self, federation)
-        if _spsa(federation).shared:
+        if _get_spsa(federation).shared:
             check_quorum(federation)
         experiment = federation.experiment
         graph = federation.network.graph(0)
@@ -64,11 +70,11 @@ class Flooding(Gossip):
         if not byzantine.any() or not (experiment.byzantine.per_neighbour or federation.attack.forger()):
             return
         honest = np.flatnonzero(~byzantine)
-        parts = Graph(graph.in_weights[honest][:, honest]).parts()
-        if federation.network.static and len(parts) > 1:
+        groups = Graph(graph.in_weights[honest][:, honest]).parts()
+        if federation.network.static and len(groups) > 1:
             raise SettingError(
-                f"the Byzantine peers cut the honest ones into {len(parts)} groups, and no protocol can then make them "
-                "agree; give gossip.topology more edges, or lower byzantine.clients"
+                f"the Byzantine peers cut the honest ones into {len(groups)} groups, and no protocol can then make "
+                "them agree; give gossip.topology more edges, or lower byzantine.clients"
             )
 
     def initial_state(self, federation: Federation) -> Tensors:
@@ -78,81 +84,93 @@ class Flooding(Gossip):
     def initial_handles(self, federation: Federation) -> Tensors:
         return self.adopt(federation, self.initial_state(federation))
 
+    def run(self, session: Session, control: Control) -> None:
+        note_rounding_noise(session, control)
+        super().run(session, control)
+
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
-        federation, run_state = session.federation, session.run_state
-        method, round = _spsa(federation), run_state.round
+        federation = session.federation
+        run_state = session.run_state
+        method = _get_spsa(federation)
+        round = run_state.round
         if round < 0:
             return super().run_round(session, evaluate)
         if round == 0 and federation.method.setup_rounds:  # which may have replaced the model of all peers
             state = method.on_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
             state["model"] = state["model"].repeat(federation.run_info.clients, 1)
             run_state.state = self.adopt(federation, state) if session.pool.remote else state
-        state, clock = run_state.state, Stopwatch()
+        state = run_state.state
+        stopwatch = Stopwatch()
         # 1. The peers that are online measure derivatives at their own weights; attacks and admission act on them.
-        time = PeerClock(session)
-        gone = time.absent_from_round(federation.network.gone(round))
-        blocks = present(federation.cohort(round, everyone=True), gone)
+        peer_clock = PeerClock(session)
+        is_offline = peer_clock.absent_from_round(federation.network.gone(round))
+        blocks = present(federation.cohort(round, everyone=True), is_offline)
         note_redrawn(session, blocks)
         without_model = {**state, "model": torch.empty(0, device=federation.learner.device)}
         broadcast = federation.method.broadcast(without_model, round)
         if method.shared and blocks:
             note_cohort(session, blocks)
         outcome = exchange(session, broadcast, blocks)
-        clock.lap("train")
+        stopwatch.lap("train")
         # 2. The messages travel, and every peer applies those that are new to it.
-        before = Flood.restore(run_state.loop_state) or Flood.empty(len(gone), method.samples)
-        flood, valid = _with_messages(
-            federation, before, Grid(float(state["unit"])), round, method.read_inbox(outcome.inbox)
-        )
-        logged, trust = _aggregate(session, valid) if method.shared else (valid, {})
-        applied = np.pad(before.counted, ((0, 0), (0, len(flood.steps) - len(before.steps))))
+        flood_before = Flood.restore(run_state.loop_state) or Flood.empty(len(is_offline), method.samples)
+        grid = Grid(float(state["unit"]))
+        flood, logged_messages = _with_messages(federation, flood_before, grid, round, method.read_inbox(outcome.inbox))
+        rule_metrics: dict[str, float] = {}
+        if method.shared:
+            logged_messages, rule_metrics = _aggregate(session, logged_messages)
+        applied = np.pad(flood_before.counted, ((0, 0), (0, len(flood.steps) - len(flood_before.steps))))
         for number in range(federation.experiment.gossip.hops):
-            flood = _after(flood, _hop(federation, round, number, gone), time)
-        state = _apply(session, method.with_record(state, round, logged), flood, applied)
+            flood = _advance(flood, _draw_hop(federation, round, number, is_offline), peer_clock)
+        state = _apply_messages(session, method.with_record(state, round, logged_messages), flood, applied)
         client_metrics = own_metrics(session, outcome.reports, weighted=True)
-        clock.lap("aggregate")
+        stopwatch.lap("aggregate")
         # 3. The last round first delivers all messages. Early stopping is known only after an evaluation.
-        planned = round + 1 == federation.experiment.federation.rounds
-        measured = _evaluate(session, state) if evaluate and not planned else ({}, {})
-        if last := planned or session.is_last(round, measured[0] | client_metrics):
-            applied, flood = flood.counted, _drain(federation, flood, round, time)
-            state = _apply(session, state, flood, applied)
-            measured = _evaluate(session, state)
+        is_planned_end = round + 1 == federation.experiment.federation.rounds
+        evaluation: tuple[Metrics, Tensors] = ({}, {})
+        if evaluate and not is_planned_end:
+            evaluation = _evaluate(session, state)
+        is_last = is_planned_end or session.is_last(round, evaluation[0] | client_metrics)
+        if is_last:
+            applied = flood.counted
+            flood = _drain(federation, flood, round, peer_clock)
+            state = _apply_messages(session, state, flood, applied)
+            evaluation = _evaluate(session, state)
             _note_end(session, state, flood)
-        if len(logged.clients):
+        if len(logged_messages.clients):
             session.journal.update(*method.log().added(state))
 
         def commit(run_state: RunState) -> None:
             outcome.commit(run_state)
-            in_flight = flood.without_finished(_served_peers(federation), whole_steps=method.shared)
-            run_state.loop_state = run_state.loop_state | in_flight.tensors()
+            in_flight = flood.without_finished(_mark_served_peers(federation), whole_steps=method.shared)
+            run_state.loop_state = run_state.loop_state | in_flight.to_tensors()
 
-        asked = torch.cat([NOBODY, *blocks])
+        asked_peers = torch.cat([NOBODY, *blocks])
         result = RoundResult(
-            state, broadcast, outcome.inbox, asked, outcome.reports, outcome.counts, client_metrics, commit
+            state, broadcast, outcome.inbox, asked_peers, outcome.reports, outcome.counts, client_metrics, commit
         )
         record = finish_round(
             session,
             result,
-            (lambda: measured) if evaluate or last else None,
-            clock,
-            skipped=method.shared and not len(logged.clients),
-            aggregation=trust,
-            bytes=Traffic(int(flood.sent.sum() - before.sent.sum()), int(flood.arrived - before.arrived)),
-            messages=int(flood.known.sum() - before.known.sum()),
+            (lambda: evaluation) if evaluate or is_last else None,
+            stopwatch,
+            skipped=method.shared and not len(logged_messages.clients),
+            aggregation=rule_metrics,
+            bytes=Traffic(int(flood.sent.sum() - flood_before.sent.sum()), int(flood.arrived - flood_before.arrived)),
+            messages=int(flood.known.sum() - flood_before.known.sum()),
         )
-        return time.commit(record)
+        return peer_clock.commit(record)
 
 
-def _spsa(components: Components) -> Spsa:
-    method = getattr(components.method, "inner", components.method)
-    assert isinstance(method, Spsa)
+def _get_spsa(components: Components) -> Spsa:
+    method = unwrap_spsa(components.method)
+    assert method is not None
     return method
 
 
 def _with_messages(
-    federation: Federation, flood: Flood, grid: Grid, round: int, received: Received
-) -> tuple[Flood, Received]:
+    federation: Federation, flood: Flood, grid: Grid, round: int, received: Messages
+) -> tuple[Flood, Messages]:
     """Add the messages of a round. Also return those that will count in the end, which excludes conflicting ones.
 
     With `byzantine.per_neighbour`, a Byzantine peer also signs the opposite numbers, for half of its neighbours.
@@ -160,93 +178,113 @@ def _with_messages(
     clients = received.clients
     equivocates = federation.byzantine_among(torch.from_numpy(clients), round).numpy()
     equivocates &= federation.experiment.byzantine.per_neighbour
-    recipe, numbers = _spsa(federation).recipe, received.numbers
-    contents = decode(recipe, numbers) if recipe.shared else units_of(recipe, grid, round, clients, numbers)
-    places = np.repeat(np.arange(len(clients)), 1 + equivocates)
-    signs = np.where(np.diff(places, prepend=-1) == 0, -1, 1)
-    flood = flood.with_messages(round, clients[places], signs * equivocates[places], signs[:, None] * contents[places])
-    return flood, Received(clients[~equivocates], numbers[~equivocates])
+    recipe = _get_spsa(federation).recipe
+    numbers = received.numbers
+    contents = decode(recipe, numbers) if recipe.shared else compute_units(recipe, grid, round, clients, numbers)
+    # An equivocating peer's message is followed by its negation, and each of the two names the other as its partner.
+    rows = np.repeat(np.arange(len(clients)), np.where(equivocates, 2, 1))
+    is_negation = np.diff(rows, prepend=-1) == 0
+    signs = np.where(is_negation, -1, 1)
+    partners = np.where(equivocates[rows], signs, 0)
+    flood = flood.with_messages(round, clients[rows], partners, signs[:, None] * contents[rows])
+    return flood, Messages(clients[~equivocates], numbers[~equivocates])
 
 
-def _aggregate(session: Session, valid: Received) -> tuple[Received, dict[str, float]]:
+def _aggregate(session: Session, valid_messages: Messages) -> tuple[Messages, dict[str, float]]:
     """Return the aggregate that every honest peer has once all messages of the round have arrived, and its metrics."""
-    federation, round = session.federation, session.run_state.round
-    recipe = _spsa(federation).recipe
-    decision = decide_round(federation, recipe, round, valid.clients, decode(recipe, valid.numbers))
-    for peer, reason in decision.admission.of(valid.clients.tolist()).items() if decision.admission else ():
-        note_rejected(session, peer, reason)
-    message, quorum = message_of(federation, recipe, decision), decision.quorum
+    federation = session.federation
+    round = session.run_state.round
+    recipe = _get_spsa(federation).recipe
+    decision = decide_round(federation, recipe, round, valid_messages.clients, decode(recipe, valid_messages.numbers))
+    if decision.admission:
+        for peer, reason in decision.admission.of(valid_messages.clients.tolist()).items():
+            note_rejected(session, peer, reason)
+    message = build_round_message(federation, recipe, decision)
+    quorum = decision.quorum
     if not quorum.met:
         reason = f"{quorum.rows} messages count, aggregation needs {quorum.needed} to tolerate f = {quorum.f}"
         session.journal.event("skipped", round, reason=reason)
         return message, {}
-    trust = note_trust(session, decision.context.clients, decision.aggregation)
+    rule_metrics = note_trust(session, decision.context.clients, decision.aggregation)
     honest = honest_among(federation, decision)
-    return message, trust | (honest.deviation(decision.aggregation.aggregate) if honest else {})
+    return message, rule_metrics | (honest.deviation(decision.aggregation.aggregate) if honest else {})
 
 
-def _hop(federation: Federation, round: int, number: int, gone: Array) -> Hop:
+def _draw_hop(federation: Federation, round: int, number: int, is_offline: Array) -> Hop:
     """Draw the conditions of a hop. A late packet is requested again like a lost one."""
-    experiment, network = federation.experiment, federation.network
+    network = federation.network
     links = network.graph(round).in_weights
-    receivers, senders = by_row(links, np.arange(network.peers)), links.indices.astype(np.int64)
-    online = ~gone[receivers] & ~gone[senders]
-    receivers, senders = receivers[online], senders[online]
-    probability = 1 - (1 - network.loss) * (1 - network.late)
-    forged = federation.byzantine_among(torch.from_numpy(senders), round).numpy() & bool(federation.attack.forger())
-    signed = (
-        bool(experiment.byzantine.clients) if experiment.gossip.signatures is None else experiment.gossip.signatures
-    )
-    header = 1 + max(1, -(-(network.peers - 1).bit_length() // 8))  # the age of the message, and its origin
-    size = _spsa(federation).form.payload(1) + header + SIGNATURE_BYTES * signed
+    receivers = by_row(links, np.arange(network.peers))
+    senders = links.indices.astype(np.int64)
+    is_online = ~is_offline[receivers] & ~is_offline[senders]
+    receivers = receivers[is_online]
+    senders = senders[is_online]
+    failure_probability = 1 - (1 - network.loss) * (1 - network.late)
+    is_byzantine = federation.byzantine_among(torch.from_numpy(senders), round).numpy()
     return Hop(
-        receivers, senders, network.draw_values(f"flood.{number}", probability, round, receivers, senders), forged, size
+        receivers=receivers,
+        senders=senders,
+        fails=network.draw_values(f"flood.{number}", failure_probability, round, receivers, senders),
+        forged=is_byzantine & bool(federation.attack.forger()),
+        message_bytes=_count_message_bytes(federation),
     )
 
 
-def _after(flood: Flood, hop: Hop, time: PeerClock) -> Flood:
+def _count_message_bytes(federation: Federation) -> int:
+    """Return the size of a message: its age in one byte, its origin, its numbers, and perhaps a signature."""
+    origin_bytes = max(1, ceil((federation.network.peers - 1).bit_length() / 8))
+    unsigned_bytes = 1 + origin_bytes + _get_spsa(federation).form.count_payload_bytes(1)
+    is_signed = federation.experiment.gossip.signatures
+    if is_signed is None:
+        is_signed = bool(federation.experiment.byzantine.clients)
+    return unsigned_bytes + SIGNATURE_BYTES if is_signed else unsigned_bytes
+
+
+def _advance(flood: Flood, hop: Hop, peer_clock: PeerClock) -> Flood:
     """Return the flood after a hop, and advance the simulated time by its slowest transfer."""
-    later = flood.after(hop)
-    time.hop(flood.sent, later.sent)
-    return later
+    next_flood = flood.advance(hop)
+    peer_clock.hop(flood.sent, next_flood.sent)
+    return next_flood
 
 
-def _served_peers(federation: Federation) -> Array:
+def _mark_served_peers(federation: Federation) -> Array:
     """Return bool[N], the peers that must get every message: all but forgers, whose neighbours may all be forgers."""
     fixed_forgers = bool(federation.attack.forger()) and not federation.experiment.byzantine.redraw
-    served: Array = ~(federation.byzantine.numpy() & fixed_forgers)
-    return served
+    is_served: Array = ~(federation.byzantine.numpy() & fixed_forgers)
+    return is_served
 
 
-def _drain(federation: Federation, flood: Flood, round: int, time: PeerClock) -> Flood:
+def _drain(federation: Federation, flood: Flood, round: int, peer_clock: PeerClock) -> Flood:
     """Forward and request messages, with all peers online, until each has all of them.
 
     Valid messages that only forgers hold are released last, as an attacker may do, so that the log holds no others.
     """
-    served, peers = _served_peers(federation), federation.network.peers
+    is_served = _mark_served_peers(federation)
+    peers = federation.network.peers
     flood = replace(flood, complete=np.zeros_like(flood.complete))  # every peer asks each neighbour
     for hops in count(1):
-        known = flood.known[served]
-        if known.all():
+        has_message = flood.known[is_served]
+        if has_message.all():
             break
-        if hops > DRAIN_HOPS * peers:
+        if hops > MOST_DRAIN_HOPS_PER_PEER * peers:
             raise FedgenError(
                 f"the peers still lack messages after {hops - 1} further hops: the graphs of gossip.topology do not "
                 "connect the honest peers, or faults.loss is too high"
             )
-        hop = _hop(federation, round + hops, 0, np.zeros(peers, bool))
-        agreed = (known.all(0) == known.any(0)).all()
-        flood = _after(flood, replace(hop, forged=hop.forged & ~agreed), time)
+        hop = _draw_hop(federation, round + hops, 0, np.zeros(peers, bool))
+        do_all_agree = (has_message.all(0) == has_message.any(0)).all()
+        flood = _advance(flood, replace(hop, forged=hop.forged & ~do_all_agree), peer_clock)
     return flood
 
 
-def _apply(session: Session, state: Tensors, flood: Flood, applied: Array) -> Tensors:
+def _apply_messages(session: Session, state: Tensors, flood: Flood, applied: Array) -> Tensors:
     """Return the state in which each peer's model holds its counted messages, given those applied bool[N, m] so far."""
-    recipe, grid = _spsa(session.federation).recipe, Grid(float(state["unit"]))
+    recipe = _get_spsa(session.federation).recipe
+    grid = Grid(float(state["unit"]))
     if recipe.shared:
-        moves = changed_steps(session.federation, recipe, grid, flood, applied)
+        moves = find_replacing_moves(session.federation, recipe, grid, flood, applied)
     else:
-        moves = flood.changed_messages(applied)
+        moves = flood.find_moves(applied)
     if not len(moves.steps):
         return state
     step = partial(_step_peers, grid, moves)
@@ -255,13 +293,14 @@ def _apply(session: Session, state: Tensors, flood: Flood, applied: Array) -> Te
 
 def _step_peers(grid: Grid, moves: Moves, components: Components, peers: Tensor, models: Tensor) -> Tensors:
     """Apply the moves of peers[k] to their models[k, d]."""
-    method = _spsa(components)
+    method = _get_spsa(components)
     directions = np.empty((len(moves.steps), method.samples), np.int64)
     for step in np.unique(moves.steps).tolist():
-        directions[moves.steps == step] = method.recipe.directions(step, moves.origins[moves.steps == step])
+        directions[moves.steps == step] = method.recipe.choose_directions(step, moves.origins[moves.steps == step])
     models = models.clone()
-    weights, steps = models[:, method.layout.parameters], np.repeat(moves.steps, method.samples)
-    add_units(method.recipe, grid, weights, steps, directions.reshape(-1), moves.of(peers.numpy()))
+    weights = models[:, method.layout.parameters]
+    steps = np.repeat(moves.steps, method.samples)
+    add_units(method.recipe, grid, weights, steps, directions.reshape(-1), moves.select_units(peers.numpy()))
     return {"model": models}
 
 
@@ -293,7 +332,8 @@ def _note_end(session: Session, state: Tensors, flood: Flood) -> None:
             section=SECTION,
         )
         session.journal.exhibit({"round": round, "by": "run", **table.to_json()})
-    peer = torch.from_numpy(np.flatnonzero(_served_peers(session.federation))[:1])
+    peer = torch.from_numpy(np.flatnonzero(_mark_served_peers(session.federation))[:1])
     weights = session.tables.rows(state["model"], peer).collect()[0, session.federation.method.layout.parameters]
-    if warning := _spsa(session.federation).near_limit(weights, Grid(float(state["unit"]))):
+    warning = _get_spsa(session.federation).near_limit(weights, Grid(float(state["unit"])))
+    if warning:
         session.journal.event("note", round, reason=warning)

@@ -9,31 +9,34 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from math import ceil
 from zlib import crc32
 
 import numpy as np
 
 from fedgen.errors import FedgenError
 from fedgen.parameters import Array
-from fedgen.spsa.recipe import CODES, Code
-from fedgen.spsa.replica import Received
+from fedgen.spsa.codes import CODES, Code
+from fedgen.spsa.replica import Messages
 
-KIND = "numbers of clients"
+LOG_KIND = "numbers of clients"
 VERSION = 1
-CHECKSUM, STEP, HASH = 4, 4, 32
+CHECKSUM_BYTES = 4
+STEP_BYTES = 4
+HASH_BYTES = 32
 """The sizes of a record's fields in bytes."""
 
 
-class Damaged(FedgenError):
+class DamagedLog(FedgenError):
     """The log is corrupt."""
 
 
 @dataclass(frozen=True)
-class Record:
+class LogRecord:
     """The received messages of a step, and the SHA-256 of the resulting weights if one was due."""
 
     step: int
-    received: Received
+    received: Messages
     digest: bytes = b""
 
 
@@ -48,102 +51,114 @@ class LogFormat:
 
     @property
     def header(self) -> bytes:
-        return json.dumps({"log": KIND, "version": VERSION, **asdict(self)}).encode() + b"\n"
+        return json.dumps({"log": LOG_KIND, "version": VERSION, **asdict(self)}).encode() + b"\n"
 
     @classmethod
-    def of(cls, header: bytes) -> LogFormat:
-        """Parse a header line. Raises Damaged."""
+    def parse(cls, header: bytes) -> LogFormat:
+        """Parse a header line. Raises DamagedLog."""
         try:
             if not header:
                 raise ValueError("it is incomplete")
             values = json.loads(header)
-            if (values.pop("log"), values.pop("version")) != (KIND, VERSION):
+            if (values.pop("log"), values.pop("version")) != (LOG_KIND, VERSION):
                 raise ValueError(f"it is of another kind or version, and this fedgen reads version {VERSION}")
             return cls(**values)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise Damaged(f"the first line of the log cannot be read ({error})") from error
+            raise DamagedLog(f"the first line of the log cannot be read ({error})") from error
 
     def has_hash(self, step: int) -> bool:
         return self.hash_every > 0 and step >= 0 and (step + 1) % self.hash_every == 0
 
-    def payload(self, clients: int) -> int:
+    def count_payload_bytes(self, clients: int) -> int:
         """Return the bytes that the numbers of this many clients take."""
-        return -(-clients * self.samples * self._code.bits // 8)
+        return ceil(clients * self.samples * self._code.bits / 8)
 
     @property
-    def longest(self) -> int:
-        return self._begin + self.payload(self.clients) + HASH
+    def longest_record_bytes(self) -> int:
+        return self._numbers_offset + self.count_payload_bytes(self.clients) + HASH_BYTES
 
     @property
     def _code(self) -> Code:
         return CODES[self.code]
 
     @property
-    def _begin(self) -> int:
+    def _numbers_offset(self) -> int:
         """The offset of the numbers in a record."""
-        return CHECKSUM + STEP + -(-self.clients // 8)
+        return CHECKSUM_BYTES + STEP_BYTES + ceil(self.clients / 8)
 
-    def encode(self, record: Record, before: bytes) -> bytes:
-        """Serialise a record, chaining its checksum to the record `before` it (b"" for the first)."""
-        present = np.zeros(self.clients, np.uint8)
-        present[record.received.clients] = 1
+    def encode(self, record: LogRecord, previous_record: bytes) -> bytes:
+        """Serialise a record, chaining its checksum to the previous record (b"" for the first)."""
+        has_sent = np.zeros(self.clients, np.uint8)
+        has_sent[record.received.clients] = 1
         numbers = self._code.pack(record.received.numbers.reshape(-1))
-        body = record.step.to_bytes(STEP, "little") + np.packbits(present).tobytes() + numbers + record.digest
-        return _checksum(body, before) + body
+        body = record.step.to_bytes(STEP_BYTES, "little") + np.packbits(has_sent).tobytes() + numbers + record.digest
+        return _compute_checksum(body, previous_record) + body
 
-    def first(self, data: bytes) -> bytes:
+    def cut_first_record(self, data: bytes) -> bytes:
         """Return the first record in the data. Raises EOFError if it is incomplete."""
-        if len(data) < self._begin:
+        if len(data) < self._numbers_offset:
             raise EOFError
-        end = self._begin + self.payload(len(self._clients(data))) + HASH * self.has_hash(_step(data))
+        end = self._numbers_offset + self.count_payload_bytes(len(self._read_senders(data)))
+        if self.has_hash(_read_step(data)):
+            end += HASH_BYTES
         if len(data) < end:
             raise EOFError
         return data[:end]
 
-    def decode(self, data: bytes) -> Record:
-        clients = self._clients(data)
-        end = self._begin + self.payload(len(clients))
-        numbers = self._code.unpack(data[self._begin : end], len(clients) * self.samples)
-        return Record(_step(data), Received(clients, numbers.reshape(len(clients), self.samples)), data[end:])
+    def decode(self, data: bytes) -> LogRecord:
+        clients = self._read_senders(data)
+        end = self._numbers_offset + self.count_payload_bytes(len(clients))
+        numbers = self._code.unpack(data[self._numbers_offset : end], len(clients) * self.samples)
+        received = Messages(clients=clients, numbers=numbers.reshape(len(clients), self.samples))
+        return LogRecord(step=_read_step(data), received=received, digest=data[end:])
 
-    def _clients(self, data: bytes) -> Array:
-        bits = np.unpackbits(np.frombuffer(data[CHECKSUM + STEP : self._begin], np.uint8), count=self.clients)
+    def _read_senders(self, data: bytes) -> Array:
+        bits = np.unpackbits(
+            np.frombuffer(data[CHECKSUM_BYTES + STEP_BYTES : self._numbers_offset], np.uint8), count=self.clients
+        )
         return np.flatnonzero(bits)
 
 
-def records(log: bytes, expected: LogFormat | None = None, known: bytes = b"") -> Iterator[Record]:
-    """Yield a log's complete records; it may start after the record `known`. Raises Damaged if it is corrupt."""
-    place = log.find(b"\n") + 1
-    form = LogFormat.of(log[:place])
-    if expected not in (None, form):
-        raise Damaged(f"the first line of the log says {form}, but the run has {expected}")
-    last = -1
-    before = b""
-    while place < len(log):
-        rest = log[place : place + form.longest]
+def read_records(
+    log: bytes, expected_format: LogFormat | None = None, preceding_record: bytes = b""
+) -> Iterator[LogRecord]:
+    """Yield the complete records of a log, which starts with the first step or after `preceding_record`.
+
+    Raises DamagedLog if the log is corrupt, or if its format is not `expected_format`.
+    """
+    offset = log.find(b"\n") + 1
+    log_format = LogFormat.parse(log[:offset])
+    if expected_format not in (None, log_format):
+        raise DamagedLog(f"the first line of the log says {log_format}, but the run has {expected_format}")
+    last_step = -1
+    previous_record = b""
+    while offset < len(log):
+        rest = log[offset : offset + log_format.longest_record_bytes]
         try:
-            data = form.first(rest)
+            data = log_format.cut_first_record(rest)
         except EOFError:
-            if len(rest) < form.longest:
+            if len(rest) < log_format.longest_record_bytes:
                 return
-            raise _damage_error(last) from None
-        follows = (before,) if last >= 0 else (b"", known)
-        if data[:CHECKSUM] not in [_checksum(data[CHECKSUM:], each) for each in follows]:
-            raise _damage_error(last)
-        yield form.decode(data)
-        last = _step(data)
-        before = data
-        place += len(data)
+            raise _build_damage_error(last_step) from None
+        possible_predecessors = (previous_record,) if last_step >= 0 else (b"", preceding_record)
+        if data[:CHECKSUM_BYTES] not in [
+            _compute_checksum(data[CHECKSUM_BYTES:], predecessor) for predecessor in possible_predecessors
+        ]:
+            raise _build_damage_error(last_step)
+        yield log_format.decode(data)
+        last_step = _read_step(data)
+        previous_record = data
+        offset += len(data)
 
 
-def _step(data: bytes) -> int:
-    return int.from_bytes(data[CHECKSUM : CHECKSUM + STEP], "little")
+def _read_step(data: bytes) -> int:
+    return int.from_bytes(data[CHECKSUM_BYTES : CHECKSUM_BYTES + STEP_BYTES], "little")
 
 
-def _damage_error(last: int) -> Damaged:
-    where = f"after step {last}" if last >= 0 else "at its first step"
-    return Damaged(f"the log is damaged {where}: the next record is not what was written")
+def _build_damage_error(last_step: int) -> DamagedLog:
+    where = f"after step {last_step}" if last_step >= 0 else "at its first step"
+    return DamagedLog(f"the log is damaged {where}: the next record is not what was written")
 
 
-def _checksum(body: bytes, before: bytes) -> bytes:
-    return crc32(body, int.from_bytes(before[:CHECKSUM], "little")).to_bytes(CHECKSUM, "little")
+def _compute_checksum(body: bytes, previous_record: bytes) -> bytes:
+    return crc32(body, int.from_bytes(previous_record[:CHECKSUM_BYTES], "little")).to_bytes(CHECKSUM_BYTES, "little")

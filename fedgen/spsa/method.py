@@ -24,18 +24,28 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.exhibits import ReportItem, Text
 from fedgen.machine.device import on_host
 from fedgen.models.custom_task import TaskModel
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.rows import LocalRows
 from fedgen.settings.choice import Choice, PartKind, build_nested
 from fedgen.settings.idle import in_star
+from fedgen.spsa.codes import CODES
 from fedgen.spsa.default_eps import choose_eps
-from fedgen.spsa.exhibits import SECTION, last_step, limit_table, traffic, trust_table
-from fedgen.spsa.log import LogFormat, Record, records
+from fedgen.spsa.exhibits import (
+    SECTION,
+    tabulate_last_step,
+    tabulate_traffic,
+    tabulate_trust,
+    tabulate_weights_at_limit,
+)
+from fedgen.spsa.grid import Grid
+from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe
-from fedgen.spsa.recipe import CODES, Distribution, Grid, Recipe
-from fedgen.spsa.replica import Received, Replica, Trust
-from fedgen.spsa.shared import aggregate_message, as_received, decode, derivatives_layout, wire_numbers
+from fedgen.spsa.recipe import Distribution, Recipe
+from fedgen.spsa.replica import Messages, Replica
+from fedgen.spsa.shared import build_derivatives_layout, convert_to_numbers, decode, encode_aggregate, read_derivatives
+from fedgen.spsa.trust import Trust
 from fedgen.training.batches import Batches, draw_batches
 from fedgen.training.fit import one_client
 from fedgen.training.learner import Learner
@@ -43,12 +53,15 @@ from fedgen.training.optimizers import Sgd
 from fedgen.training.schedules import Schedule, standstill
 from fedgen.training.upcoming import expect_clients
 
-CONSTANT = Choice(name="constant")
-RECORD = "record"
-SUMS = "sums"
+CONSTANT_SCHEDULE = Choice(name="constant")
+
+RECORD_KEY = "record"
+"""The state key of the last step's record in the log."""
+
+SUMS_KEY = "sums"
 """The state key of the grid units moved along each direction of a pool."""
 
-KNOWN = ("unit", "level", "agreement", "audits", RECORD, SUMS)
+REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY)
 """The state that clients have besides the weights. All of it follows from the log."""
 
 
@@ -64,6 +77,7 @@ def _choose_code(code: object, info: ValidationInfo) -> object:
 
 
 @register("method", "spsa")
+@with_old_members
 @dataclass(frozen=True, kw_only=True)
 class Spsa(Method):
     """Zeroth-order training (SPSA): each client sends a directional derivative as one byte, and all apply all.
@@ -102,7 +116,7 @@ class Spsa(Method):
         Field(description="size of the perturbation (finite-difference step); auto: 0.001 in float32, more in 16 bits"),
     ] = "auto"
     eps_schedule: Annotated[Choice, PartKind("schedule"), Field(description="schedule of eps over the rounds")] = (
-        CONSTANT
+        CONSTANT_SCHEDULE
     )
     slope: Annotated[
         float,
@@ -177,14 +191,16 @@ class Spsa(Method):
             raise SettingError(
                 f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions out"
             )
-        if (still := standstill(self._eps_schedule, self.run_info.rounds)) is not None:
+        round_without_eps = standstill(self._eps_schedule, self.run_info.rounds)
+        if round_without_eps is not None:
             raise SettingError(
-                f"training.method.eps_schedule reaches 0 in round {still}, where the finite difference is undefined; "
-                f"let it span all federation.rounds = {self.run_info.rounds}"
+                f"training.method.eps_schedule reaches 0 in round {round_without_eps}, where the finite difference is "
+                f"undefined; let it span all federation.rounds = {self.run_info.rounds}"
             )
 
     @property
     def commutes(self) -> bool:
+        """Whether the messages may be applied in any order."""
         return self.run_info.gossip if self.commutative is None else self.commutative
 
     @property
@@ -193,7 +209,7 @@ class Spsa(Method):
 
     @property
     def common(self) -> frozenset[str]:
-        return frozenset(KNOWN if self.run_info.gossip else ())
+        return frozenset(REPLICATED_KEYS if self.run_info.gossip else ())
 
     @property
     def layout(self) -> Layout:
@@ -206,6 +222,7 @@ class Spsa(Method):
 
     @lazy_property
     def recipe(self) -> Recipe:
+        """The settings as replicas need them."""
         trainer = self.learner.trainer
         schedule = self._eps_schedule
         return Recipe(
@@ -235,11 +252,17 @@ class Spsa(Method):
 
     @lazy_property
     def form(self) -> LogFormat:
-        senders = 1 if self.shared else self.run_info.clients
-        return LogFormat(senders, self.samples, self.code, 0 if self.run_info.gossip else self.hash_every)
+        """The format of updates.log. With shared directions, the aggregate is logged as the only sender's message."""
+        return LogFormat(
+            clients=1 if self.shared else self.run_info.clients,
+            samples=self.samples,
+            code=self.code,
+            hash_every=0 if self.run_info.gossip else self.hash_every,
+        )
 
     @lazy_property
     def probe(self) -> Probe:
+        """The evaluator of perturbed losses that suits the engine."""
         trainer = self.learner.trainer
         if not isinstance(trainer.engine, Stacked):
             return ModuleProbe(trainer)
@@ -251,51 +274,61 @@ class Spsa(Method):
 
     def on_grid(self, state: Tensors) -> Tensors:
         """Choose the grid for the start model [d] of a state, and round the model to it in place."""
-        return self._after(
-            state, state["model"], Replica.begin(self.recipe, state["model"][self.layout.parameters]), b""
-        )
+        row = state["model"]
+        replica = Replica.from_initial(self.recipe, row[self.layout.parameters])
+        return self._state_after_step(state, row, replica, record=b"")
 
     def first_state(self, model: Tensor) -> Tensors:
         """Build the initial state around model[d]. "unit" is 0 until the first step chooses the grid."""
-        clients = self.form.clients
-        return {
+        sender_count = self.form.clients
+        state = {
             "model": model,
             "unit": torch.zeros((), dtype=torch.float64),
             "level": torch.zeros((), dtype=torch.int64),
-            "agreement": torch.zeros(clients, dtype=torch.float64),
-            "audits": torch.zeros(clients, dtype=torch.int64),
-            RECORD: torch.zeros(self.form.longest, dtype=torch.uint8),
-            **({SUMS: torch.zeros(self.pool, dtype=torch.int64)} if self.pool else {}),
+            "agreement": torch.zeros(sender_count, dtype=torch.float64),
+            "audits": torch.zeros(sender_count, dtype=torch.int64),
+            RECORD_KEY: torch.zeros(self.form.longest_record_bytes, dtype=torch.uint8),
         }
+        if self.pool:
+            state[SUMS_KEY] = torch.zeros(self.pool, dtype=torch.int64)
+        return state
 
-    def _replica(self, state: Tensors, row: Tensor) -> Replica:
+    def _build_replica(self, state: Tensors, row: Tensor) -> Replica:
         """Build the replica of a state, with its weights in row[d]."""
         weights = row[..., self.layout.parameters]
         unit = float(state["unit"])
         if unit == 0:
-            return Replica.begin(self.recipe, weights)
-        sums = on_host(state[SUMS]).numpy() if self.pool else np.zeros(0, np.int64)
-        return Replica(self.recipe, weights, Grid(unit), int(state["level"]), _trust(state), sums)
+            return Replica.from_initial(self.recipe, weights)
+        return Replica(
+            recipe=self.recipe,
+            weights=weights,
+            grid=Grid(unit),
+            level=int(state["level"]),
+            trust=_read_trust(state),
+            sums=on_host(state[SUMS_KEY]).numpy() if self.pool else np.zeros(0, np.int64),
+        )
 
-    def _after(self, state: Tensors, row: Tensor, replica: Replica, record: bytes) -> Tensors:
-        """Return the state after a step in which the replica changed row[d]."""
-        return {
+    def _state_after_step(self, state: Tensors, row: Tensor, replica: Replica, record: bytes) -> Tensors:
+        """Return the state after a step in which the replica changed row[d], and whose encoded record is given."""
+        next_state = {
             **state,
             "model": row,
             "unit": torch.tensor(replica.grid.unit, dtype=torch.float64),
             "level": torch.tensor(replica.level),
             "agreement": torch.from_numpy(replica.trust.agreement),
             "audits": torch.from_numpy(replica.trust.audits),
-            RECORD: self._pad_record(record),
-            **({SUMS: torch.from_numpy(replica.sums)} if self.pool else {}),
+            RECORD_KEY: self._pad_record(record),
         }
+        if self.pool:
+            next_state[SUMS_KEY] = torch.from_numpy(replica.sums)
+        return next_state
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         code = self.recipe.code
         reply_layout = Layout({"numbers": (self.samples,)}, dtype=torch.float32 if self._sends_floats else code.dtype)
-        known = {name: state[name] for name in KNOWN if name in state}
+        replicated_state = {name: state[name] for name in REPLICATED_KEYS if name in state}
         reduce: Reduce = "derive" if self.shared else "gather"
-        return Broadcast(state["model"], reply_layout, known, reduce=reduce, values=True, bits=code.bits)
+        return Broadcast(state["model"], reply_layout, replicated_state, reduce=reduce, values=True, bits=code.bits)
 
     @property
     def _sends_floats(self) -> bool:
@@ -307,48 +340,63 @@ class Spsa(Method):
             return self._measure(broadcast.tensors, broadcast.start, block)
         if isinstance(self.probe, StackedProbe):
             return self._measure(broadcast.tensors, block.start, block)
-        parts = [self._measure(broadcast.tensors, row, one_client(block, at)) for at, row in enumerate(block.start)]
-        losses = torch.cat([part.metrics["train_loss"] for part in parts])
-        return Update(torch.cat([part.rows for part in parts]), block.counts.double(), metrics={"train_loss": losses})
+        # Each peer has its own weights, and a module holds only one set at a time.
+        updates = [
+            self._measure(broadcast.tensors, row, one_client(block, index)) for index, row in enumerate(block.start)
+        ]
+        rows = torch.cat([update.rows for update in updates])
+        losses = torch.cat([update.metrics["train_loss"] for update in updates])
+        return Update(rows, block.counts.double(), metrics={"train_loss": losses})
 
-    def _measure(self, tensors: Tensors, start: Tensor, block: Block) -> Update:
+    def _measure(self, replicated_state: Tensors, start: Tensor, block: Block) -> Update:
         """Measure the derivatives of a block at the weights start[d], or at each client's own start[n, d]."""
-        replica = self._replica(tensors, self.probe.holding(start))
-        known = self._last_record(tensors)
+        replica = self._build_replica(replicated_state, self.probe.load(start))
+        last_record = self._decode_last_record(replicated_state)
 
-        def check(client: int) -> None:
-            if known and known.digest and replica.digest() != known.digest:
+        def check_weights(client: int) -> None:
+            if last_record and last_record.digest and replica.digest() != last_record.digest:
                 raise FedgenError(
                     f"client {client} has other weights than the others before round {block.round}: their SHA-256 "
                     "differs; a module that changes its own parameters does this"
                 )
 
         if isinstance(self.probe, ModuleProbe):
-            expect_clients(block, lambda block: [self._batches(block)], self._custom_requests)
-        numbers, losses = self.probe.measure(replica, block, self._batches(block), check)
-        rows = torch.from_numpy(decode(self.recipe, numbers) if self._sends_floats else numbers).to(block.start.device)
+            expect_clients(block, lambda block: [self.draw_batches(block)], self._list_custom_requests)
+        numbers, losses = self.probe.measure(replica, block, self.draw_batches(block), check_weights)
+        if self._sends_floats:
+            numbers = decode(self.recipe, numbers)
+        rows = torch.from_numpy(numbers).to(block.start.device)
         return Update(rows, block.counts.double(), metrics={"train_loss": torch.from_numpy(losses)})
 
-    def _batches(self, block: Block) -> Batches:
+    def draw_batches(self, block: Block) -> Batches:
+        """Draw the one batch on which each client of a block measures all its directions."""
         trainer = self.learner.trainer
-        batches = draw_batches(block, trainer.batch_size, None, 1)
+        batches = draw_batches(block, trainer.batch_size, epochs=None, steps=1)
         return batches if trainer.augmenter is None else batches.with_draws(block, trainer.augmenter)
 
-    def _custom_requests(self, block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+    def _list_custom_requests(self, block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[Request]:
         """Return the requests of a client's losses, each of which reads its batch of custom samples again."""
         model = self.learner.model
         assert isinstance(model, TaskModel)
-        directions = self.recipe.directions(block.round, [int(block.clients[row])])
+        directions = self.recipe.choose_directions(block.round, [int(block.clients[row])])
         return repeat(next(model.task.requests_of_calls(batches, model.seed)), 2 * directions.size)
 
-    def _last(self, state: Tensors) -> bytes:
+    def _read_last_record(self, state: Tensors) -> bytes:
         """Return the last step's encoded record, which is an empty step before the first."""
-        return self.form.first(on_host(state[RECORD]).numpy().tobytes())
+        return self.form.cut_first_record(on_host(state[RECORD_KEY]).numpy().tobytes())
 
-    def _last_record(self, state: Tensors) -> Record | None:
+    def _decode_last_record(self, state: Tensors) -> LogRecord | None:
         """Return the record of the last step in which anything was received, or None."""
-        record = self.form.decode(self._last(state))
+        record = self.form.decode(self._read_last_record(state))
         return record if len(record.received.clients) else None
+
+    def _encode_next_record(self, state: Tensors, record: LogRecord) -> bytes:
+        return self.form.encode(record, self._read_last_record(state))
+
+    def _pad_record(self, record: bytes) -> Tensor:
+        """Convert an encoded record to a state tensor, which has the same size in every step."""
+        padded_record = record.ljust(self.form.longest_record_bytes, b"\0")
+        return torch.from_numpy(np.frombuffer(padded_record, np.uint8).copy())
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         return self._step_in_place({**state, "model": state["model"].clone()}, self.relayed(inbox), round)
@@ -359,57 +407,69 @@ class Spsa(Method):
             return inbox
         assert inbox.updates is not None
         assert inbox.derive is not None
-        rows = as_received(self.recipe, inbox.updates.collect())
-        root = None if inbox.root is None else as_received(self.recipe, inbox.root[None])[0].to(rows.device)
-        aggregation = inbox.derive(Derived(rows, derivatives_layout(self.recipe), rows.new_zeros(self.samples), root))
-        message = aggregate_message(self.recipe, aggregation.aggregate, inbox.share(self.run_info.weights))
-        sender, numbers = torch.from_numpy(message.clients), LocalRows(torch.from_numpy(message.numbers))
-        return replace(inbox, clients=sender, weights=torch.ones(1, dtype=torch.float64), updates=numbers)
+        rows = read_derivatives(self.recipe, inbox.updates.collect())
+        root_row = None
+        if inbox.root is not None:
+            root_row = read_derivatives(self.recipe, inbox.root[None])[0].to(rows.device)
+        derivatives = Derived(rows, build_derivatives_layout(self.recipe), rows.new_zeros(self.samples), root_row)
+        aggregate = inbox.derive(derivatives).aggregate
+        message = encode_aggregate(self.recipe, aggregate, inbox.share(self.run_info.weights))
+        return replace(
+            inbox,
+            clients=torch.from_numpy(message.clients),
+            weights=torch.ones(1, dtype=torch.float64),
+            updates=LocalRows(torch.from_numpy(message.numbers)),
+        )
 
-    def read_inbox(self, inbox: Inbox) -> Received:
+    def read_inbox(self, inbox: Inbox) -> Messages:
         """Return the numbers of an inbox as the wire carries them, in the order of their senders."""
         assert inbox.updates is not None
         if not len(inbox.clients):
-            return Received(np.zeros(0, np.int64), torch.zeros(0, self.samples, dtype=self.recipe.code.dtype).numpy())
+            no_numbers = torch.zeros(0, self.samples, dtype=self.recipe.code.dtype).numpy()
+            return Messages(clients=np.zeros(0, np.int64), numbers=no_numbers)
         order = inbox.clients.argsort()
-        return Received(
-            inbox.clients[order].numpy(), wire_numbers(self.recipe, on_host(inbox.updates.collect())[order])
-        )
+        rows = on_host(inbox.updates.collect())[order]
+        return Messages(clients=inbox.clients[order].numpy(), numbers=convert_to_numbers(self.recipe, rows))
 
-    def with_record(self, state: Tensors, round: int, received: Received) -> Tensors:
+    def with_record(self, state: Tensors, round: int, received: Messages) -> Tensors:
         """Return the state with the log record of a round, for peers that apply its messages themselves."""
         if not len(received.clients):
             return state
-        return {**state, RECORD: self._pad_record(self.form.encode(Record(round, received), self._last(state)))}
-
-    def _pad_record(self, record: bytes) -> Tensor:
-        return torch.from_numpy(np.frombuffer(record.ljust(self.form.longest, b"\0"), np.uint8).copy())
+        record = self._encode_next_record(state, LogRecord(round, received))
+        return {**state, RECORD_KEY: self._pad_record(record)}
 
     def _step_in_place(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         received = self.read_inbox(inbox)
         row = state["model"]
-        replica = self._replica(state, row)
+        replica = self._build_replica(state, row)
         replica.apply(round, received)
         digest = replica.digest() if self.form.has_hash(round) else b""
-        return self._after(state, row, replica, self.form.encode(Record(round, received, digest), self._last(state)))
+        record = self._encode_next_record(state, LogRecord(round, received, digest))
+        return self._state_after_step(state, row, replica, record)
 
     def log(self) -> Log:
-        return Log(self._log_entry, self._replay_log, self._step_in_place)
+        return Log(added=self._build_log_entry, replayed=self._replay_log, stepped=self._step_in_place)
 
-    def _log_entry(self, state: Tensors) -> tuple[bytes, bytes]:
-        return self.form.header, self._last(state) if self._last_record(state) else b""
+    def _build_log_entry(self, state: Tensors) -> tuple[bytes, bytes]:
+        """Return the header of the log, and the bytes that the last step appends to it."""
+        if self._decode_last_record(state) is None:
+            return self.form.header, b""
+        return self.form.header, self._read_last_record(state)
 
-    def _replay_log(self, state: Tensors, log: bytes, last: int | None) -> Iterator[tuple[int, Tensors]]:
+    def _replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
+        """Apply the records that follow the state, up to the final step, and yield each step with its state."""
         row = state["model"]
-        start = row[self.layout.parameters].clone() if self.pool and float(state["unit"]) == 0 else None
-        replica = self._replica(state, row)
-        data = self._last(state)
-        known = self._last_record(state)
-        last_step = known.step if known else -1
-        for record in records(log, self.form, data):
-            if record.step <= last_step:
+        initial_weights = None
+        if self.pool and float(state["unit"]) == 0:
+            initial_weights = row[self.layout.parameters].clone()
+        replica = self._build_replica(state, row)
+        encoded_record = self._read_last_record(state)
+        last_record = self._decode_last_record(state)
+        applied_step = last_record.step if last_record else -1
+        for record in read_records(log, self.form, encoded_record):
+            if record.step <= applied_step:
                 continue
-            if last is not None and record.step > last:
+            if final_step is not None and record.step > final_step:
                 return
             replica.apply(record.step, record.received)
             if record.digest and record.digest != replica.digest():
@@ -417,25 +477,25 @@ class Spsa(Method):
                     f"round {record.step}: the log leads to other weights than the run had (their SHA-256 differs); "
                     "was it made by another version of fedgen?"
                 )
-            data = self.form.encode(record, data)
-            yield record.step, self._after(state, row, replica, data)
-        # A client that joins with the sums alone comes to the same weights, where none has met the grid's limit.
-        if start is None or not bool((replica.weights.abs() < replica.grid.limit).all()):
-            return
-        if Replica.joined(self.recipe, start, replica.sums).digest() != replica.digest():
-            raise FedgenError("the sums of the pool lead to other weights than the log: this is a bug in fedgen")
+            encoded_record = self.form.encode(record, encoded_record)
+            yield record.step, self._state_after_step(state, row, replica, encoded_record)
+        if initial_weights is not None:
+            _check_pool_sums(replica, initial_weights)
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         if not context.last or self.run_info.gossip:
             return []
-        weights, grid = state["model"][self.layout.parameters], Grid(float(state["unit"]))
+        weights = state["model"][self.layout.parameters]
+        grid = Grid(float(state["unit"]))
+        last_record = self._read_last_record(state)
         warning = self.near_limit(weights, grid)
+        warnings = [Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []
         return [
-            *([Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []),
-            traffic(self.form, self.layout, context.round + 1, self._last(state), self.shared),
-            last_step(self.form, self._last(state), self.shared),
-            *limit_table(weights, grid),
-            *trust_table(_trust(state)),
+            *warnings,
+            tabulate_traffic(self.form, self.layout, context.round + 1, last_record, self.shared),
+            tabulate_last_step(self.form, last_record, self.shared),
+            *tabulate_weights_at_limit(weights, grid),
+            *tabulate_trust(_read_trust(state)),
         ]
 
     def near_limit(self, weights: Tensor, grid: Grid) -> str:
@@ -451,8 +511,23 @@ class Spsa(Method):
         return self.learner.model.evaluate(state["model"], x, y)
 
 
-def _trust(state: Tensors) -> Trust:
-    return Trust(*(on_host(state[name]).numpy() for name in ("agreement", "audits")))
+def unwrap_spsa(method: Method) -> Spsa | None:
+    """Return the method, or the one inside its wrappers, if that is SPSA."""
+    while hasattr(method, "inner"):
+        method = method.inner
+    return method if isinstance(method, Spsa) else None
+
+
+def _read_trust(state: Tensors) -> Trust:
+    return Trust(agreement=on_host(state["agreement"]).numpy(), audits=on_host(state["audits"]).numpy())
+
+
+def _check_pool_sums(replica: Replica, initial_weights: Tensor) -> None:
+    """Check that a client which joins with the sums of the pool alone comes to the weights of this replica."""
+    if not bool((replica.weights.abs() < replica.grid.limit).all()):  # the sums do not record clamping
+        return
+    if Replica.from_pool_sums(replica.recipe, initial_weights, replica.sums).digest() != replica.digest():
+        raise FedgenError("the sums of the pool lead to other weights than the log: this is a bug in fedgen")
 
 
 def _round_portably(number: float) -> float:

@@ -1,4 +1,4 @@
-"""Evaluates the perturbed losses of a block's clients: one by one on a module, or at once for small models."""
+"""The probes, which compute the perturbed losses of a block's clients: one by one, or at once for small models."""
 
 from __future__ import annotations
 
@@ -27,29 +27,31 @@ from fedgen.training.batches import Batches
 from fedgen.training.loader import client_batches, lockstep_batches
 from fedgen.training.trainer import Trainer
 
-Check = Callable[[int], None]
+ClientCheck = Callable[[int], None]
 """A callback with the number of each client that has finished measuring."""
 
-TOGETHER = 8
+DIRECTIONS_AT_ONCE = 8
 """The directions that `GroupedProbe` evaluates at once. More are no faster, as activations then leave the cache."""
 
-BY_CHANNEL = (nn.Conv2d, nn.MaxPool2d, nn.AvgPool2d, nn.ReLU)
+CHANNELWISE_LAYERS = (nn.Conv2d, nn.MaxPool2d, nn.AvgPool2d, nn.ReLU)
 """The layers that can process the channels of several models side by side."""
 
 
 class Probe(Protocol):
     """The evaluator of perturbed losses in one process."""
 
-    fillings: int
-    """The number of times that the memory of `home` was overwritten."""
+    overwrite_count: int
+    """The number of times that the memory of `reserve_row` was overwritten."""
 
-    def home(self) -> Tensor | None:
+    def reserve_row(self) -> Tensor | None:
         """Return uninitialised memory [d] in which a replica is measured without a copy; None if copies are cheap."""
 
-    def holding(self, row: Tensor) -> Tensor:
+    def load(self, row: Tensor) -> Tensor:
         """Load row[d] into the memory in which losses are measured, and return that; it may be the row itself."""
 
-    def measure(self, replica: Replica, block: Block, batches: Batches, check: Check) -> tuple[Array, Array]:
+    def measure(
+        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+    ) -> tuple[Array, Array]:
         """Return the numbers[n, s] that the clients send and their mean losses[n], each on its first batch."""
 
 
@@ -60,59 +62,65 @@ class ModuleProbe:
         self._model = trainer.model
         self._precision = trainer.precision
         self._micro_batch_size = trainer.micro_batch_size
-        self.fillings = 0
+        self.overwrite_count = 0
 
-    def home(self) -> Tensor | None:
+    def reserve_row(self) -> Tensor | None:
         if self._model.device == HOST and not isinstance(self._model, SavedModel):
             return None
-        self.fillings += 1
+        self.overwrite_count += 1
         return self._model.working_row
 
-    def holding(self, row: Tensor) -> Tensor:
-        working = self._model.working_row
-        if row.data_ptr() != working.data_ptr():
-            self.fillings += 1
-            working.copy_(row)
-        return working
+    def load(self, row: Tensor) -> Tensor:
+        working_row = self._model.working_row
+        if row.data_ptr() != working_row.data_ptr():
+            self.overwrite_count += 1
+            working_row.copy_(row)
+        return working_row
 
-    def measure(self, replica: Replica, block: Block, batches: Batches, check: Check) -> tuple[Array, Array]:
-        numbers, losses = [], []
-        computing = computing_in(self._precision, self._model.device)
-        with torch.no_grad(), own_generator(), evaluating(self._model.scratch), computing:
-            for place, client in enumerate(block.clients.tolist()):
-                x, y = next(client_batches(block.samples, batches, place))
+    def measure(
+        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+    ) -> tuple[Array, Array]:
+        numbers = []
+        losses = []
+        autocast = computing_in(self._precision, self._model.device)
+        with torch.no_grad(), own_generator(), evaluating(self._model.scratch), autocast:
+            for index, client in enumerate(block.clients.tolist()):
+                x, y = next(client_batches(block.samples, batches, index))
                 errors: list[Exception] = []
-                sent, loss = replica.measure(
-                    block.round, client, partial(self._loss, self._model.arrange(x), y, errors)
-                )
+                compute_loss = partial(self._compute_loss, self._model.arrange(x), y, errors)
+                client_numbers, loss = replica.measure(block.round, client, compute_loss)
                 if errors:
                     raise errors.pop()
                 self._model.check_views()
-                check(client)
-                numbers.append(sent)
+                check_client(client)
+                numbers.append(client_numbers)
                 losses.append(loss)
         return np.stack(numbers), np.array(losses)
 
-    def _loss(self, x: Tensor, y: Tensor, errors: list[Exception]) -> Tensor:
+    def _compute_loss(self, x: Tensor, y: Tensor, errors: list[Exception]) -> Tensor:
         """Return the mean loss with fixed random numbers. Errors are deferred until the perturbation is undone."""
         if not errors:
             seed_generator(self._model.seed)
             try:
-                return self._batch_loss(x, y)
+                return self._compute_batch_loss(x, y)
             except Exception as error:
                 errors.append(error)
         return torch.full((), nan, device=y.device)
 
-    def _batch_loss(self, x: Tensor, y: Tensor) -> Tensor:
+    def _compute_batch_loss(self, x: Tensor, y: Tensor) -> Tensor:
         """Compute the loss of a batch, in forward passes of at most `micro_batch_size` samples."""
-        model, size = self._model, self._micro_batch_size
+        model = self._model
+        size = self._micro_batch_size
         if size is None or len(y) <= size:
             return model.batch_loss(model.scratch, x, y)
         (objective,) = model.objectives
         weights = torch.ones(len(y), device=y.device) if objective.weigh is None else objective.weigh(y)
-        parts = zip(*(whole.split(size) for whole in (weights.double(), x, y)), strict=True)
-        sums = [own.sum() * model.batch_loss(model.scratch, *part) for own, *part in parts]
-        return torch.stack(sums).sum() / weights.sum()
+        loss_sums = []
+        for micro_weights, micro_x, micro_y in zip(
+            weights.double().split(size), x.split(size), y.split(size), strict=True
+        ):
+            loss_sums.append(micro_weights.sum() * model.batch_loss(model.scratch, micro_x, micro_y))
+        return torch.stack(loss_sums).sum() / weights.sum()
 
 
 class StackedProbe:
@@ -120,24 +128,28 @@ class StackedProbe:
 
     def __init__(self, model: Model) -> None:
         self._network = network_of(model)
-        self.fillings = 0
+        self.overwrite_count = 0
 
-    def home(self) -> Tensor | None:
+    def reserve_row(self) -> Tensor | None:
         return None
 
-    def holding(self, row: Tensor) -> Tensor:
+    def load(self, row: Tensor) -> Tensor:
         return row.clone()
 
-    def measure(self, replica: Replica, block: Block, batches: Batches, check: Check) -> tuple[Array, Array]:
-        sides = replica.sides(block.round, block.clients.numpy())
+    def measure(
+        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+    ) -> tuple[Array, Array]:
+        perturbed_rows = replica.copy_perturbed(block.round, block.clients.numpy())
         x, y = next(lockstep_batches(block.samples, batches))
-        real = np.arange(y.shape[1]) < batches.sizes[:, :1]
-        each = sides.shape[1] * sides.shape[2]
-        of_clients = (np.repeat(part, each, axis=0) for part in (x.numpy(), y.numpy(), real))
+        is_real = np.arange(y.shape[1]) < batches.sizes[:, :1]
+        models_per_client = perturbed_rows.shape[1] * perturbed_rows.shape[2]
+        batch_of_each_model = (np.repeat(array, models_per_client, axis=0) for array in (x.numpy(), y.numpy(), is_real))
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
-            losses = self._network.losses(sides.flatten(0, 2), *of_clients).reshape(sides.shape[:3])
-        check(int(block.clients[0]))
-        return replica.numbers(block.round, losses), losses.mean((1, 2))
+            losses = self._network.losses(perturbed_rows.flatten(0, 2), *batch_of_each_model).reshape(
+                perturbed_rows.shape[:3]
+            )
+        check_client(int(block.clients[0]))
+        return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
 
 class GroupedProbe(StackedProbe):
@@ -151,42 +163,52 @@ class GroupedProbe(StackedProbe):
         super().__init__(model)
         leaves = leaves_of(model.module)
         is_convolutional = isinstance(leaves[0][1], nn.Conv2d)
-        self._leading = list(takewhile(lambda leaf: is_convolutional and type(leaf[1]) in BY_CHANNEL, leaves))
-        self._rest = replace(self._network, layers=self._network.layers[len(self._leading) :])
+        self._leading_layers = list(
+            takewhile(lambda leaf: is_convolutional and type(leaf[1]) in CHANNELWISE_LAYERS, leaves)
+        )
+        self._remaining_network = replace(self._network, layers=self._network.layers[len(self._leading_layers) :])
 
-    def measure(self, replica: Replica, block: Block, batches: Batches, check: Check) -> tuple[Array, Array]:
-        directions = replica.recipe.directions(block.round, block.clients.numpy())
+    def measure(
+        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+    ) -> tuple[Array, Array]:
+        directions = replica.recipe.choose_directions(block.round, block.clients.numpy())
         weights = replica.weights.expand(len(directions), -1)
         x, y = next(lockstep_batches(block.samples, batches))
         losses = np.empty((*directions.shape, 2))
-        for part in columns_of(directions.shape[1], TOGETHER):
-            for place, size in enumerate(batches.sizes[:, 0].tolist()):
-                if place == 0 or (directions[place, part] != directions[place - 1, part]).any():
-                    changes = replica.perturbations(block.round, directions[place, part]).flatten(0, 1)
-                sides = self._losses(weights[place] + changes, x[place, :size], y[place, :size])
-                losses[place, part] = sides.reshape(-1, 2)
-        check(int(block.clients[0]))
-        return replica.numbers(block.round, losses), losses.mean((1, 2))
+        for chunk in columns_of(directions.shape[1], DIRECTIONS_AT_ONCE):
+            for index, size in enumerate(batches.sizes[:, 0].tolist()):
+                if index == 0 or (directions[index, chunk] != directions[index - 1, chunk]).any():
+                    changes = replica.build_perturbations(block.round, directions[index, chunk]).flatten(0, 1)
+                chunk_losses = self._compute_losses(weights[index] + changes, x[index, :size], y[index, :size])
+                losses[index, chunk] = chunk_losses.reshape(-1, 2)
+        check_client(int(block.clients[0]))
+        return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
-    def _losses(self, rows: Tensor, x: Tensor, y: Tensor) -> Array:
+    def _compute_losses(self, rows: Tensor, x: Tensor, y: Tensor) -> Array:
         """Return the mean losses float64[n] of the models rows[n, d] on one batch."""
-        inputs = self._convolve(rows, x).numpy() if self._leading else np.repeat(x.numpy()[None], len(rows), axis=0)
+        if self._leading_layers:
+            inputs = self._convolve(rows, x).numpy()
+        else:
+            inputs = np.repeat(x.numpy()[None], len(rows), axis=0)
         targets = np.repeat(y.numpy()[None], len(rows), axis=0)
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
-            return self._rest.losses(rows, inputs, targets, np.ones(targets.shape[:2], bool))
+            return self._remaining_network.losses(rows, inputs, targets, np.ones(targets.shape[:2], bool))
 
     def _convolve(self, rows: Tensor, x: Tensor) -> Tensor:
         """Return the outputs [n, b, c, h, w] of the leading layers of the models rows[n, d] for x[b, c, h, w]."""
         parameters = {
             name: torch.from_numpy(value).flatten(0, 1)
-            for name, value in self._rest.views(rows).items()
-            if name.startswith(tuple(prefix for prefix, _ in self._leading))
+            for name, value in self._remaining_network.views(rows).items()
+            if name.startswith(tuple(prefix for prefix, _ in self._leading_layers))
         }
-        x, groups = torch.empty_like(x, memory_format=torch.channels_last).copy_(x), 1
-        for prefix, layer in self._leading:
+        x = torch.empty_like(x, memory_format=torch.channels_last).copy_(x)
+        groups = 1  # all models share the inputs of the first convolution
+        for prefix, layer in self._leading_layers:
             if isinstance(layer, nn.Conv2d):
-                kernels, bias = parameters[f"{prefix}weight"], parameters.get(f"{prefix}bias")
-                x, groups = functional.conv2d(x, kernels, bias, layer.stride, layer.padding, 1, groups), len(rows)
+                kernels = parameters[f"{prefix}weight"]
+                bias = parameters.get(f"{prefix}bias")
+                x = functional.conv2d(x, kernels, bias, layer.stride, layer.padding, 1, groups)
+                groups = len(rows)
             else:
                 x = layer(x)
         return x.reshape(len(x), len(rows), -1, *x.shape[2:]).transpose(0, 1).contiguous()

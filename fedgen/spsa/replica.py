@@ -14,66 +14,25 @@ from torch import Tensor
 
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
-from fedgen.spsa.commutative import add_units, units_of
-from fedgen.spsa.directions import add_bytes, add_signs
-from fedgen.spsa.recipe import DIGITS, NORMAL, Grid, Recipe
+from fedgen.spsa.commutative import add_units, compute_units
+from fedgen.spsa.directions import DIRECTIONS_PER_PASS, add_bytes, add_signs
+from fedgen.spsa.grid import GRID_BITS, Grid
+from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
+from fedgen.spsa.trust import Trust
 from fedgen.streams import Streams
 
-MEMORY = 32
-"""The number of audits over which the agreement is averaged."""
-
-
-@dataclass(frozen=True)
-class Trust:
-    """Each client's mean agreement float64[N] with the others, from -1 to 1, and its number of audits int64[N]."""
-
-    agreement: Array
-    audits: Array
-
-    @classmethod
-    def begin(cls, clients: int) -> Trust:
-        return cls(np.zeros(clients), np.zeros(clients, np.int64))
-
-    def after(self, clients: Array, derivatives: Array) -> Trust:
-        """Add an audit with derivatives[n, s]. Signs are compared with the others' median, weighted by its size."""
-        if len(clients) < 3:
-            return self
-        usual = np.median(np.abs(derivatives), axis=0)
-        others = np.stack(
-            [np.median(np.delete(derivatives, place, axis=0), axis=0) for place in range(len(derivatives))]
-        )
-        clear = np.minimum(np.abs(others), usual) / np.where(usual > 0, usual, 1.0)
-        agrees = (np.sign(derivatives) * np.sign(others) * clear).mean(1)
-        agreement = self.agreement.copy()
-        audits = self.audits.copy()
-        audits[clients] += 1
-        agreement[clients] += (agrees - agreement[clients]) / np.minimum(audits[clients], MEMORY)
-        return Trust(agreement, audits)
-
-    def weights(self, clients: Array) -> Array:
-        """Return float64[n]: 0 for clients whose agreement is significantly below the median, otherwise 1."""
-        seen = np.minimum(self.audits[clients], MEMORY)
-        agreement = self.agreement[clients]
-        least = np.median(agreement) - 1.5 / np.sqrt(np.maximum(seen, 1))
-        weights: Array = ((seen == 0) | (agreement >= least)).astype(np.float64)
-        return weights
-
-
-_both = lru_cache(lambda size: torch.tensor([-size, size]))
-"""Maps a step size to the table of a single direction."""
-
-WHOLE = 2 << DIGITS
+GRID_WIDTH = 2 << GRID_BITS
 """The width of the grid in units, which bounds every step."""
 
-GROWTH = 64
+GROWTH_INTERVAL = 64
 """The steps between checks whether the grid must grow. With a pool it never does, as the sums count units."""
 
-PART = 1 << 20
+CHUNK_SIZE = 1 << 20
 """The number of weights processed at a time, which bounds the temporary memory."""
 
 
 @dataclass(frozen=True)
-class Received:
+class Messages:
     """The messages that all clients received in a step: numbers[n, s] of clients[n], which are in ascending order."""
 
     clients: Array
@@ -82,7 +41,16 @@ class Received:
 
 @dataclass
 class Replica:
-    """A client's weights float32[d] on the grid, the code's `level`, and the units `sums` moved along a pool."""
+    """A client's copy of the trained weights, with all else that follows from the messages so far.
+
+    Attributes:
+        recipe: The settings that all clients share.
+        weights: float32[d], on the grid. They are changed in place.
+        grid: The values that weights may have.
+        level: The scale of the code.
+        trust: The results of the audits.
+        sums: int64[pool], the grid units moved along each direction of a pool.
+    """
 
     recipe: Recipe
     weights: Tensor
@@ -92,156 +60,182 @@ class Replica:
     sums: Array
 
     @classmethod
-    def begin(cls, recipe: Recipe, weights: Tensor) -> Replica:
+    def from_initial(cls, recipe: Recipe, weights: Tensor) -> Replica:
         """Start from the initial weights, which are rounded to the grid in place."""
-        grid = Grid.around(max(float(weights.max()), -float(weights.min())))
+        grid = Grid.around(_find_largest_magnitude(weights))
         while recipe.commutative and grid.limit < recipe.limit:
             grid = Grid(2 * grid.unit)
-        for part in weights.split(PART):
-            part.copy_(grid.snap(part))
-        level = recipe.code.first_level(recipe.typical)
-        return cls(recipe, weights, grid, level, Trust.begin(len(recipe.counts)), np.zeros(recipe.pool, np.int64))
+        _snap_in_place(weights, grid)
+        return cls(
+            recipe=recipe,
+            weights=weights,
+            grid=grid,
+            level=recipe.code.choose_first_level(recipe.typical),
+            trust=Trust.before_audits(len(recipe.counts)),
+            sums=np.zeros(recipe.pool, np.int64),
+        )
 
     @classmethod
-    def joined(cls, recipe: Recipe, weights: Tensor, sums: Array) -> Replica:
+    def from_pool_sums(cls, recipe: Recipe, weights: Tensor, sums: Array) -> Replica:
         """Build the replica of a late client from the initial weights and the sums of a pool, without a log."""
-        replica = cls.begin(recipe, weights)
+        replica = cls.from_initial(recipe, weights)
         if recipe.commutative:
             add_units(recipe, replica.grid, weights[None], np.zeros_like(sums), np.arange(len(sums)), sums[None])
-            return replica
-        replica.add(0, {number: size for number, size in enumerate(sums.tolist()) if size})
+        else:
+            replica._add_directions(0, {direction: units for direction, units in enumerate(sums.tolist()) if units})
         return replica
 
-    def measure(self, step: int, client: int, loss: Callable[[], float | Tensor]) -> tuple[Array, float]:
+    def measure(self, step: int, client: int, compute_loss: Callable[[], float | Tensor]) -> tuple[Array, float]:
         """Return the numbers[s] that the client sends, and its mean loss. The weights are restored bit for bit."""
-        size = self.grid.step(self.recipe.eps(step))
+        eps = self._round_eps(step)
         losses = []
-        for direction in self.recipe.directions(step, [client])[0].tolist():
-            self._move(self.weights, step, direction, size, 1)
-            above = loss()
-            self._move(self.weights, step, direction, size, -2)
-            losses += [above, loss()]
-            self._move(self.weights, step, direction, size, 1)
-        stacked = torch.stack([torch.as_tensor(each, dtype=torch.float64) for each in losses])
-        pairs = on_host(stacked).numpy().reshape(-1, 2)  # the only wait for a GPU
-        return self.numbers(step, pairs), float(pairs.mean())
+        for direction in self.recipe.choose_directions(step, [client])[0].tolist():
+            self._perturb(self.weights, step, direction, eps, times=1)
+            losses.append(compute_loss())
+            self._perturb(self.weights, step, direction, eps, times=-2)
+            losses.append(compute_loss())
+            self._perturb(self.weights, step, direction, eps, times=1)
+        all_losses = torch.stack([torch.as_tensor(loss, dtype=torch.float64) for loss in losses])
+        loss_pairs = on_host(all_losses).numpy().reshape(-1, 2)  # the only wait for a GPU
+        return self.quantise_derivatives(step, loss_pairs), float(loss_pairs.mean())
 
-    def sides(self, step: int, clients: Array) -> Tensor:
+    def copy_perturbed(self, step: int, clients: Array) -> Tensor:
         """Return [n, s, 2, d], the weights perturbed both ways along each direction of clients[n]."""
-        size = self.grid.step(self.recipe.eps(step))
-        directions = self.recipe.directions(step, clients)
-        sides = self.weights[..., None, None, :].expand(*directions.shape, 2, -1).clone()
-        for direction, (above, below) in zip(directions.reshape(-1).tolist(), sides.flatten(0, 1), strict=True):
-            self._move(above, step, direction, size, 1)
-            self._move(below, step, direction, size, -1)
-        return sides
+        eps = self._round_eps(step)
+        directions = self.recipe.choose_directions(step, clients)
+        copies = self.weights[..., None, None, :].expand(*directions.shape, 2, -1).clone()
+        for direction, (plus, minus) in zip(directions.reshape(-1).tolist(), copies.flatten(0, 1), strict=True):
+            self._perturb(plus, step, direction, eps, times=1)
+            self._perturb(minus, step, direction, eps, times=-1)
+        return copies
 
-    def perturbations(self, step: int, directions: Array) -> Tensor:
+    def build_perturbations(self, step: int, directions: Array) -> Tensor:
         """Return [s, 2, d], the changes of the weights in both ways along directions[s]. Adding them is exact."""
-        size = self.grid.step(self.recipe.eps(step))
-        above = self.weights.new_zeros(len(directions), self.weights.shape[-1])
-        for direction, row in zip(directions.tolist(), above, strict=True):
-            self._move(row, step, direction, size, 1)
-        return torch.stack([above, -above], dim=1)
+        eps = self._round_eps(step)
+        changes = self.weights.new_zeros(len(directions), self.weights.shape[-1])
+        for direction, row in zip(directions.tolist(), changes, strict=True):
+            self._perturb(row, step, direction, eps, times=1)
+        return torch.stack([changes, -changes], dim=1)
 
-    def numbers(self, step: int, losses: Array) -> Array:
+    def quantise_derivatives(self, step: int, losses: Array) -> Array:
         """Quantise (loss(w + eps z) - loss(w - eps z)) / (2 eps) from losses[..., 2]; 0 if a loss is not finite."""
-        finite = np.all(np.isfinite(losses), axis=-1, keepdims=True)
-        above, below = np.moveaxis(np.where(finite, losses, 0.0), -1, 0)
-        derivatives = (above - below) / (2 * self.grid.step(self.recipe.eps(step)))
+        is_finite = np.all(np.isfinite(losses), axis=-1, keepdims=True)
+        losses = np.where(is_finite, losses, 0.0)
+        derivatives = (losses[..., 0] - losses[..., 1]) / (2 * self._round_eps(step))
         return self.recipe.code.encode(derivatives, self.level)
 
-    def _move(self, weights: Tensor, step: int, direction: int, size: float, times: int) -> None:
-        """weights[d] <- weights + times * size z, exactly."""
-        recipe = self.recipe
-        if recipe.distribution == "signs":
-            add_signs(weights, recipe.seed, recipe.drawn_in(step), [direction], _both(times * size))
-        else:
-            table = times * self.grid.snap(torch.from_numpy(NORMAL * size)).float()
-            add_bytes(weights, recipe.seed, recipe.drawn_in(step), direction, table)
+    def _round_eps(self, step: int) -> float:
+        return self.grid.round_size(self.recipe.eps(step))
 
-    def apply(self, step: int, received: Received) -> None:
+    def _perturb(self, weights: Tensor, step: int, direction: int, eps: float, times: int) -> None:
+        """Apply weights[d] <- weights + times * eps * z, exactly."""
+        recipe = self.recipe
+        stream_step = recipe.find_stream_step(step)
+        if recipe.distribution == "signs":
+            add_signs(weights, recipe.seed, stream_step, [direction], _build_sign_table(times * eps))
+        else:
+            table = times * self.grid.snap(torch.from_numpy(NORMAL_VALUES * eps)).float()
+            add_bytes(weights, recipe.seed, stream_step, direction, table)
+
+    def apply(self, step: int, received: Messages) -> None:
         """Apply w <- w - lr (mean of derivative * direction + weight_decay w), unless nothing was received."""
         if len(received.clients) == 0:
             return
         recipe = self.recipe
         if recipe.commutative:
-            self._apply_each(step, received)
+            self._apply_commutatively(step, received)
             return
         derivatives = recipe.code.decode(received.numbers, self.level)
-        directions = recipe.directions(step, received.clients)
+        directions = recipe.choose_directions(step, received.clients)
         if recipe.is_audited(step):
-            self.trust = self.trust.after(received.clients, derivatives)
-        rates = recipe.combine(
-            derivatives, directions, recipe.counts[received.clients] * self.trust.weights(received.clients)
-        )
+            self.trust = self.trust.with_audit(received.clients, derivatives)
+        client_weights = recipe.counts[received.clients] * self.trust.weigh(received.clients)
+        combined = recipe.combine(derivatives, directions, client_weights)
         lr = recipe.lr(step)
         if recipe.weight_decay:
             self._decay(step, lr * recipe.weight_decay)
-        units = self._whole(step, {number: -lr * rate / self.grid.unit for number, rate in rates.items()})
-        self.add(recipe.drawn_in(step), units)
+        exact_units = {direction: -lr * derivative / self.grid.unit for direction, derivative in combined.items()}
+        whole_units = self._round_stochastically(step, exact_units)
+        self._add_directions(recipe.find_stream_step(step), whole_units)
         if recipe.pool:
             self.sums = self.sums.copy()
-            for number, size in units.items():
-                self.sums[number] += size
-        elif not recipe.bounded and step % GROWTH == 0:
-            self.grid = self._grow_grid()
-        self.level = recipe.code.next_level(received.numbers, self.level)
+            for direction, units in whole_units.items():
+                self.sums[direction] += units
+        elif not recipe.bounded and step % GROWTH_INTERVAL == 0:
+            self._grow_grid_if_needed()
+        self.level = recipe.code.choose_next_level(received.numbers, self.level)
 
-    def _apply_each(self, step: int, received: Received) -> None:
+    def _apply_commutatively(self, step: int, received: Messages) -> None:
         """Apply every message by itself, so that any order gives the same weights."""
-        directions = self.recipe.directions(step, received.clients).reshape(-1)
-        units = units_of(self.recipe, self.grid, step, received.clients, received.numbers).reshape(-1)
+        directions = self.recipe.choose_directions(step, received.clients).reshape(-1)
+        units = compute_units(self.recipe, self.grid, step, received.clients, received.numbers).reshape(-1)
         add_units(self.recipe, self.grid, self.weights[None], np.full(len(units), step), directions, units[None])
         if self.recipe.pool:
             self.sums = self.sums.copy()
             np.add.at(self.sums, directions, units)
 
-    def _grow_grid(self) -> Grid:
-        """Return the grid, doubled and with the weights rounded to it if the largest one needs room."""
-        largest = max(float(self.weights.max()), -float(self.weights.min()))
-        if 2 * largest < self.grid.limit:
-            return self.grid
-        grid = Grid(2 * self.grid.unit)
-        for part in self.weights.split(PART):
-            part.copy_(grid.snap(part))
-        return grid
+    def _grow_grid_if_needed(self) -> None:
+        """Double the grid and round the weights to it, if the largest one has reached half of the limit."""
+        if 2 * _find_largest_magnitude(self.weights) < self.grid.limit:
+            return
+        self.grid = Grid(2 * self.grid.unit)
+        _snap_in_place(self.weights, self.grid)
 
-    def _whole(self, step: int, units: dict[int, float]) -> dict[int, int]:
-        """Round the units along each direction stochastically, so that small steps are not lost."""
-        numbers = torch.tensor(list(units), dtype=torch.int64)
-        chances = Streams(self.recipe.seed).uniform("spsa.rounding", step, numbers, 1)[:, 0].tolist()
-        sizes = np.clip(list(units.values()), -WHOLE, WHOLE)
-        rounded = (floor(size + chance) for size, chance in zip(sizes, chances, strict=True))
-        return {number: size for number, size in zip(units, rounded, strict=True) if size}
+    def _round_stochastically(self, step: int, exact_units: dict[int, float]) -> dict[int, int]:
+        """Round {direction: grid units} up or down at random, so that small steps are not lost. Drop the zeros."""
+        directions = torch.tensor(list(exact_units), dtype=torch.int64)
+        offsets = Streams(self.recipe.seed).uniform("spsa.rounding", step, directions, 1)[:, 0].tolist()
+        clipped_units = np.clip(list(exact_units.values()), -GRID_WIDTH, GRID_WIDTH)
+        whole_units = (floor(units + offset) for units, offset in zip(clipped_units, offsets, strict=True))
+        return {direction: units for direction, units in zip(exact_units, whole_units, strict=True) if units}
 
-    def add(self, step: int, units: dict[int, int]) -> None:
+    def _add_directions(self, stream_step: int, units_by_direction: dict[int, int]) -> None:
         """Add directions that were drawn in a step, each times so many units of the grid."""
-        recipe = self.recipe
-        numbers = list(units)
-        together = 8 if recipe.distribution == "signs" else 1  # directions that one pass over the weights adds
-        for first in range(0, len(numbers), together):
-            part = numbers[first : first + together]
-            if recipe.distribution == "signs":
-                sums = np.zeros(1)
-                for number in part:
-                    sums = np.concatenate([sums - units[number], sums + units[number]])
-                add_signs(self.weights, recipe.seed, step, part, self._table(sums), self.grid.limit)
-            else:
-                sums = np.rint(NORMAL * units[part[0]])
-                add_bytes(self.weights, recipe.seed, step, part[0], self._table(sums), self.grid.limit)
+        seed = self.recipe.seed
+        if self.recipe.distribution == "normal":
+            for direction, units in units_by_direction.items():
+                table = self._convert_units(np.rint(NORMAL_VALUES * units))
+                add_bytes(self.weights, seed, stream_step, direction, table, self.grid.limit)
+            return
+        all_directions = list(units_by_direction)
+        for start in range(0, len(all_directions), DIRECTIONS_PER_PASS):
+            directions = all_directions[start : start + DIRECTIONS_PER_PASS]
+            # Entry i is the change of a weight whose sign is positive in the directions whose bit is set in i.
+            changes = np.zeros(1)
+            for direction in directions:
+                units = units_by_direction[direction]
+                changes = np.concatenate([changes - units, changes + units])
+            add_signs(self.weights, seed, stream_step, directions, self._convert_units(changes), self.grid.limit)
 
-    def _table(self, units: Array) -> Tensor:
+    def _convert_units(self, units: Array) -> Tensor:
+        """Convert grid units to changes of a weight in float32."""
         return torch.from_numpy(units * self.grid.unit).float()
 
     def _decay(self, step: int, share: float) -> None:
-        chance = float(Streams(self.recipe.seed).uniform("spsa.decay", step, torch.tensor([0]), 1))
-        for part in self.weights.split(PART):
-            part.sub_((part * (share / self.grid.unit)).add_(chance).floor_().mul_(self.grid.unit))
+        """Subtract a share of each weight, rounded stochastically to the grid."""
+        offset = float(Streams(self.recipe.seed).uniform("spsa.decay", step, torch.tensor([0]), 1))
+        for chunk in self.weights.split(CHUNK_SIZE):
+            chunk.sub_((chunk * (share / self.grid.unit)).add_(offset).floor_().mul_(self.grid.unit))
 
     def digest(self) -> bytes:
         """Return the SHA-256 of the weights, on which all clients agree after every step."""
         sha = hashlib.sha256()
-        for part in self.weights.split(16 * PART):  # so that a GPU's weights are never on the host as a whole
-            sha.update(on_host(part).numpy().astype("<f4", copy=False).data)
+        for chunk in self.weights.split(16 * CHUNK_SIZE):  # so that a GPU's weights are never on the host as a whole
+            sha.update(on_host(chunk).numpy().astype("<f4", copy=False).data)
         return sha.digest()
+
+
+def _find_largest_magnitude(weights: Tensor) -> float:
+    """Return the largest absolute value, without a temporary copy of the weights."""
+    return max(float(weights.max()), -float(weights.min()))
+
+
+def _snap_in_place(weights: Tensor, grid: Grid) -> None:
+    for chunk in weights.split(CHUNK_SIZE):
+        chunk.copy_(grid.snap(chunk))
+
+
+@lru_cache
+def _build_sign_table(size: float) -> Tensor:
+    """Return the changes of a weight whose sign in a single direction is negative and positive."""
+    return torch.tensor([-size, size])

@@ -26,8 +26,8 @@ from fedgen.spsa.replica_tasks import (
     ReplicaModel,
     ReplicaStep,
     StateSnapshot,
-    changed_state,
-    copy_of_model,
+    copy_model,
+    report_changed_state,
 )
 
 RECENT_STEPS = 2
@@ -40,17 +40,17 @@ class InitialModel(Remote):
     components: Components
 
     def fetch(self) -> Tensor:
-        return on_host(_initial_model(self.components))
+        return on_host(_build_initial_model(self.components))
 
     def defer(self) -> TensorRecipe:
-        return TensorRecipe(_initial_model, ())
+        return TensorRecipe(_build_initial_model, ())
 
 
-def _initial_model(components: Components) -> Tensor:
+def _build_initial_model(components: Components) -> Tensor:
     return components.method.initial_state(0)["model"]
 
 
-def state_without_model(components: Components) -> Tensors:
+def build_lazy_state(components: Components) -> Tensors:
     """Return the initial state for a run with replicas; for SPSA, with a lazy model."""
     method = components.method
     if not isinstance(method, Spsa):
@@ -61,57 +61,77 @@ def state_without_model(components: Components) -> Tensors:
 
 
 class Replicated(Remote):
-    """A model version held by all workers. `steps` lead to it from the snapshot; `recent` ones may precede that."""
+    """A handle of the model that all workers hold, in one version.
+
+    Attributes:
+        pool: The workers.
+        version: A random number that names this model.
+        other_tensors: The state besides the model.
+        snapshot: The earlier state from which a new worker catches up.
+        steps: The steps from the snapshot to this version.
+        recent_steps: The last steps, even if they precede the snapshot.
+    """
 
     pool: Pool
     version: int
-    rest: Tensors
+    other_tensors: Tensors
     snapshot: StateSnapshot
     steps: tuple[ReplicaStep, ...]
-    recent: tuple[ReplicaStep, ...]
+    recent_steps: tuple[ReplicaStep, ...]
 
     @classmethod
-    def state_from(cls, pool: Pool, state: Tensors, initial: bool) -> Tensors:
-        """Return the state with its model on the workers. They rebuild an `initial` state themselves."""
+    def move_to_workers(cls, pool: Pool, state: Tensors, is_initial: bool) -> Tensors:
+        """Return the state with its model on the workers. They build an initial state themselves."""
         model = cls.blank(form_of(state["model"]))
         model.pool = pool
         model.version = randbits(63)  # workers may have served another run, or a round that was dropped
-        model.rest = {name: value for name, value in state.items() if name != "model"}
-        model.snapshot = StateSnapshot(model.version, None if initial else with_leaves(state, Tensor, on_host))
-        model.steps = model.recent = ()
+        model.other_tensors = {name: value for name, value in state.items() if name != "model"}
+        model.snapshot = StateSnapshot(model.version, None if is_initial else with_leaves(state, Tensor, on_host))
+        model.steps = ()
+        model.recent_steps = ()
         return {**state, "model": model}
 
-    def stepped(self, inbox: Inbox, round: int) -> Tensors:
+    def apply_step(self, inbox: Inbox, round: int) -> Tensors:
         """Apply the inbox to every worker's replica, and return the new state."""
         assert inbox.updates is not None
-        sent = (on_host(each).numpy().copy() for each in (inbox.clients, inbox.weights, inbox.updates.collect()))
-        step = ReplicaStep(self.version, randbits(63), round, *sent)
+        step = ReplicaStep(
+            before=self.version,
+            after=randbits(63),
+            round=round,
+            clients=on_host(inbox.clients).numpy().copy(),
+            weights=on_host(inbox.weights).numpy().copy(),
+            rows=on_host(inbox.updates.collect()).numpy().copy(),
+        )
         model = self.blank(form_of(self))
-        model.pool, model.snapshot = self.pool, self.snapshot
+        model.pool = self.pool
+        model.snapshot = self.snapshot
         model.version = step.after
         model.steps = (*self.steps, step)
-        model.recent = (*self.recent, step)[-RECENT_STEPS:]
+        model.recent_steps = (*self.recent_steps, step)[-RECENT_STEPS:]
         workers = self.pool.nodes or [""]
+        # Every worker takes the step, and only the first returns what it has changed.
         items = Placed.of([number == 0 for number in range(len(workers))], workers)
-        changed, *_ = results_of(self.pool.map(changed_state, items, model), "a replica could not take its step")
-        model.rest = self.rest | {name: canonical(value) for name, value in changed.items()}
-        return {"model": model, **model.rest}
+        changed_tensors, *_ = results_of(
+            self.pool.map(report_changed_state, items, model), "a replica could not take its step"
+        )
+        model.other_tensors = self.other_tensors | {name: canonical(value) for name, value in changed_tensors.items()}
+        return {"model": model, **model.other_tensors}
 
     def fetch(self) -> Tensor:
         """Fetch the model from a worker. It becomes the snapshot from which new workers catch up."""
         if self.steps or self.snapshot.state is None:
-            (model,) = results_of(self.pool.map(copy_of_model, [None], self), "the model could not be fetched")
-            self.snapshot = StateSnapshot(self.version, {"model": canonical(model), **self.rest})
+            (model,) = results_of(self.pool.map(copy_model, [None], self), "the model could not be fetched")
+            self.snapshot = StateSnapshot(self.version, {"model": canonical(model), **self.other_tensors})
             self.steps = ()
         assert self.snapshot.state is not None
         return on_host(self.snapshot.state["model"])
 
     def defer(self) -> TensorRecipe:
         """Send the values, for a reader other than the tasks of a `ReplicaPool`."""
-        return TensorRecipe(_given_model, (self.fetch(),))
+        return TensorRecipe(_return_model, (self.fetch(),))
 
 
-def _given_model(components: Components, model: Tensor) -> Tensor:
+def _return_model(components: Components, model: Tensor) -> Tensor:
     return model
 
 
@@ -125,12 +145,17 @@ class ReplicaPool(PoolWrapper):
         if not models:
             return self.pool.map(task, items, shared, keep)
         model = models[0]
-        call = ReplicaCall(with_leaves(shared, Replicated, lambda _: ReplicaModel()), model.version, model.recent)
+        call = ReplicaCall(with_leaves(shared, Replicated, lambda _: ReplicaModel()), model.version, model.recent_steps)
         results: list[Any] = list(self.pool.map(OnReplica(task), items, call, keep))
-        if behind := [number for number, result in enumerate(results) if isinstance(result, ReplicaBehind)]:
-            nodes = [items.nodes[number] for number in behind] if isinstance(items, Placed) and items.nodes else ()
-            again = Placed(len(behind), lambda number: items[behind[number]], nodes)
+        lagging_indices = [number for number, result in enumerate(results) if isinstance(result, ReplicaBehind)]
+        if lagging_indices:  # these workers get their items again, with the snapshot
+            nodes: Sequence[str] = ()
+            if isinstance(items, Placed) and items.nodes:
+                nodes = [items.nodes[number] for number in lagging_indices]
+            repeated_items = Placed(len(lagging_indices), lambda number: items[lagging_indices[number]], nodes)
             call = replace(call, steps=model.steps, snapshot=model.snapshot)
-            for number, result in zip(behind, self.pool.map(OnReplica(task), again, call, keep), strict=True):
+            for number, result in zip(
+                lagging_indices, self.pool.map(OnReplica(task), repeated_items, call, keep), strict=True
+            ):
                 results[number] = result
         return cast("Iterator[Result | BlockFailure]", iter(results))

@@ -68,12 +68,19 @@ ON_DEVICE[ReplicaCall] = ()  # a replica copies its snapshot itself
 
 @dataclass
 class WorkerReplica:
-    """A worker's state. `changed` names the tensors that the last step replaced; for `fillings`, see `_fillings`."""
+    """A worker's copy of the state.
+
+    Attributes:
+        version: The version of the model.
+        state: The tensors.
+        changed: The names of those that the last step has replaced.
+        overwrite_count: If the model is in the probe's memory, the probe's count when it was put there; otherwise None.
+    """
 
     version: int
     state: Tensors
     changed: frozenset[str] = frozenset()
-    fillings: int | None = None
+    overwrite_count: int | None = None
 
 
 _REPLICAS = WeakKeyDictionary[Federation, WorkerReplica]()
@@ -96,7 +103,7 @@ def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None
     """Advance the replica to the call's version, or return None if the steps and snapshot do not suffice."""
     steps = {step.before: step for step in call.steps}
     replica = _REPLICAS.get(federation)
-    if replica is not None and replica.fillings not in (None, _fillings(federation)):
+    if replica is not None and replica.overwrite_count not in (None, _count_overwrites(federation)):
         replica = None
     if replica is not None and replica.version == call.version:
         return replica
@@ -113,17 +120,19 @@ def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None
     return replica
 
 
-def _fillings(federation: Federation) -> int:
+def _count_overwrites(federation: Federation) -> int:
     """Return a counter that changes whenever other work overwrites the memory of an SPSA replica."""
-    return federation.method.probe.fillings if isinstance(federation.method, Spsa) else 0
+    return federation.method.probe.overwrite_count if isinstance(federation.method, Spsa) else 0
 
 
 def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerReplica:
     """Build a replica from a snapshot, if possible in the module's parameters, so that weights are held once."""
     method = federation.method
-    home = method.probe.home() if isinstance(method, Spsa) else None
-    state = _own_copy(federation, snapshot.state, home)
-    return WorkerReplica(snapshot.version, state, fillings=None if home is None else _fillings(federation))
+    model_memory = method.probe.reserve_row() if isinstance(method, Spsa) else None
+    state = _copy_state(federation, snapshot.state, model_memory)
+    return WorkerReplica(
+        snapshot.version, state, overwrite_count=None if model_memory is None else _count_overwrites(federation)
+    )
 
 
 def borrowed_initial_state(federation: Federation) -> Tensors:
@@ -133,18 +142,21 @@ def borrowed_initial_state(federation: Federation) -> Tensors:
     return _restore_replica(federation, StateSnapshot(0, None)).state
 
 
-def _own_copy(federation: Federation, state: Tensors | None, home: Tensor | None) -> Tensors:
-    method, learner = federation.method, federation.learner
+def _copy_state(federation: Federation, state: Tensors | None, model_memory: Tensor | None) -> Tensors:
+    """Copy a state to the device, or build the initial one. The model goes into `model_memory`, if that is given."""
+    method = federation.method
+    learner = federation.learner
     if state is not None:
-        return {
-            name: home.copy_(value)
-            if home is not None and name == "model"
-            else canonical(value.to(learner.device, copy=True))
-            for name, value in state.items()
-        }
-    if home is None or not isinstance(method, Spsa):
+        copied_state = {}
+        for name, value in state.items():
+            if name == "model" and model_memory is not None:
+                copied_state[name] = model_memory.copy_(value)
+            else:
+                copied_state[name] = canonical(value.to(learner.device, copy=True))
+        return copied_state
+    if model_memory is None or not isinstance(method, Spsa):
         return method.initial_state(0)
-    return method.first_state(learner.model.initial(federation.streams, 0, out=home))
+    return method.first_state(learner.model.initial(federation.streams, 0, out=model_memory))
 
 
 def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaStep) -> WorkerReplica:
@@ -157,14 +169,14 @@ def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaS
     update = log.stepped if log is not None and log.stepped is not None else federation.method.server_update
     state = update(replica.state, inbox, step.round)
     changed = frozenset(name for name in state if state[name] is not replica.state.get(name))
-    return WorkerReplica(step.after, state, changed, replica.fillings)
+    return WorkerReplica(version=step.after, state=state, changed=changed, overwrite_count=replica.overwrite_count)
 
 
-def changed_state(federation: Federation, model: Tensor, wanted: bool) -> Tensors:
-    """Return the tensors other than the model that the last step changed, if they are wanted."""
+def report_changed_state(federation: Federation, model: Tensor, is_wanted: bool) -> Tensors:
+    """Return the tensors other than the model that the last step changed; nothing unless they are wanted."""
     replica = _REPLICAS[federation]
-    return {name: replica.state[name] for name in sorted(replica.changed - {"model"})} if wanted else {}
+    return {name: replica.state[name] for name in sorted(replica.changed - {"model"})} if is_wanted else {}
 
 
-def copy_of_model(federation: Federation, model: Tensor, item: None) -> Tensor:
+def copy_model(federation: Federation, model: Tensor, item: None) -> Tensor:
     return model.to("cpu", copy=True)

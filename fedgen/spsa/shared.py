@@ -12,10 +12,10 @@ from torch import Tensor
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout
 from fedgen.spsa.recipe import Recipe
-from fedgen.spsa.replica import Received
+from fedgen.spsa.replica import Messages
 
 
-def derivatives_layout(recipe: Recipe) -> Layout:
+def build_derivatives_layout(recipe: Recipe) -> Layout:
     """Return the layout of the rows on which attacks and rules act."""
     return Layout({"numbers": (recipe.samples,)})
 
@@ -23,15 +23,15 @@ def derivatives_layout(recipe: Recipe) -> Layout:
 def encode(recipe: Recipe, derivatives: Tensor) -> Array:
     """Quantise derivatives[..., k]. The scale is fixed, and values beyond its range become the largest number."""
     values = on_host(derivatives).nan_to_num().double().numpy()
-    return recipe.code.encode(values, recipe.code.first_level(recipe.typical))
+    return recipe.code.encode(values, recipe.code.choose_first_level(recipe.typical))
 
 
 def decode(recipe: Recipe, numbers: Array) -> Array:
     """Convert numbers[..., k] to derivatives float32[..., k]."""
-    return recipe.code.decode(numbers, recipe.code.first_level(recipe.typical)).astype(np.float32)
+    return recipe.code.decode(numbers, recipe.code.choose_first_level(recipe.typical)).astype(np.float32)
 
 
-def wire_numbers(recipe: Recipe, rows: Tensor) -> Array:
+def convert_to_numbers(recipe: Recipe, rows: Tensor) -> Array:
     """Return the numbers[n, k] that the wire carries for rows[n, k].
 
     Simulated clients with shared directions send derivatives, so that an attack scales or shifts these and not their
@@ -42,14 +42,15 @@ def wire_numbers(recipe: Recipe, rows: Tensor) -> Array:
     return recipe.code.clip_to_range(on_host(rows).numpy())
 
 
-def as_received(recipe: Recipe, rows: Tensor) -> Tensor:
+def read_derivatives(recipe: Recipe, rows: Tensor) -> Tensor:
     """Return the derivatives float32[n, k] that a receiver reads from rows[n, k]."""
-    return torch.from_numpy(decode(recipe, wire_numbers(recipe, rows))).to(rows.device)
+    return torch.from_numpy(decode(recipe, convert_to_numbers(recipe, rows))).to(rows.device)
 
 
-def aggregate_message(recipe: Recipe, aggregate: Tensor, share: float) -> Received:
+def encode_aggregate(recipe: Recipe, aggregate: Tensor, share: float) -> Messages:
     """Quantise the aggregate[k] of clients that have this share of the weight of all clients.
 
     Commutative steps are scaled by the share, so that a peer with few of a round's messages takes a short step.
     """
-    return Received(np.zeros(1, np.int64), encode(recipe, aggregate[None] * (share if recipe.commutative else 1.0)))
+    factor = share if recipe.commutative else 1.0
+    return Messages(clients=np.zeros(1, np.int64), numbers=encode(recipe, factor * aggregate[None]))

@@ -7,22 +7,23 @@ from fedgen.federation import Federation
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, Pool, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.spsa.method import Spsa
-from fedgen.spsa.replica_pool import ReplicaPool, Replicated, state_without_model
+from fedgen.spsa.replica_pool import ReplicaPool, Replicated, build_lazy_state
+from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
 
 
 class ReplicatedStar(StarLoop):
     """The server-based loop of a method whose clients apply the messages of all clients."""
 
     def initial_state(self, federation: Federation) -> Tensors:
-        return (
-            super().initial_state(federation) if federation.learner.device == HOST else state_without_model(federation)
-        )
+        if federation.learner.device == HOST:
+            return super().initial_state(federation)
+        return build_lazy_state(federation)
 
     def initial_handles(self, federation: Federation) -> Tensors:
-        return state_without_model(federation)
+        return build_lazy_state(federation)
 
     def wrap_pool(self, pool: Pool) -> Pool:
         return ReplicaPool(pool)
@@ -31,25 +32,40 @@ class ReplicatedStar(StarLoop):
         """Every rank steps and reads its own replica, without the others."""
         if not _has_replicas(session):
             return super().resident_state(session)
-        return _on_replicas(session, ReplicaPool(SerialPool(session.federation, Interrupt())))
+        return _move_to_replicas(session, ReplicaPool(SerialPool(session.federation, Interrupt())))
+
+    def run(self, session: Session, control: Control) -> None:
+        note_rounding_noise(session, control)
+        super().run(session, control)
 
     def before_round(self, session: Session) -> None:
         run_state = session.run_state
         if _has_replicas(session) and not isinstance(run_state.state["model"], Replicated):
-            run_state.state = _on_replicas(session, session.pool)
+            run_state.state = _move_to_replicas(session, session.pool)
         super().before_round(session)
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
-        if isinstance(model := session.run_state.state["model"], Replicated):
+        model = session.run_state.state["model"]
+        if isinstance(model, Replicated):
             method = session.federation.method
-            relayed = method.relayed(inbox) if isinstance(method, Spsa) else inbox
-            return model.stepped(relayed, session.run_state.round)
+            relayed_inbox = method.relayed(inbox) if isinstance(method, Spsa) else inbox
+            return model.apply_step(relayed_inbox, session.run_state.round)
         return super().update_state(session, inbox)
 
 
-def _on_replicas(session: Session, pool: Pool) -> Tensors:
-    initial = session.run_state.round == 0 == session.federation.method.setup_rounds
-    return Replicated.state_from(pool, session.run_state.state, initial)
+def note_rounding_noise(session: Session, control: Control) -> None:
+    """Before the first exchange, let a worker find out whether rounding drowns the derivatives."""
+    federation = session.federation
+    if session.run_state.round == -federation.method.setup_rounds and needs_noise_trial(federation):
+        (note,) = session.evaluated(describe_rounding_noise, [None], None)
+        if note:
+            control.note(note)
+
+
+def _move_to_replicas(session: Session, pool: Pool) -> Tensors:
+    """Return the session's state with its model kept by the workers of the pool."""
+    is_initial = session.run_state.round == 0 and session.federation.method.setup_rounds == 0
+    return Replicated.move_to_workers(pool, session.run_state.state, is_initial)
 
 
 def _has_replicas(session: Session) -> bool:

@@ -263,13 +263,13 @@ def compare_spsa(device, folder):
     result = completed(experiment, folder)
 
     recipe = Federation(experiment, on_host=True).method.recipe
-    directions = Replica.begin(recipe, parameters_to_vector(net.parameters()).detach().clone())
+    directions = Replica.from_initial(recipe, parameters_to_vector(net.parameters()).detach().clone())
     plain, total = copy.deepcopy(net).to(device), sum(len(y) for _, y in clients)
     weights = parameters_to_vector(plain.parameters()).detach()
     for step in range(ROUNDS):
         gradient = torch.zeros_like(weights)
         for client, batch in enumerate(clients):
-            z = directions.perturbations(step, np.array([client]))[0, 0].sign().to(device)
+            z = directions.build_perturbations(step, np.array([client]))[0, 0].sign().to(device)
             losses = []
             for sign in (1, -1):
                 vector_to_parameters(weights + sign * eps * z, plain.parameters())

@@ -286,7 +286,7 @@ class PretendedGpu(TorchDispatchMode):
         stack.enter_context(patch.object(Tensor, "new_tensor", _new_tensor))
         stack.enter_context(patch.object(generator, "_generator_of", lambda device: torch.Generator()))
         if not self.triton:
-            stack.enter_context(patch.object(directions, "gpu_implementation", lambda device: by_torch))
+            stack.enter_context(patch.object(directions, "choose_gpu_kernel", lambda device: by_torch))
         if self.graphs:
             stack.enter_context(patch.multiple(vmap_on_gpu, DEVICES=(GPU.type,), capture_graph=self._captured))
         self._patches.append(stack)

@@ -18,20 +18,20 @@ from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 from fedgen.spsa import by_numpy, by_torch, by_triton, directions
-from fedgen.spsa.directions import Stream, gpu_implementation
+from fedgen.spsa.directions import DirectionStreams, choose_gpu_kernel
 
 WORDS = st.integers(0, 2**32 - 1)
-STREAMS = st.builds(Stream, st.integers(0, 2**64 - 1), WORDS, st.lists(WORDS, min_size=1, max_size=8))
+STREAMS = st.builds(DirectionStreams, st.integers(0, 2**64 - 1), WORDS, st.lists(WORDS, min_size=1, max_size=8))
 
 
 @pytest.mark.parametrize("name", ["add_signs", "add_bytes"])
 @given(STREAMS, st.integers(0, 5000), st.sampled_from([inf, 1.5]))
-@example(Stream(2**64 - 1, 2**32 - 1, [2**32 - 1, *range(7)]), 2 * by_triton.TILE + 1, 1.5)
-@example(Stream(1, 1, [1]), 1, inf)
+@example(DirectionStreams(2**64 - 1, 2**32 - 1, [2**32 - 1, *range(7)]), 2 * by_triton.TILE + 1, 1.5)
+@example(DirectionStreams(1, 1, [1]), 1, inf)
 @settings(max_examples=15)
-def test_the_kernel_has_the_bits_of_numpy(name: str, stream: Stream, size: int, limit: float) -> None:
+def test_the_kernel_has_the_bits_of_numpy(name: str, stream: DirectionStreams, size: int, limit: float) -> None:
     if name == "add_bytes":
-        stream = Stream(stream.seed, stream.step, stream.numbers[:1])
+        stream = DirectionStreams(stream.seed, stream.step, stream.numbers[:1])
     generator = torch.Generator().manual_seed(size)
     table = torch.randn(2 ** len(stream.numbers) if name == "add_signs" else 256, generator=generator)
     expected = torch.randn(size + 2, generator=generator)
@@ -57,13 +57,13 @@ def tracer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Tracer]:
             return launch
 
     monkeypatch.setattr(by_triton, "add_directions", Launcher())
-    gpu_implementation.cache_clear()
+    choose_gpu_kernel.cache_clear()
     with Tracer(triton=True) as mock:
         yield mock
 
 
 def test_a_pass_is_one_launch_and_needs_no_memory(tracer: Tracer) -> None:
-    assert gpu_implementation(GPU) is by_triton
+    assert choose_gpu_kernel(GPU) is by_triton
     weights = torch.zeros(20_000, device=GPU)
     before = tracer.cuda.allocated
     with tracer.counting() as counts:
@@ -87,11 +87,11 @@ def test_a_run_has_the_hash_of_the_fallback(
     with tracer.counting() as counts:
         fused = run_in(experiment, "fused")
     assert any("by_triton" in line for line in counts.lines["launches"])
-    monkeypatch.setattr(directions, "gpu_implementation", lambda device: by_torch)
+    monkeypatch.setattr(directions, "choose_gpu_kernel", lambda device: by_torch)
     assert run_in(experiment, "fallback").sha256 == fused.sha256
 
 
 def test_a_kernel_with_other_bits_is_not_used(tracer: Tracer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(by_triton, "add_bytes", lambda *args: None)
-    assert gpu_implementation(GPU) is by_torch
+    assert choose_gpu_kernel(GPU) is by_torch
     assert "other bits" in take_gpu_notes()[0]

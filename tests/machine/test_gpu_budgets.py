@@ -151,7 +151,7 @@ SPSA = {"method": {"name": "spsa", "hash_every": 2}, "steps": None, "batch_size"
 def test_spsa_holds_the_weights_once_on_each_gpu(
     workers: int, tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica, "PART", 1 << 19)  # as small beside this model as it is beside a large one
+    monkeypatch.setattr(replica, "CHUNK_SIZE", 1 << 19)  # as small beside this model as it is beside a large one
     monkeypatch.setattr(replica, "add_signs", lambda weights, *others: weights.add_(0))  # in place, as the kernel
     experiment = tiny(model={"name": "mlp", "hidden": [3000, 3000]}, training=SPSA, federation={"cohort": 2})
     rounds, size = counted(experiment, tmp_path, workers)

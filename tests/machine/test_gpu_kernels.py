@@ -152,7 +152,7 @@ def test_spsa_measures_in_the_working_row_and_restores_it_after_an_error(tiny: T
         state["model"] = model.working_row.copy_(state["model"])
         broadcast, block = method.broadcast(state, 0), federation.block(torch.arange(1), state["model"], {}, 0)
         with tracer.counting() as counts:
-            assert method.probe.holding(broadcast.start) is model.working_row
+            assert method.probe.load(broadcast.start) is model.working_row
         assert counts.launches == 0
         method.client_update(broadcast, block)
         before = model.working_row.clone()

@@ -35,7 +35,7 @@ UPPER_PARTS = {
     "fedgen.sites": "fedgen.server",
     "fedgen.tables.audit": "fedgen.server",
     "fedgen.flower.server": "fedgen.server",
-    **{f"fedgen.spsa.{name}": "fedgen.clients" for name in ("replica_tasks", "shared_flooding")},
+    **{f"fedgen.spsa.{name}": "fedgen.clients" for name in ("replica_tasks", "rounding_noise", "shared_flooding")},
     **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "flooding_loop", "replica_pool")},
 }
 # They read days that files name, and never the clock.

@@ -31,8 +31,8 @@ SIZES = st.integers(0, 700)
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that small vectors have several; numba's are compiled in."""
-    monkeypatch.setattr(by_numpy, "CHUNK", 256)
-    monkeypatch.setattr(by_torch, "CHUNK", 384)
+    monkeypatch.setattr(by_numpy, "CHUNK_SIZE", 256)
+    monkeypatch.setattr(by_torch, "CHUNK_SIZE", 384)
 
 
 def pieces(seed: int, step: int, number: int, size: int, width: int) -> list[int]:
@@ -54,7 +54,7 @@ def grid(size: int, seed: int, scale: float = 2.0**-20) -> Tensor:
 
 
 def use(module: ModuleType, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(directions, "implementation_for", lambda vector: module)
+    patch.setattr(directions, "choose_kernel", lambda vector: module)
 
 
 @pytest.mark.extra
@@ -130,13 +130,13 @@ def test_parameters_of_a_model_are_changed_in_place(gpu: torch.device) -> None:
 
 def test_numba_takes_over_once_its_compilation_pays(monkeypatch: pytest.MonkeyPatch) -> None:
     weights = torch.zeros(1_000)
-    monkeypatch.setattr(directions, "WORK", directions.HostCounter())
-    assert directions.implementation_for(weights) is by_numpy
-    monkeypatch.setattr(directions, "COMPILATION", 100_000)
-    chosen = [directions.implementation_for(weights) for _ in range(4)]
+    monkeypatch.setattr(directions, "HOST_WORK", directions.HostCounter())
+    assert directions.choose_kernel(weights) is by_numpy
+    monkeypatch.setattr(directions, "COMPILATION_COST", 100_000)
+    chosen = [directions.choose_kernel(weights) for _ in range(4)]
     assert chosen == [by_numpy, by_numpy, by_numba, by_numba]
     monkeypatch.setattr(directions, "_numba_is_installed", lambda: False)
-    assert directions.implementation_for(weights) is by_numpy
+    assert directions.choose_kernel(weights) is by_numpy
 
 
 def test_numba_compiles_without_a_cache_folder() -> None:

@@ -14,10 +14,12 @@ from simulated_cluster import simulate
 from fedgen import replay, resume
 from fedgen.errors import SettingError
 from fedgen.server.store import checkpoint
-from fedgen.spsa.commutative import HALF, add_units
+from fedgen.spsa.codes import CODES
+from fedgen.spsa.commutative import HALF_WIDTH, add_units
 from fedgen.spsa.directions import add_bytes, add_signs
 from fedgen.spsa.flooding import Flood, Hop
-from fedgen.spsa.recipe import CODES, NORMAL, Grid, Recipe
+from fedgen.spsa.grid import Grid
+from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
 
 GRID = Grid(2.0**-20)
 RECIPE = Recipe(seed=5, counts=np.ones(4), code=CODES["int8"], lr=lambda step: 0.1, eps=lambda step: 0.01)
@@ -33,11 +35,11 @@ def plain_sum(distribution, start, steps, directions, units):
             total += drawn.long() * size
         else:
             add_bytes(drawn, RECIPE.seed, step, direction, torch.arange(256.0))
-            total += torch.from_numpy(np.rint(NORMAL * size)).long()[drawn.long()]
-    return ((total + HALF) % (2 * HALF) - HALF).float() * GRID.unit
+            total += torch.from_numpy(np.rint(NORMAL_VALUES * size)).long()[drawn.long()]
+    return ((total + HALF_WIDTH) % (2 * HALF_WIDTH) - HALF_WIDTH).float() * GRID.unit
 
 
-@given(st.sampled_from(["signs", "normal"]), st.sampled_from([100, HALF]), st.integers(1, 3), st.integers(0, 99))
+@given(st.sampled_from(["signs", "normal"]), st.sampled_from([100, HALF_WIDTH]), st.integers(1, 3), st.integers(0, 99))
 def test_any_order_gives_the_exact_sum_even_beyond_the_limit(distribution, largest, replicas, seed):
     random = np.random.default_rng(seed)
     steps, directions, units = (
@@ -64,12 +66,12 @@ def path_hop(fails=()):
 
 def test_a_message_crosses_each_link_once_and_a_lost_one_is_requested():
     start = Flood.empty(3, 1).with_messages(0, np.array([0]), np.array([0]), np.array([[7]]))
-    whole = start.after(path_hop()).after(path_hop()).after(path_hop())
+    whole = start.advance(path_hop()).advance(path_hop()).advance(path_hop())
     assert whole.sent.tolist() == [[0, 0, 0], [4 + 3, 0, 0], [0, 4 + 3, 0]]
     assert not len(whole.without_finished(np.ones(3, bool)).steps)
-    lost = start.after(path_hop([(1, 0)]))
+    lost = start.advance(path_hop([(1, 0)]))
     assert lost.known[:, 0].tolist() == [True, False, False]
-    repaired = lost.after(path_hop())
+    repaired = lost.advance(path_hop())
     assert repaired.known[:, 0].tolist() == [True, True, False]
     assert (repaired.sent[1, 0], repaired.sent[0, 1], repaired.arrived) == (2 * 7, 4 + 1, 7 + 5)
 

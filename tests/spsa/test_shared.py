@@ -20,11 +20,11 @@ from fedgen.server.store import checkpoint
 from fedgen.server.store.journal import read_lines
 from fedgen.spsa.commutative import add_units
 from fedgen.spsa.flooding import Flood, Hop
-from fedgen.spsa.log import records
+from fedgen.spsa.log import read_records
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe
 from fedgen.spsa.replica import Replica
-from fedgen.spsa.shared import as_received, decode, encode
-from fedgen.spsa.shared_flooding import changed_steps, decide_round, message_of
+from fedgen.spsa.shared import decode, encode, read_derivatives
+from fedgen.spsa.shared_flooding import build_round_message, decide_round, find_replacing_moves
 from fedgen.training.batches import draw_batches
 
 PEERS, SAMPLES = 7, 8
@@ -48,7 +48,7 @@ def experiment(mode="star", method=None, rounds=6, **changes):
 
 
 def logged(result):
-    return [record.received.numbers for record in records((result.folder / "updates.log").read_bytes())]
+    return [record.received.numbers for record in read_records((result.folder / "updates.log").read_bytes())]
 
 
 def model_of(result):
@@ -81,7 +81,7 @@ def test_quantised_derivatives_are_finite_and_survive_a_second_quantisation(reci
     numbers = encode(recipe, torch.tensor([values]))
     assert np.isfinite(decode(recipe, numbers)).all()
     assert np.array_equal(encode(recipe, torch.from_numpy(decode(recipe, numbers))), numbers)
-    assert np.array_equal(as_received(recipe, torch.from_numpy(numbers)), decode(recipe, numbers))
+    assert np.array_equal(read_derivatives(recipe, torch.from_numpy(numbers)), decode(recipe, numbers))
 
 
 @pytest.fixture(scope="module")
@@ -96,8 +96,8 @@ def test_a_step_is_the_aggregate_of_the_projected_gradients(run_in):
     )
     federation = Federation(setting)
     start = federation.method.initial_state(0)["model"]
-    replica = Replica.begin(federation.method.recipe, start)
-    above, below = replica.sides(0, np.array([3]))[0].unbind(1)
+    replica = Replica.from_initial(federation.method.recipe, start)
+    above, below = replica.copy_perturbed(0, np.array([3]))[0].unbind(1)
     directions = (above - below).sign()
     gradients = []
     for shard in federation.shards:
@@ -123,7 +123,7 @@ def test_the_grouped_probe_measures_what_the_module_does(model, shared):
     block = federation.block(torch.arange(3), start, {}, 5)
     batches = draw_batches(block, int(block.counts.median()), None, 1)  # so that one client has fewer samples
     grouped, plain = (
-        probe.measure(Replica.begin(federation.method.recipe, probe.holding(start)), block, batches, lambda _: None)
+        probe.measure(Replica.from_initial(federation.method.recipe, probe.load(start)), block, batches, lambda _: None)
         for probe in (GroupedProbe(federation.learner.model), ModuleProbe(federation.learner.trainer))
     )
     np.testing.assert_allclose(grouped[0], plain[0], atol=1e-4)
@@ -220,7 +220,7 @@ def test_any_delivery_of_late_lost_and_conflicting_messages_gives_equal_bits(
     """The reference applies one aggregate per round, in order. The largest numbers make the mean wrap around."""
     federation, random = federations[rule], np.random.default_rng(seed)
     recipe = replace(federation.method.recipe, distribution=distribution)
-    reference = Replica.begin(recipe, torch.from_numpy(random.normal(size=40)).float())
+    reference = Replica.from_initial(recipe, torch.from_numpy(random.normal(size=40)).float())
     weights, flood = reference.weights.repeat(PEERS, 1), Flood.empty(PEERS, SAMPLES)
     ring = np.arange(PEERS)
     receivers, senders = np.tile(ring, 2), np.concatenate([np.roll(ring, 1), np.roll(ring, -1)])
@@ -236,13 +236,13 @@ def test_any_delivery_of_late_lost_and_conflicting_messages_gives_equal_bits(
             flood = flood.with_messages(round, origins[places], partners, contents)
             if (~conflicts).any():
                 decision = decide_round(federation, recipe, round, origins[~conflicts], contents[partners == 0])
-                reference.apply(round, message_of(federation, recipe, decision))
+                reference.apply(round, build_round_message(federation, recipe, decision))
         else:
             applied = flood.counted
-        flood = flood.after(Hop(receivers, senders, random.random(2 * PEERS) < loss, np.zeros(2 * PEERS, bool), 1))
-        moves = changed_steps(federation, recipe, reference.grid, flood, applied)
+        flood = flood.advance(Hop(receivers, senders, random.random(2 * PEERS) < loss, np.zeros(2 * PEERS, bool), 1))
+        moves = find_replacing_moves(federation, recipe, reference.grid, flood, applied)
         directions = np.tile(np.arange(SAMPLES), len(moves.steps))
-        add_units(recipe, reference.grid, weights, moves.steps.repeat(SAMPLES), directions, moves.of(ring))
+        add_units(recipe, reference.grid, weights, moves.steps.repeat(SAMPLES), directions, moves.select_units(ring))
         flood, round = flood.without_finished(np.ones(PEERS, bool), whole_steps=True), round + 1
     assert (weights.view(torch.int32) == reference.weights.view(torch.int32)).all()
 

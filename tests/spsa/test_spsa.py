@@ -17,14 +17,14 @@ from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store.journal import read_lines, read_rounds
-from fedgen.spsa.exhibits import last_step
-from fedgen.spsa.log import LogFormat, Record, records
-from fedgen.spsa.replica import Received
+from fedgen.spsa.exhibits import tabulate_last_step
+from fedgen.spsa.log import LogFormat, LogRecord, read_records
+from fedgen.spsa.replica import Messages
 
 ROUNDS = 12
 
 
-def tables(**changes: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def build_tables(**changes: dict[str, Any]) -> dict[str, dict[str, Any]]:
     base: dict[str, dict[str, Any]] = {
         "data": {"clients": 6, "partition": "iid"},
         "model": {"name": "logistic"},
@@ -36,24 +36,24 @@ def tables(**changes: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {name: base.get(name, {}) | changes.get(name, {}) for name in base | changes}
 
 
-def experiment(**changes: dict[str, Any]) -> Experiment:
-    return Experiment(**tables(**changes))
+def build_experiment(**changes: dict[str, Any]) -> Experiment:
+    return Experiment(**build_tables(**changes))
 
 
-def received(result: Result) -> dict[int, dict[int, list[float]]]:
-    """{round: {client: numbers}} of the log."""
-    found = {}
-    for record in records((result.folder / "updates.log").read_bytes()):
+def read_logged_numbers(result: Result) -> dict[int, dict[int, list[float]]]:
+    """Return {round: {client: numbers}} from the log."""
+    numbers_by_round = {}
+    for record in read_records((result.folder / "updates.log").read_bytes()):
         pairs = zip(record.received.clients.tolist(), record.received.numbers.tolist(), strict=True)
-        found[record.step] = dict(pairs)
-    return found
+        numbers_by_round[record.step] = dict(pairs)
+    return numbers_by_round
 
 
 @pytest.mark.extra
 def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> None:
-    whole = run(experiment(), tmp_path / "whole")
-    assert run(experiment(training={"block": 6}), tmp_path / "blocks").sha256 == whole.sha256
-    run(experiment(federation={"rounds": 7}), tmp_path / "resumed")
+    whole = run(build_experiment(), tmp_path / "whole")
+    assert run(build_experiment(training={"block": 6}), tmp_path / "blocks").sha256 == whole.sha256
+    run(build_experiment(federation={"rounds": 7}), tmp_path / "resumed")
     assert resume(tmp_path / "resumed", rounds=ROUNDS).sha256 == whole.sha256
     assert (tmp_path / "resumed" / "updates.log").read_bytes() == (tmp_path / "whole" / "updates.log").read_bytes()
 
@@ -61,26 +61,26 @@ def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> Non
     assert (replayed.sha256, replayed.round, replayed.confirmed) == (whole.sha256, ROUNDS - 1, True)
     model = load_file(whole.folder / "model.safetensors")
     assert all(torch.equal(value, model[name]) for name, value in load_file(tmp_path / "last.safetensors").items())
-    early = run(experiment(federation={"rounds": 7}), tmp_path / "early")
+    early = run(build_experiment(federation={"rounds": 7}), tmp_path / "early")
     assert fedgen.replay(whole.folder, step=6).sha256 == early.sha256
-    near = fedgen.replay(whole.folder, step=6, from_checkpoint=True)
-    assert (near.sha256, near.rounds) == (early.sha256, 2)
-    one_each = read_rounds(whole.folder)[0].bytes
-    assert (one_each.up, one_each.down) == (6, 6 * (4 + 4 + 1 + 6))
+    from_checkpoint = fedgen.replay(whole.folder, step=6, from_checkpoint=True)
+    assert (from_checkpoint.sha256, from_checkpoint.rounds) == (early.sha256, 2)
+    first_round_bytes = read_rounds(whole.folder)[0].bytes
+    assert (first_round_bytes.up, first_round_bytes.down) == (6, 6 * (4 + 4 + 1 + 6))
 
 
 @pytest.mark.slow
 def test_two_workers_and_a_killed_driver_end_in_the_same_state(cluster: None, tmp_path: Path) -> None:
-    expected = run(experiment(), tmp_path / "whole").sha256
-    assert run(experiment(runtime={"backend": "ray", "workers": 2}), tmp_path / "ray").sha256 == expected
-    rounds = killed_run(tables(), tmp_path / "killed", after=7, more=3)
-    whole = run(experiment(federation={"rounds": rounds}), tmp_path / "as long")
+    expected = run(build_experiment(), tmp_path / "whole").sha256
+    assert run(build_experiment(runtime={"backend": "ray", "workers": 2}), tmp_path / "ray").sha256 == expected
+    rounds = killed_run(build_tables(), tmp_path / "killed", after=7, more=3)
+    whole = run(build_experiment(federation={"rounds": rounds}), tmp_path / "as long")
     assert resume(tmp_path / "killed").sha256 == whole.sha256
     assert (tmp_path / "killed" / "updates.log").read_bytes() == (whole.folder / "updates.log").read_bytes()
 
 
 def test_a_log_that_was_changed_is_named_with_its_round(tmp_path: Path) -> None:
-    result = run(experiment(), tmp_path / "run")
+    result = run(build_experiment(), tmp_path / "run")
     path = result.folder / "updates.log"
     whole = path.read_bytes()
     path.write_bytes(whole[:-3])
@@ -100,21 +100,22 @@ def test_bytes_are_those_of_the_packed_numbers_that_were_received(tmp_path: Path
     """Eight signs are a byte, and a record has the numbers of the cohort alone."""
     method = {"name": "spsa", "code": "sign", "samples": 8, "hash_every": 0}
     changes = {"federation": {"rounds": 2, "cohort": 2}, "tracking": {"report": True}}
-    result = run(experiment(training={"method": method}, **changes), tmp_path / "run")
-    one_each = read_rounds(result.folder)[0].bytes
+    result = run(build_experiment(training={"method": method}, **changes), tmp_path / "run")
+    first_round_bytes = read_rounds(result.folder)[0].bytes
     record = 4 + 4 + 1 + 2
-    assert (one_each.up, one_each.down) == (2, 6 * record)
+    assert (first_round_bytes.up, first_round_bytes.down) == (2, 6 * record)
     traffic = read_lines(result.folder / "exhibits.jsonl")[0]
     assert f"1 sent and {record} received" in traffic["caption"]
 
 
 def test_the_report_has_one_count_of_bytes(tmp_path: Path) -> None:
-    """Those of all clients and rounds are those of one client in its table, hashes included; headers stand apart."""
+    """The table of one client agrees with the totals of the rounds. It includes hashes, and lists headers apart."""
     method = {"name": "spsa", "hash_every": 2}
     changes = {"federation": {"rounds": 5, "cohort": 6}, "tracking": {"report": True}}
-    result = run(experiment(training={"method": method}, **changes), tmp_path / "run")
+    result = run(build_experiment(training={"method": method}, **changes), tmp_path / "run")
     rounds = read_rounds(result.folder)
-    up, down = (sum(each) for each in zip(*((one.bytes.up, one.bytes.down) for one in rounds), strict=True))
+    up = sum(record.bytes.up for record in rounds)
+    down = sum(record.bytes.down for record in rounds)
     table = read_lines(result.folder / "exhibits.jsonl")[0]
     name, *counts = table["rows"][1]
     assert (name, counts[:2]) == ("this run, 5 steps", [f"{up // 6} B", f"{down // 6} B"])
@@ -125,14 +126,14 @@ def test_the_report_notes_weights_that_can_grow_no_further(tmp_path: Path) -> No
     for lr, names in ((1e-3, ["traffic", "step"]), (1e3, ["traffic", "step", "limit"])):
         method = {"name": "spsa", "pool": 100}
         changes = {"training": {"method": method, "optimizer": {"lr": lr}}, "federation": {"rounds": 1}}
-        result = run(experiment(tracking={"report": True}, **changes), tmp_path / str(lr))
+        result = run(build_experiment(tracking={"report": True}, **changes), tmp_path / str(lr))
         assert [line["name"] for line in read_lines(result.folder / "exhibits.jsonl")] == names
 
 
 def test_a_replay_names_the_file_that_has_changed(tmp_path: Path) -> None:
-    start = run(experiment(federation={"rounds": 1}), tmp_path / "start").folder / "model.safetensors"
+    start = run(build_experiment(federation={"rounds": 1}), tmp_path / "start").folder / "model.safetensors"
     model = {"name": "logistic", "weights": str(start)}
-    result = run(experiment(model=model, federation={"rounds": 1}), tmp_path / "run")
+    result = run(build_experiment(model=model, federation={"rounds": 1}), tmp_path / "run")
     start.write_bytes((result.folder / "model.safetensors").read_bytes())
     with pytest.raises(SettingError, match=r"start.model.safetensors: changed since this run began"):
         fedgen.replay(result.folder)
@@ -141,7 +142,9 @@ def test_a_replay_names_the_file_that_has_changed(tmp_path: Path) -> None:
 @pytest.mark.extra
 def test_a_log_of_another_run_is_refused(tmp_path: Path) -> None:
     here, other, longer = (
-        run(experiment(experiment={"seed": seed}, training={"method": {"name": "spsa", "samples": samples}}), path)
+        run(
+            build_experiment(experiment={"seed": seed}, training={"method": {"name": "spsa", "samples": samples}}), path
+        )
         for path, seed, samples in ((tmp_path / "a", 0, 1), (tmp_path / "b", 1, 1), (tmp_path / "c", 0, 2))
     )
     for source, message in (
@@ -157,15 +160,15 @@ def test_a_log_of_another_run_is_refused(tmp_path: Path) -> None:
 
 def test_batch_norm_measures_single_samples(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
     """Losses are those of the module in evaluation, whose statistics stay as they were."""
-    user_module("normalised", NORMALISED)
+    user_module("normalised", NET_WITH_BATCH_NORM)
     changes = {"model": {"name": "normalised:Net"}, "training": {"method": "spsa", "batch_size": 1}}
-    result = run(experiment(federation={"rounds": 2}, **changes), tmp_path / "run")
+    result = run(build_experiment(federation={"rounds": 2}, **changes), tmp_path / "run")
     assert float(load_file(result.folder / "model.safetensors")["1.running_mean"].abs().max()) == 0
 
 
 def test_hashes_can_be_compared_in_every_round(tmp_path: Path) -> None:
     method = {"name": "spsa", "hash_every": 1}
-    result = run(experiment(training={"method": method}, federation={"rounds": 3}), tmp_path / "run")
+    result = run(build_experiment(training={"method": method}, federation={"rounds": 3}), tmp_path / "run")
     assert fedgen.replay(result.folder).confirmed
 
 
@@ -173,26 +176,32 @@ def test_hashes_can_be_compared_in_every_round(tmp_path: Path) -> None:
 def test_a_non_finite_loss_cannot_move_the_weights_far(
     code: str, tmp_path: Path, user_module: Callable[[str, str], Path]
 ) -> None:
-    user_module("diverged", CHANGING.format(condition="False").replace("x.flatten(1))", "x.flatten(1)) * torch.nan"))
+    user_module(
+        "diverged",
+        NET_THAT_CHANGES_ITS_WEIGHTS.format(condition="False").replace("x.flatten(1))", "x.flatten(1)) * torch.nan"),
+    )
     method = {"name": "spsa", "code": code}
     changes = {"model": {"name": "diverged:Net"}, "training": {"method": method}, "federation": {"rounds": 3}}
-    result = run(experiment(**changes), tmp_path / "run")
+    result = run(build_experiment(**changes), tmp_path / "run")
     assert "not_finite" in {line["event"] for line in read_lines(result.folder / "events.jsonl")}
     assert fedgen.replay(result.folder).confirmed
 
 
 def test_a_pool_of_directions_is_replayed_from_its_sums(tmp_path: Path) -> None:
     method = {"name": "spsa", "pool": 50}
-    assert fedgen.replay(run(experiment(training={"method": method}), tmp_path / "run").folder).confirmed
+    assert fedgen.replay(run(build_experiment(training={"method": method}), tmp_path / "run").folder).confirmed
     with pytest.raises(SettingError, match=r"training.method.pool = 50 makes"):
-        run(experiment(training={"method": {**method, "directions": "normal"}}), tmp_path / "normal")
+        run(build_experiment(training={"method": {**method, "directions": "normal"}}), tmp_path / "normal")
 
 
 def test_clients_in_lockstep_measure_what_the_module_computes(tmp_path: Path) -> None:
     method = {"name": "spsa", "code": "float32", "samples": 2}
     one, other = (
-        received(
-            run(experiment(training={"method": method, "engine": engine}, federation={"rounds": 1}), tmp_path / engine)
+        read_logged_numbers(
+            run(
+                build_experiment(training={"method": method, "engine": engine}, federation={"rounds": 1}),
+                tmp_path / engine,
+            )
         )
         for engine in ("stacked", "sequential")
     )
@@ -208,7 +217,7 @@ def test_a_run_of_another_method_has_no_log(tmp_path: Path, tiny: Callable[..., 
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({"aggregation": {"rule": "median"}}, "aggregation.rule = .*median.* set training.method.shared = true"),
         ({"aggregation": {"norm_limit": 2.0}}, "aggregation.norm_limit = 2.0 .* set training.method.shared = true"),
@@ -224,34 +233,34 @@ def test_a_run_of_another_method_has_no_log(tmp_path: Path, tiny: Callable[..., 
         ({"federation": {"server_optimizer": "adam"}}, "no server update"),
     ],
 )
-def test_settings_without_effect_are_refused(changes: dict[str, Any], told: str, tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match=told):
-        run(experiment(**changes), tmp_path / "run")
+def test_settings_without_effect_are_refused(changes: dict[str, Any], message: str, tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match=message):
+        run(build_experiment(**changes), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
 def test_faults_with_a_server_are_only_for_replicated_methods() -> None:
     for key in ("loss", "late", "churn"):
-        assert experiment(faults={key: 0.5})
+        assert build_experiment(faults={key: 0.5})
         with pytest.raises(SettingError, match=f"faults.{key} = 0.5 has no effect outside gossip"):
-            experiment(training={"method": "sgd"}, faults={key: 0.5})
+            build_experiment(training={"method": "sgd"}, faults={key: 0.5})
     with pytest.raises(SettingError, match=r"newcomers = .* nobody is there at the start"):
-        experiment(faults={"newcomers": [3] * 6})
+        build_experiment(faults={"newcomers": [3] * 6})
 
 
 @pytest.mark.extra
 def test_lost_late_and_absent_bytes_are_missing_for_all(tmp_path: Path) -> None:
     faults = {"loss": 0.2, "late": 0.2, "churn": 0.2, "away": 2}
-    result = run(experiment(faults=faults, federation={"rounds": 30}), tmp_path / "run")
+    result = run(build_experiment(faults=faults, federation={"rounds": 30}), tmp_path / "run")
     rounds = read_rounds(result.folder)
-    assert {len(numbers) for numbers in received(result).values()} >= {1, 2, 3, 4}
+    assert {len(numbers) for numbers in read_logged_numbers(result).values()} >= {1, 2, 3, 4}
     assert any(record.clients.late for record in rounds)
     assert any(record.clients.late + record.clients.admitted < 6 for record in rounds), "nobody was away"
     assert fedgen.replay(result.folder).confirmed
-    alone = run(experiment(data={"clients": 1}, faults={"churn": 0.5, "away": 1}), tmp_path / "alone")
+    alone = run(build_experiment(data={"clients": 1}, faults={"churn": 0.5, "away": 1}), tmp_path / "alone")
     skipped = [record.round for record in read_rounds(alone.folder) if record.skipped]
     assert 0 < len(skipped) < ROUNDS
-    assert set(received(alone)) == set(range(ROUNDS)) - set(skipped)
+    assert set(read_logged_numbers(alone)) == set(range(ROUNDS)) - set(skipped)
     last = max(skipped)
     assert fedgen.replay(alone.folder, step=last).sha256 == fedgen.replay(alone.folder, step=last - 1).sha256
     log = alone.folder / "updates.log"
@@ -266,37 +275,45 @@ def test_newcomers_continue_with_the_model_of_the_others(pool: int, tmp_path: Pa
     """They come with nothing but the start model, and read what was sent before."""
     faults = {"newcomers": [9, 4], "churn": 0.1, "away": 2}
     training = {"method": {"name": "spsa", "hash_every": 4, "pool": pool}}
-    result = run(experiment(faults=faults, training=training), tmp_path / "run")
+    result = run(build_experiment(faults=faults, training=training), tmp_path / "run")
     joined = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "newcomers"]
     assert [(event["round"], event["clients"]) for event in joined] == [(4, [4]), (9, [5])]
     for event in joined:
         before = run(
-            experiment(faults=faults, training=training, federation={"rounds": event["round"]}),
+            build_experiment(faults=faults, training=training, federation={"rounds": event["round"]}),
             tmp_path / str(event["round"]),
         )
         assert event["sha256"] == before.sha256 == fedgen.replay(result.folder, step=event["round"] - 1).sha256
         assert event["log_bytes"] == len((before.folder / "updates.log").read_bytes())
-    assert {client for step, numbers in received(result).items() if step < 4 for client in numbers} <= {0, 1, 2, 3}
-    assert {client for numbers in received(result).values() for client in numbers} == {*range(6)}
-    run(experiment(faults=faults, training=training, federation={"rounds": 3}), tmp_path / "resumed")
+    assert {client for step, numbers in read_logged_numbers(result).items() if step < 4 for client in numbers} <= {
+        0,
+        1,
+        2,
+        3,
+    }
+    assert {client for numbers in read_logged_numbers(result).values() for client in numbers} == {*range(6)}
+    run(build_experiment(faults=faults, training=training, federation={"rounds": 3}), tmp_path / "resumed")
     assert resume(tmp_path / "resumed", rounds=ROUNDS).sha256 == result.sha256
 
 
 @pytest.mark.parametrize("code", ["int8", "int4", "sign", "log8"])
 def test_attacks_change_the_numbers_that_are_sent(code: str, tmp_path: Path) -> None:
     method = {"name": "spsa", "code": code}
-    honest = run(experiment(training={"method": method}, federation={"rounds": 1}), tmp_path / "honest")
+    honest = run(build_experiment(training={"method": method}, federation={"rounds": 1}), tmp_path / "honest")
     byzantine = {"attack": {"name": "sign_flip", "scale": 1000.0}, "clients": [1, 4]}
     attacked = run(
-        experiment(training={"method": method}, federation={"rounds": 1}, byzantine=byzantine), tmp_path / "run"
+        build_experiment(training={"method": method}, federation={"rounds": 1}, byzantine=byzantine), tmp_path / "run"
     )
-    most = {"int8": 127, "log8": 127, "int4": 7, "sign": 1}[code]
-    for client, numbers in received(honest)[0].items():
-        sent = received(attacked)[0][client]
-        assert sent == ([-most if numbers[0] > 0 else most] if client in (1, 4) and numbers[0] else numbers)
+    largest_number = {"int8": 127, "log8": 127, "int4": 7, "sign": 1}[code]
+    for client, numbers in read_logged_numbers(honest)[0].items():
+        sent = read_logged_numbers(attacked)[0][client]
+        if client in (1, 4):
+            assert sent == [-largest_number * np.sign(numbers[0])]
+        else:
+            assert sent == numbers
 
 
-NORMALISED = """
+NET_WITH_BATCH_NORM = """
 from torch import nn
 
 class Net(nn.Sequential):
@@ -304,7 +321,7 @@ class Net(nn.Sequential):
         super().__init__(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10))
 """
 
-CHANGING = """
+NET_THAT_CHANGES_ITS_WEIGHTS = """
 import torch
 
 class Net(torch.nn.Module):
@@ -320,15 +337,17 @@ class Net(torch.nn.Module):
 
 
 def test_a_client_whose_weights_differ_ends_the_run(tmp_path: Path, user_module: Callable[[str, str], Path]) -> None:
-    user_module("changing", CHANGING.format(condition="len(x) == 16 and not torch.is_grad_enabled()"))
+    user_module(
+        "changing", NET_THAT_CHANGES_ITS_WEIGHTS.format(condition="len(x) == 16 and not torch.is_grad_enabled()")
+    )
     with pytest.raises(RunFailed, match=r"client \d.*other weights.*round 4"):
-        run(experiment(model={"name": "changing:Net"}), tmp_path / "run")
+        run(build_experiment(model={"name": "changing:Net"}), tmp_path / "run")
 
 
 @pytest.mark.extra
 def test_clients_learn_by_single_bytes(tmp_path: Path) -> None:
-    """Around GGEUR too, whose head in closed form is where the bytes begin."""
-    settings = experiment(training={"optimizer": {"lr": 0.02}}, federation={"rounds": 300})
+    """They also learn inside GGEUR, starting from its closed-form head."""
+    settings = build_experiment(training={"optimizer": {"lr": 0.02}}, federation={"rounds": 300})
     result = run(settings, tmp_path / "run")
     assert result.metrics["accuracy"] is not None
     assert result.metrics["accuracy"] > 0.7
@@ -345,7 +364,7 @@ def test_clients_learn_by_single_bytes(tmp_path: Path) -> None:
 
 
 def test_the_report_shows_the_derivatives_of_the_last_step() -> None:
-    form = LogFormat(clients=4, samples=1, code="int8", hash_every=0)
-    received = Received(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
-    rows = last_step(form, form.encode(Record(0, received), b"")).rows
+    log_format = LogFormat(clients=4, samples=1, code="int8", hash_every=0)
+    received = Messages(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
+    rows = tabulate_last_step(log_format, log_format.encode(LogRecord(0, received), b"")).rows
     assert [row[:3] for row in rows] == [(0, 5.0, "rises"), (2, -7.0, "falls"), (3, 0.0, "stays")]

@@ -14,7 +14,7 @@ from paths import HELPERS
 from pretended import GPU, PretendedGpu
 
 from fedgen.machine.gpu_notes import take_gpu_notes
-from fedgen.spsa.directions import add_signs, gpu_implementation
+from fedgen.spsa.directions import add_signs, choose_gpu_kernel
 
 needs_triton = pytest.mark.skipif(find_spec("triton") is None, reason="triton is not installed (make extratest)")
 
@@ -53,7 +53,7 @@ def test_the_kernel_compiles_for_a100_and_h100(
 def test_without_a_working_triton_torch_computes_and_a_note_says_why() -> None:
     """Triton is either missing here, or cannot launch on the mock."""
     take_gpu_notes()
-    gpu_implementation.cache_clear()
+    choose_gpu_kernel.cache_clear()
     expected = torch.zeros(300)
     add_signs(expected, 1, 2, [3], torch.tensor([-1.0, 1.0]))
     with PretendedGpu(triton=True):
