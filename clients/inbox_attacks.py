@@ -14,7 +14,7 @@ import torch
 from fedgen.aggregation.admission import as_sent
 from fedgen.aggregation.batches import batched_rule
 from fedgen.attacks.search import SearchingAttack, run_searches
-from fedgen.clients.cohort import attack_context_of, check_attack_result
+from fedgen.clients.attacking import attack_context_of, check_attack_result
 from fedgen.clients.compressing import PUBLIC, for_one_receiver
 from fedgen.clients.inboxes import compute_shares, gather_inbox
 from fedgen.clients.merge_records import MergeInputs, Receivers

@@ -1,7 +1,8 @@
 """The tasks of gossip peers for workers, whose results do not pass through the coordinator.
 
-A worker that shares memory with the coordinator writes its rows into the table of all peers; a block that is computed
-again writes the same rows. A worker on a node leaves its rows there as pages.
+A table is a tensor [N, ...] with one row for each peer. A worker that shares memory with the coordinator writes its
+rows into that table; a block that is computed again writes the same rows. A worker on a node of a cluster leaves its
+rows there as pages: groups of consecutive rows, to which the coordinator holds only references.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MODEL = "model"
 
 @dataclass(frozen=True)
 class PeerTraining:
-    """The inputs of training. The table into[N, d] takes the trained models, or None leaves them on the node."""
+    """The inputs of training. Models are written into the table `into` [N, d], or stay on the node if it is None."""
 
     inputs: ExchangeInputs
     paging: Paging
@@ -40,7 +41,7 @@ class PeerTraining:
 
 @dataclass(frozen=True)
 class PagedPeers:
-    """`TrainedPeers` whose models and client state are in pages."""
+    """`TrainedPeers` whose large tensors are in pages: the peers' `own` models, those `sent`, and the client state."""
 
     report: BlockReport
     models: Models
@@ -51,25 +52,25 @@ class PagedPeers:
     def whole(self, fetch: Fetch) -> tuple[BlockReport, Models]:
         """Return the results, with remote tensors for what is in pages."""
         report = replace(self.report, client_state=join_pages(self.client_state, fetch))
-        own = join_pages(self.own, fetch).get(MODEL, self.models.own)
-        models = replace(self.models, own=own, sent=join_pages(self.sent, fetch).get(MODEL, self.models.sent))
-        return report, models
+        own_models = join_pages(self.own, fetch).get(MODEL, self.models.own)
+        sent_models = join_pages(self.sent, fetch).get(MODEL, self.models.sent)
+        return report, replace(self.models, own=own_models, sent=sent_models)
 
 
 def train_on_worker(
     federation: Federation, shared: PeerTraining, plan: tuple[BlockClients, list[int]]
 ) -> list[PagedPeers]:
-    """Train consecutive blocks of these sizes, and leave their large results with the worker."""
-    members, sizes = plan
-    blocks = (with_leaves(members, Tensor, partial(_part, rows)) for rows in _ranges(sizes))
+    """Train a plan: the peers of several blocks, and the size of each block. Large results stay with the worker."""
+    all_peers, block_sizes = plan
+    blocks = (with_leaves(all_peers, Tensor, partial(_select_rows, rows)) for rows in _cut_into_slices(block_sizes))
     return [_train_block(federation, shared, block) for block in in_sequence(blocks)]
 
 
-def _ranges(sizes: list[int]) -> list[slice]:
+def _cut_into_slices(sizes: list[int]) -> list[slice]:
     return [slice(stop - size, stop) for size, stop in zip(sizes, accumulate(sizes), strict=True)]
 
 
-def _part(rows: slice, table: Tensor) -> Tensor:
+def _select_rows(rows: slice, table: Tensor) -> Tensor:
     return canonical(table[rows])
 
 
@@ -78,22 +79,26 @@ def _train_block(federation: Federation, shared: PeerTraining, block_clients: Bl
     models = trained.models.value
     report = trained.report
     own_pages: tuple[Page, ...] = ()
-    sent: tuple[Page, ...] = ()
+    sent_pages: tuple[Page, ...] = ()
     if shared.into is not None:
         place_rows(shared.into, report.clients, models.own)
     else:
         own_pages = shared.paging.split({MODEL: models.own})
         if models.sent is not None:
-            sent = shared.paging.split({MODEL: models.sent})
+            sent_pages = shared.paging.split({MODEL: models.sent})
             models = replace(models, sent=None)
-    client_state = shared.paging.split(report.client_state)
-    models = replace(models, own=models.own.new_empty(0))
-    return PagedPeers(replace(report, client_state={}), models, own_pages, sent, client_state)
+    return PagedPeers(
+        report=replace(report, client_state={}),
+        models=replace(models, own=models.own.new_empty(0)),
+        own=own_pages,
+        sent=sent_pages,
+        client_state=shared.paging.split(report.client_state),
+    )
 
 
 @dataclass(frozen=True)
 class MergeInPlace:
-    """A merge, with the tables into {name: [N, ...]} that take the state after it."""
+    """The inputs of a merge whose new state is written into the tables `into` {name: [N, ...]}."""
 
     merge: MergeInputs
     into: Tensors
@@ -117,8 +122,8 @@ class PagedMerge:
 
     def whole(self, fetch: Fetch) -> MergeReport:
         """Return the report, with remote tensors for what is in pages."""
-        large = {} if self.memories is None else self.memories.tensors(fetch)
-        memories: Memories = with_leaves(self.report.memories, Stub, lambda stub: large[stub.key])
+        large_tensors = {} if self.memories is None else self.memories.tensors(fetch)
+        memories: Memories = with_leaves(self.report.memories, Stub, lambda stub: large_tensors[stub.key])
         return replace(self.report, state=join_pages(self.state, fetch), memories=memories)
 
 
@@ -132,36 +137,44 @@ class Stub:
 def merge_on_node(
     components: Components, paging: Paging, plan: tuple[MergeInputs, Delivery, list[int]]
 ) -> list[PagedMerge]:
-    """Merge consecutive blocks of these sizes, and leave their large results on the node."""
-    merge, delivery, sizes = plan
-    if len(sizes) == 1:
-        return [_to_pages(paging, merge_block(components, merge, delivery))]
-    blocks = (restrict_inputs(merge, delivery, torch.arange(rows.start, rows.stop)) for rows in _ranges(sizes))
-    return [_to_pages(paging, merge_block(components, *block)) for block in blocks]
+    """Merge a plan: the inputs of several blocks, and the size of each block. Large results stay on the node."""
+    merge, delivery, block_sizes = plan
+    if len(block_sizes) == 1:
+        return [_move_to_pages(paging, merge_block(components, merge, delivery))]
+    results = []
+    for rows in _cut_into_slices(block_sizes):
+        block_merge, block_delivery = restrict_inputs(merge, delivery, torch.arange(rows.start, rows.stop))
+        results.append(_move_to_pages(paging, merge_block(components, block_merge, block_delivery)))
+    return results
 
 
-def restrict_inputs(merge: MergeInputs, delivery: Delivery, places: Tensor) -> tuple[MergeInputs, Delivery]:
-    """The inputs of the receivers at places[k]: their own rows, and the models of their neighbours only."""
-    delivery = delivery.select(places)
+def restrict_inputs(merge: MergeInputs, delivery: Delivery, positions: Tensor) -> tuple[MergeInputs, Delivery]:
+    """Return the inputs of the receivers at positions[k]: their own rows, and the models of their neighbours only."""
+    delivery = delivery.select(positions)
     mail = Mail(merge.messages, delivery.received).received_only()
-    return replace(merge.select(places), messages=mail.messages), replace(delivery, received=mail.received)
+    return replace(merge.select(positions), messages=mail.messages), replace(delivery, received=mail.received)
 
 
-def _to_pages(paging: Paging, report: MergeReport) -> PagedMerge:
-    large: Tensors = {}
+def _move_to_pages(paging: Paging, report: MergeReport) -> PagedMerge:
+    large_tensors: Tensors = {}
 
     def set_aside(tensor: Tensor) -> Tensor | Stub:
         if tensor.nbytes < OWN_PAGE_BYTES:
             return tensor
-        large[key := str(len(large))] = tensor
+        key = str(len(large_tensors))
+        large_tensors[key] = tensor
         return Stub(key)
 
-    rest = replace(report, state={}, memories=with_leaves(report.memories, Tensor, set_aside))
-    return PagedMerge(rest, paging.split(report.state), Page.of(large) if large else None)
+    memories_with_stubs = with_leaves(report.memories, Tensor, set_aside)
+    return PagedMerge(
+        report=replace(report, state={}, memories=memories_with_stubs),
+        state=paging.split(report.state),
+        memories=Page.of(large_tensors) if large_tensors else None,
+    )
 
 
 RowFunction = Callable[..., Tensors]
-"""(agreement, peers[n], rows[n, ...] of each table) -> {name: [n, ...]}."""
+"""(components, peers[n], rows[n, ...] of each table) -> {name: [n, ...]}."""
 
 
 def measure_rows(components: Components, function: RowFunction, arguments: tuple[Tensor, ...]) -> Tensors:
@@ -176,4 +189,5 @@ def compute_rows(
     function, paging = shared
     result = function(components, *arguments)
     numbers = {name: value for name, value in result.items() if value.dim() == 1}
-    return paging.split({name: table for name, table in result.items() if name not in numbers}), numbers
+    tables = {name: value for name, value in result.items() if name not in numbers}
+    return paging.split(tables), numbers

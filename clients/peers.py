@@ -13,15 +13,9 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import refused_statistics
 from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.cohort import (
-    BlockClients,
-    BlockReport,
-    ExchangeInputs,
-    block_of,
-    decode_arrivals,
-    sent_by,
-    train_survivors,
-)
+from fedgen.clients.attacking import attack_block_rows, decode_arrivals
+from fedgen.clients.client_failures import train_survivors
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, block_of
 from fedgen.clients.compressing import publish
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.federation import Federation
@@ -175,7 +169,8 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
 
     # Attacks and noise see whole models, that is, differences from zero.
     zeros = block.start.new_zeros(layout.size)
-    sent, weights = sent_by(federation, inputs, layout, block, replace(update, rows=own_models), zeros, start_messages)
+    update = replace(update, rows=own_models)
+    sent, weights = attack_block_rows(federation, inputs.broadcast.phase, layout, block, update, zeros, start_messages)
     client_state = update.client_state
     sizes: dict[int, int] = {}
     channel = federation.channel(layout)

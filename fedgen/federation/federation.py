@@ -42,7 +42,7 @@ from fedgen.streams import Streams
 from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.fit import module_at
 
-CROSS_EVALUATED = 10
+MAX_CROSS_EVALUATED_CLIENTS = 10
 """The size of the sample of `Federation.cross_evaluated`."""
 
 
@@ -82,6 +82,7 @@ class Federation(Components):
         experiment = apply_suggestions(on_device(pin_revisions(experiment)))
         training = experiment.training
         prepare_process(training.threads, training.device, training.precision, training.deterministic)
+        # 1. The samples, and their division among the clients. Errors of both are reported together.
         data = data or load_dataset(experiment)
         errors = ErrorCollector()
         with errors.collecting():
@@ -90,10 +91,12 @@ class Federation(Components):
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
         with reporting_conflicts(experiment):
             if client_split is None:
-                whole = data.dataset
-                changed, client_split = errors.also(lambda: divide_dataset(experiment, whole, self.feature_skew))
-                data = data if changed is data.dataset else Loaded.of(changed)
+                divide = partial(divide_dataset, experiment, data.dataset, self.feature_skew)
+                divided_dataset, client_split = errors.also(divide)
+                if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
+                    data = Loaded.of(divided_dataset)
             errors.check()
+        # 2. The model, the method and the other components.
         if on_host is None:
             on_host = coordinates_on_host(experiment)
         super().__init__(experiment, data.dataset, client_split.counts, client_split.class_counts, probe, on_host)
@@ -105,20 +108,25 @@ class Federation(Components):
         self.client_tests = client_split.client_tests
         self.training = client_split.training
         self.owners = client_split.owners
-        wanted = self.rule.root_samples if client_split.serves else 0
-        self.root, held_back = root_of(experiment, wanted, client_split.held_out, Streams(experiment.split_seed))
-        self.trusted, self.validation = trusted_of(self, held_back)
+        # 3. The server's samples.
+        root_size = self.rule.root_samples if client_split.serves else 0
+        self.root, other_held_out = root_of(
+            experiment, root_size, client_split.held_out, Streams(experiment.split_seed)
+        )
+        self.trusted, self.validation = trusted_of(self, other_held_out)
         self.personalise = personalise_of(experiment)
-        roots = [] if self.root is None else [self.root]
-        here = torch.tensor([len(samples) for samples in (*self.shards, *roots)], dtype=torch.int64)
-        agreed = torch.nn.functional.pad(client_split.counts, (0, len(roots)))
-        self.counts = torch.where(here > 0, here, agreed)
+        # 4. The tensors from which blocks are built.
+        all_shards = list(self.shards)
+        if self.root is not None:
+            all_shards.append(self.root)
+        self.counts = _count_samples(all_shards, client_split.counts)
         if self.declared.traits.gradients and not self.declared.traits.own_data:
             check_batches(experiment, self.learner.model, self.counts.tolist(), self.root)
-        self._adapted: tuple[Tensor, Adaptation] | None = None
         self._x = lazy_samples.on_device(data.x, self.learner.device)
         self._y = data.y.to(self.learner.device)
-        self._index = pad_sequence([*self.shards, *roots], batch_first=True, padding_value=len(self.dataset.y))
+        padding_index = len(self.dataset.y)  # `data.x` and `data.y` end with one sample of zeros
+        self._padded_shards = pad_sequence(all_shards, batch_first=True, padding_value=padding_index)
+        self._last_adaptation: tuple[Tensor, Adaptation] | None = None
 
     @property
     def server(self) -> Tensor:
@@ -143,40 +151,69 @@ class Federation(Components):
     @lazy_property
     def fits_custom_encoder(self) -> bool:
         """Whether the samples have passed through custom code that may have learned from them."""
-        read = self.dataset.intake
-        return isinstance(read, EncodedInputReader) and ":" in read.encoder and is_fitted(read.encoder, read.parameters)
+        reader = self.dataset.intake
+        if not isinstance(reader, EncodedInputReader):
+            return False
+        is_import_path = ":" in reader.encoder
+        return is_import_path and is_fitted(reader.encoder, reader.parameters)
 
     @lazy_property
-    def _custom_code(self) -> str:
+    def _custom_code_name(self) -> str:
         """The custom method, wrapper or stateful model that could write to frozen parameters; "" if there is none."""
-        training, model = self.experiment.training, self.experiment.model.name
-        parts = [("method", training.method.name), *(("wrapper", each.name) for each in training.wrappers)]
-        parts += [] if self.learner.model.settled else [("model", model)]
-        for kind, name in parts:
+        training = self.experiment.training
+        components = [("method", training.method.name)]
+        components += [("wrapper", wrapper.name) for wrapper in training.wrappers]
+        if not self.learner.model.settled:
+            components.append(("model", self.experiment.model.name))
+        for kind, name in components:
             if ":" in name or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
                 return f"the {kind} {name!r}"
         return ""
 
     def guard_frozen(self) -> AbstractContextManager[None]:
         """Return a context that raises FedgenError if custom code changes a frozen parameter of the model."""
-        return self.learner.model.guard_frozen(self._custom_code) if self._custom_code else nullcontext()
+        if not self._custom_code_name:
+            return nullcontext()
+        return self.learner.model.guard_frozen(self._custom_code_name)
 
     def block(self, clients: Tensor, start: Tensor, client_state: Tensors, round: int) -> Block:
-        """Build the block of these clients on the device, padded with zeros. start is [d] for all, or [n, d]."""
-        counts = self.counts.index_select(0, clients)
+        """Build the block of these clients on the device.
+
+        Args:
+            clients: [n], the numbers of the clients.
+            start: The model from which they train: [d] for all, or [n, d].
+            client_state: {name: [n, ...]}, what they have kept from earlier rounds.
+            round: The round number, which is negative in setup exchanges.
+        """
         device = self.learner.device
-        index = self._index.index_select(0, clients)[:, : int(counts.max())]
-        x, y = self._x, self._y
-        if round >= 0 and int(clients.max()) < len(self.shards) and self.synthetic is not None:
-            class_counts, share = self.client_split.class_counts, self.experiment.data.synthetic.share
-            assert class_counts is not None
-            drawn = self.synthetic.draw(class_counts[clients], share, index.shape[1], self.streams, round, clients)
-            index = torch.where((drawn >= 0) & self._is_replaceable[index], len(y) + drawn, index)
-            x, y = self._with_synthetic
-        state = {name: value.to(device) for name, value in client_state.items()}
-        start = start.to(device).expand(len(clients), -1)
-        samples = Samples(x, y, index.to(device), are_numbers=self.dataset.kind == "custom")
-        return Block(clients, start, samples, counts, state, round, self.streams)
+        counts = self.counts.index_select(0, clients)
+        sample_indices = self._padded_shards.index_select(0, clients)[:, : int(counts.max())]
+        x = self._x
+        y = self._y
+        includes_server = int(clients.max()) >= len(self.shards)
+        if round >= 0 and not includes_server and self.synthetic is not None:
+            sample_indices = self._mix_in_synthetic(sample_indices, clients, round)
+            x, y = self._real_and_synthetic
+        return Block(
+            clients=clients,
+            start=start.to(device).expand(len(clients), -1),
+            samples=Samples(x, y, sample_indices.to(device), are_numbers=self.dataset.kind == "custom"),
+            counts=counts,
+            client_state={name: value.to(device) for name, value in client_state.items()},
+            round=round,
+            streams=self.streams,
+        )
+
+    def _mix_in_synthetic(self, sample_indices: Tensor, clients: Tensor, round: int) -> Tensor:
+        """Point a share of sample_indices[n, m] at generated samples, which follow the real ones."""
+        class_counts = self.client_split.class_counts
+        assert self.synthetic is not None
+        assert class_counts is not None
+        share = self.experiment.data.synthetic.share
+        max_samples = sample_indices.shape[1]
+        synthetic_indices = self.synthetic.draw(class_counts[clients], share, max_samples, self.streams, round, clients)
+        is_replaced = (synthetic_indices >= 0) & self._is_replaceable[sample_indices]
+        return torch.where(is_replaced, len(self._y) + synthetic_indices, sample_indices)
 
     @lazy_property
     def synthetic(self) -> SyntheticPool | None:
@@ -194,15 +231,17 @@ class Federation(Components):
         return torch.nn.functional.pad(torch.isin(self.dataset.y, self.synthetic.classes), (0, 1))
 
     @lazy_property
-    def _with_synthetic(self) -> tuple[Tensor, Tensor]:
+    def _real_and_synthetic(self) -> tuple[Tensor, Tensor]:
         assert self.synthetic is not None
-        return lazy_samples.append_samples(self._x, self.synthetic.x), torch.cat(
-            [self._y, self.synthetic.y.to(self._y)]
-        )
+        x = lazy_samples.append_samples(self._x, self.synthetic.x)
+        y = torch.cat([self._y, self.synthetic.y.to(self._y)])
+        return x, y
 
     def download_bytes(self, round: int) -> int:
         """Return the size of the generator that every client downloads before this round."""
-        return self.synthetic.size_bytes if round == 0 and self.synthetic is not None else 0
+        if round != 0 or self.synthetic is None:
+            return 0
+        return self.synthetic.size_bytes
 
     @lazy_property
     def has_local_tests(self) -> bool:
@@ -211,11 +250,14 @@ class Federation(Components):
 
     def held_out_by(self, clients: Tensor) -> tuple[Tensor, Tensor, list[int]]:
         """Return the concatenated local test sets x[s, ...], y[s] of these clients on the device, and their sizes."""
-        own = [self.client_tests[client] for client in clients.tolist()]
-        if not self.client_split.given_tests:
-            return *self.samples_at(torch.cat(own)), list(map(len, own))
-        test, numbers = self.evaluations[0], torch.cat(own).to(self.learner.device)
-        return test.x[numbers], test.y[numbers], list(map(len, own))
+        indices_by_client = [self.client_tests[client] for client in clients.tolist()]
+        sizes = [len(indices) for indices in indices_by_client]
+        indices = torch.cat(indices_by_client).to(self.learner.device)
+        if self.client_split.given_tests:  # the indices refer to the test set
+            test_set = self.evaluations[0]
+            return test_set.x[indices], test_set.y[indices], sizes
+        x, y = self.samples_at(indices)
+        return x, y, sizes
 
     @lazy_property
     def validates_clients(self) -> bool:
@@ -230,15 +272,18 @@ class Federation(Components):
     @lazy_property
     def client_validation(self) -> list[Tensor]:
         """The numbers of each client's validation samples."""
-        owned = find_owners(self.experiment, self.dataset)
-        return validation_by_client(self.dataset, self.shards, self.validation, owned)
+        sample_owners = find_owners(self.experiment, self.dataset)
+        return validation_by_client(self.dataset, self.shards, self.validation, sample_owners)
 
     def validation_of(self, client: int) -> tuple[Tensor, Tensor]:
         """Return a client's validation samples x[s, ...], y[s] on the device, with its feature skew."""
         x, y = self.samples_at(self.client_validation[client])
-        if len(y) and len(amounts := self.feature_skew.amounts(len(self.shards))) and amounts[client]:
+        if not len(y):
+            return x, y
+        skew_amounts = self.feature_skew.amounts(len(self.shards))
+        if len(skew_amounts) and skew_amounts[client]:
             streams = Streams(self.experiment.split_seed)
-            x = skewed(self.dataset, x.cpu(), self.feature_skew, float(amounts[client]), client, streams).to(x)
+            x = skewed(self.dataset, x.cpu(), self.feature_skew, float(skew_amounts[client]), client, streams).to(x)
         return x, y
 
     @lazy_property
@@ -247,11 +292,11 @@ class Federation(Components):
 
         If these sets grow with the clients, it is a sample, as the cost would otherwise be quadratic.
         """
-        everyone = torch.arange(self.run_info.clients)
+        all_clients = torch.arange(self.run_info.clients)
         if not self.owners:
-            return everyone
-        shuffled = shuffled_numbers("cross_evaluated", everyone, Streams(self.experiment.split_seed))
-        return shuffled[:CROSS_EVALUATED].sort().values
+            return all_clients
+        shuffled = shuffled_numbers("cross_evaluated", all_clients, Streams(self.experiment.split_seed))
+        return shuffled[:MAX_CROSS_EVALUATED_CLIENTS].sort().values
 
     def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples x[s, ...], y[s] with these numbers, on the device."""
@@ -261,18 +306,17 @@ class Federation(Components):
     @lazy_property
     def devices(self) -> Devices:
         """The simulated devices of the clients; used by the coordinator only."""
-        return Devices.of(
-            self.experiment, local_steps(self, self.client_split.counts.numpy()), self.streams, self.owners
-        )
+        steps = local_steps(self, self.client_split.counts.numpy())
+        return Devices.of(self.experiment, steps, self.streams, self.owners)
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
         """The sets of samples on which a state is evaluated, on the device; see `held_out`."""
-        return self._held_out(self.attack)
+        return self._build_evaluations(self.attack)
 
-    def _held_out(self, attack: Attack) -> list[Evaluation]:
-        sets = held_out(self.dataset, self.validation, self.learner.model.metrics, attack)
-        return [each.on(self.learner.device) for each in sets]
+    def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
+        evaluations = held_out(self.dataset, self.validation, self.learner.model.metrics, attack)
+        return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
         """Return a set of `evaluations` for the model row[d], on which its trigger may depend."""
@@ -291,18 +335,25 @@ class Federation(Components):
 
     def adaptation_to(self, build: Callable[[], nn.Module]) -> Adaptation:
         """Return the attack's adaptation to a model, given a function that builds its module on the device."""
-        holders = self.byzantine.nonzero().flatten().tolist() or range(len(self.shards))
-        held = torch.cat([self.shards[client] for client in holders])
-        x, y = self.samples_at(shuffled_numbers("attackers_samples", held, self.streams)[:ATTACKERS_SAMPLES])
-        return Adaptation(self, build, x, y, self._held_out)
+        attackers = self.byzantine.nonzero().flatten().tolist()
+        if not attackers:  # the attack's success is also measured without attackers
+            attackers = list(range(len(self.shards)))
+        sample_indices = torch.cat([self.shards[client] for client in attackers])
+        sample_indices = shuffled_numbers("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
+        x, y = self.samples_at(sample_indices)
+        return Adaptation(self, build, x, y, self._build_evaluations)
 
     def _adaptation_at(self, row: Tensor) -> Adaptation:
         """Return the adaptation to the model row[d]. The last one is kept, as all blocks of a round need it."""
         row = row.to(self.learner.device)
-        if self._adapted is None or not torch.equal(self._adapted[0], row):
-            row = row.clone()
-            self._adapted = row, self.adaptation_to(partial(module_at, self.learner.model, row))
-        return self._adapted[1]
+        if self._last_adaptation is not None:
+            last_row, adaptation = self._last_adaptation
+            if torch.equal(last_row, row):
+                return adaptation
+        row = row.clone()
+        adaptation = self.adaptation_to(partial(module_at, self.learner.model, row))
+        self._last_adaptation = (row, adaptation)
+        return adaptation
 
     @lazy_property
     def real(self) -> tuple[Tensor, Tensor]:
@@ -326,6 +377,13 @@ class Federation(Components):
     def data_distribution(self) -> Holdings:
         """The distribution of the samples over the clients, as far as this process knows it."""
         if self.declared.traits.own_data:
-            unknown = torch.zeros(len(self.shards), 0, dtype=torch.int64)
-            return Holdings(self.dataset.kind, (), unknown, unknown.sum(1))
+            no_class_counts = torch.zeros(len(self.shards), 0, dtype=torch.int64)
+            return Holdings(self.dataset.kind, (), no_class_counts, no_class_counts.sum(1))
         return Holdings.of(self.dataset, self.shards, self.feature_skew, self.owners)
+
+
+def _count_samples(shards: list[Tensor], reported_counts: Tensor) -> Tensor:
+    """Return the size of each shard. For the shards of other sites, which are empty here, use the reported counts."""
+    local_counts = torch.tensor([len(shard) for shard in shards], dtype=torch.int64)
+    reported_counts = torch.nn.functional.pad(reported_counts, (0, len(shards) - len(reported_counts)))
+    return torch.where(local_counts > 0, local_counts, reported_counts)

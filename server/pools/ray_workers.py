@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.cohort import train_survivors
+from fedgen.clients.client_failures import train_survivors
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory, gpu_bytes, gpu_errors, gpu_marker, gpus, peak_gpu_bytes
 from fedgen.server.pools.pool import SHARE, WorkLost, default_workers

@@ -1,4 +1,9 @@
-"""Train the blocks of an exchange on the pool, and reduce their sums before they reach the coordinator."""
+"""Trains the blocks of an exchange on the pool, and collects their reports and their updates or sums.
+
+A pool with workers gets the blocks in plans: lists of blocks that one worker computes in one call. If the updates are
+summed, the blocks are the leaves of a fixed binary tree, and each plan is a subtree. The sum is therefore the same for
+any number of workers.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,16 @@ TINY_ROW_BYTES = 256
 
 @dataclass(frozen=True)
 class ExchangeResults:
-    """The results of an exchange: admitted clients[n] and weights[n], with their rows[n, d] or, if summed, `sums`."""
+    """The results of all blocks of an exchange.
+
+    Attributes:
+        reports: The report of each block that did not fail as a whole.
+        clients, weights: [n], the admitted clients and their weights.
+        rejected: Client -> the reason why its update was rejected.
+        failed: The number of clients that sent no update.
+        updates: [n, d], the admitted updates; empty if they were summed.
+        sums: Their sum, if they were summed.
+    """
 
     reports: list[BlockReport]
     clients: Tensor
@@ -68,40 +82,48 @@ class ExchangeResults:
 
 def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
-    federation, pool = session.federation, session.pool
-    size = inputs.broadcast.reply_layout.size
-    width = session.transport.chunk_width(size, federation.slice_width)
-    inputs = replace(inputs, stripe=width if pool.nodes else 0)
-    collected = ResultCollector(session, inputs, blocks)
-    if pool.nodes:
-        collected.train_in_groups()
+    row_size = inputs.broadcast.reply_layout.size
+    chunk_width = session.transport.chunk_width(row_size, session.federation.slice_width)
+    if session.pool.nodes:
+        collector = ResultCollector(session, replace(inputs, stripe=chunk_width), blocks)
+        collector.train_in_plans()
     else:
-        collected.train_block_by_block()
-    answered = [collected.results[number] for number in range(len(blocks))]
-    failed = note_failures(session, blocks, answered)
-    reports = [report for report in answered if not isinstance(report, BlockFailure)]
+        collector = ResultCollector(session, replace(inputs, stripe=0), blocks)
+        collector.train_block_by_block()
+    results = [collector.results[number] for number in range(len(blocks))]
+    failed_count = note_failures(session, blocks, results)
+    reports = [result for result in results if isinstance(result, BlockReport)]
     weights = torch.cat([NOBODY.double(), *(report.weights for report in reports)])
     return ExchangeResults(
         reports=reports,
         clients=torch.cat([NOBODY, *(report.clients for report in reports)]),
         weights=weights,
         rejected={client: reason for report in reports for client, reason in report.rejected.items()},
-        failed=failed,
-        updates=collected.rows(width),
-        sums=collected.sums(weights),
+        failed=failed_count,
+        updates=collector.join_rows(chunk_width),
+        sums=collector.complete_sum(weights),
     )
 
 
 class ResultCollector:
-    """The results of the blocks of one exchange by their number, as they arrive."""
+    """Trains the blocks of one exchange, and keeps their results as they arrive.
+
+    Attributes:
+        results: The number of a block -> its report, or its failure.
+    """
 
     def __init__(self, session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> None:
-        self._session, self._inputs, self._blocks = session, inputs, blocks
-        self._sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
-        self._tree = TreeSum(len(blocks))
-        self._held: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)
-        self._chunks: list[tuple[Plan, Sequence[Any]]] = []
         self.results: dict[int, BlockReport | BlockFailure] = {}
+        self._session = session
+        self._inputs = inputs
+        self._blocks = blocks
+        self._layout = inputs.broadcast.reply_layout
+        self._block_sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
+        self._local_sum = TreeSum(len(blocks))
+        self._remote_sums_by_node: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)
+        self._chunks_by_plan: list[tuple[Plan, Sequence[Any]]] = []
+        self._has_tiny_rows = self._layout.size * self._layout.dtype.itemsize <= TINY_ROW_BYTES
+        self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
 
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
@@ -109,148 +131,177 @@ class ResultCollector:
         results = train(session, train_block, self._inputs, self._blocks, session.members_of)
         for number in range(len(self._blocks)):
             result = next(results)
-            if not isinstance(result, BlockFailure):
-                self._tree.add(Subtree(0, number), summand(self._inputs, result))
-                self._chunks.append(([number], result.chunks))
-            self.results[number] = result if isinstance(result, BlockFailure) else result.report
+            if isinstance(result, BlockFailure):
+                self.results[number] = result
+            else:
+                self.results[number] = result.report
+                self._local_sum.add(Subtree(0, number), summand(self._inputs, result))
+                self._chunks_by_plan.append(([number], result.chunks))
             del result  # frees its sum before the next block is computed
 
-    def train_in_groups(self) -> None:
-        """Give each worker a few plans. Those of a summed exchange are subtrees of the sum."""
-        session, blocks = self._session, self._blocks
+    def train_in_plans(self) -> None:
+        """Give each worker a few plans of about equal cost."""
+        session = self._session
+        block_count = len(self._blocks)
         workers = session.pool.nodes
-        self.results |= given_up(session, blocks)
-        costs = self._costs()
-        holders = [session.node_of(block) if session.pool.remote else "" for block in blocks]
-        most_blocks = self._most_blocks(all(holders))
+        self.results |= given_up(session, self._blocks)
+        costs = self._estimate_costs()
+        # A block should run on the node that holds its clients' state; "" stands for any node.
+        preferred_nodes = [""] * block_count
+        if session.pool.remote:
+            preferred_nodes = [session.node_of(block) for block in self._blocks]
+        max_plan_size = self._limit_plan_size(is_state_on_nodes=all(preferred_nodes))
+        subtree_by_block = {}
         if self._inputs.summed:
-            groups = groups_of(costs, len(workers), most_blocks)
-            subtrees = {number: group for group in groups for number in group.leaves(len(blocks))}
-            plans = [[at for at in group.leaves(len(blocks)) if at not in self.results] for group in groups]
+            plans = []
+            for subtree in groups_of(costs, len(workers), max_plan_size):
+                numbers = subtree.leaves(block_count)
+                subtree_by_block |= dict.fromkeys(numbers, subtree)
+                plans.append([number for number in numbers if number not in self.results])
         else:
-            if not (session.federation.run_info.gossip and session.pool.remote):  # peers stay at home
-                holders = in_ranges(costs, workers, holders)
-            subtrees = {}
-            nodes = {number: node for number, node in enumerate(holders) if number not in self.results}
-            plans = plans_of(nodes, costs, workers, most_blocks)
-        for plan, result in run_plans([*filter(None, plans)], partial(self._train, costs, holders)):
-            if isinstance(result, BlockFailure):
+            peers_stay_on_nodes = session.federation.run_info.gossip and session.pool.remote
+            if not peers_stay_on_nodes:
+                preferred_nodes = in_ranges(costs, workers, preferred_nodes)
+            node_by_block = {number: node for number, node in enumerate(preferred_nodes) if number not in self.results}
+            plans = plans_of(node_by_block, costs, workers, max_plan_size)
+        plans = [plan for plan in plans if plan]
+        for plan, result in run_plans(plans, partial(self._send_plans, costs, preferred_nodes)):
+            if isinstance(result, BlockFailure):  # the blocks of a failed plan are retried singly
                 self.results[plan[0]] = result
+            elif len(plan) == 1:
+                self._store_result(plan, Subtree(0, plan[0]), result)
             else:
-                self._receive(plan, subtrees.get(plan[0]) if len(plan) > 1 else Subtree(0, plan[0]), result)
+                self._store_result(plan, subtree_by_block.get(plan[0]), result)
 
-    def _most_blocks(self, on_nodes: bool) -> int:
-        """The most blocks of a plan. Client state that is not on the nodes takes the coordinator's memory."""
-        if not (self._is_small or self._session.pool.remote):
-            return 1
-        reply_layout, clients = self._inputs.broadcast.reply_layout, max(self._sizes, default=1)
-        state_bytes = clients * self._session.run_state.clients.row_bytes
-        row_bytes = 0 if self._is_small else clients * reply_layout.size * reply_layout.dtype.itemsize
-        most = PLAN_BYTES // max(1, state_bytes + row_bytes)
-        return most if on_nodes else min(most, PIECE_BYTES // max(1, state_bytes))
-
-    @property
-    def _is_tiny(self) -> bool:
-        reply_layout = self._inputs.broadcast.reply_layout
-        return reply_layout.size * reply_layout.dtype.itemsize <= TINY_ROW_BYTES
-
-    @property
-    def _is_small(self) -> bool:
-        """Whether the result of a group is no larger than that of a block."""
-        return self._inputs.summed or self._is_tiny
-
-    def _costs(self) -> Array:
+    def _estimate_costs(self) -> Array:
+        """Return the relative cost of each block: its clients, plus their samples if they train for whole epochs."""
         federation = self._session.federation
-        by_epochs = federation.learner.trainer.steps is None and federation.declared.traits.gradients
-        sizes = np.array(self._sizes)
-        return sizes + [float(federation.counts[block].sum()) for block in self._blocks] if by_epochs else sizes
+        costs = np.array(self._block_sizes)
+        trains_by_epochs = federation.learner.trainer.steps is None and federation.declared.traits.gradients
+        if trains_by_epochs:
+            costs = costs + np.array([float(federation.counts[block].sum()) for block in self._blocks])
+        return costs
 
-    def _group_training(self) -> GroupTraining:
-        federation, transport = self._session.federation, self._session.transport
+    def _limit_plan_size(self, is_state_on_nodes: bool) -> int:
+        """Return the most blocks of a plan. Client state that is not on the nodes takes the coordinator's memory."""
+        if not (self._has_small_results or self._session.pool.remote):
+            return 1
+        block_size = max(self._block_sizes, default=1)
+        state_bytes = block_size * self._session.run_state.clients.row_bytes
+        update_bytes = 0
+        if not self._has_small_results:
+            update_bytes = block_size * self._layout.size * self._layout.dtype.itemsize
+        max_blocks = PLAN_BYTES // max(1, state_bytes + update_bytes)
+        if is_state_on_nodes:
+            return max_blocks
+        return min(max_blocks, PIECE_BYTES // max(1, state_bytes))
+
+    def _choose_paging(self) -> Paging | None:
+        """Return how client state is cut into pages that stay on the nodes, or None if it returns to this process."""
+        federation = self._session.federation
         row_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
-        same_blocks = sum(self._sizes) == federation.experiment.data.clients
+        has_large_state = not self._has_tiny_rows or federation.method.kept_rows > 0
         # Small rows share a page, which is of no use if the next round draws other blocks.
-        has_large_state = not self._is_tiny or federation.method.kept_rows > 0
-        stays = has_large_state and (same_blocks or row_bytes >= OWN_PAGE_BYTES)
-        paging = Paging.of(self._blocks, row_bytes) if stays else None
-        if transport.resident and not stays and federation.run_info.clients * row_bytes > IN_MEMORY_BYTES:
-            paging = Paging(1, max(self._sizes, default=1))  # else every worker would keep all of it
-        inputs = self._inputs
-        return GroupTraining(
-            inputs,
-            len(self._blocks),
-            paging=paging,
-            holds_sum=inputs.summed and transport.holds_sum(inputs.broadcast.reply_layout.size),
-            holds_rows=not self._is_small,
-            resident=transport.resident,
-        )
+        has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
+        if has_large_state and (has_same_blocks_every_round or row_bytes >= OWN_PAGE_BYTES):
+            return Paging.of(self._blocks, row_bytes)
+        if self._session.transport.resident and federation.run_info.clients * row_bytes > IN_MEMORY_BYTES:
+            return Paging(1, max(self._block_sizes, default=1))  # otherwise, every worker would keep all of it
+        return None
 
-    def _train(self, costs: Array, holders: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
-        session, blocks = self._session, self._blocks
-        nodes = [most_common(holders[number] for number in plan) for plan in plans]
+    def _send_plans(
+        self, costs: Array, preferred_nodes: list[str], plans: list[Plan]
+    ) -> Iterator[TrainedGroup | BlockFailure]:
+        """Send each plan to a node, and yield the results in the order of the plans."""
+        session = self._session
+        plan_nodes = [most_common(preferred_nodes[number] for number in plan) for plan in plans]
         if self._inputs.summed:
-            of_block = costs.tolist()
-            nodes = in_ranges(
-                np.array([sum(of_block[number] for number in plan) for plan in plans]), session.pool.nodes, nodes
-            )
-        items = Placed(
-            len(plans),
-            lambda item: Group({number: session.members_of(blocks[number]) for number in plans[item]}),
-            nodes,
-            [sum(self._sizes[number] for number in plan) for plan in plans],
+            block_costs = costs.tolist()
+            plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
+            plan_nodes = in_ranges(plan_costs, session.pool.nodes, plan_nodes)
+
+        def build_group(plan_index: int) -> Group:
+            return Group({number: session.members_of(self._blocks[number]) for number in plans[plan_index]})
+
+        plan_sizes = [sum(self._block_sizes[number] for number in plan) for plan in plans]
+        groups = Placed(len(plans), build_group, plan_nodes, plan_sizes)
+        training = GroupTraining(
+            inputs=self._inputs,
+            blocks=len(self._blocks),
+            paging=self._choose_paging(),
+            holds_sum=self._inputs.summed and session.transport.holds_sum(self._layout.size),
+            holds_rows=not self._has_small_results,
+            resident=session.transport.resident,
         )
-        shared = self._group_training()
-        stripes = len(columns_of(self._inputs.broadcast.reply_layout.size, self._inputs.stripe))
-        if shared.holds_rows and self._inputs.stripe * 4 * items.sizes[0] >= OWN_PAGE_BYTES:
-            readers = round_robin(stripes, session.pool.nodes)
-            items.readers = lambda result: zip(result.chunks, readers, strict=True)
-        pages = shared.paging.pages * max(map(len, plans)) if shared.paging else 0
-        keep = shared.holds_sum + shared.holds_rows * stripes + pages
-        return session.transport.broadcast(train_group, items, shared, keep)
+        # The pool must know how many values of a result stay on the node: the sum, the chunks and the pages.
+        remote_value_count = int(training.holds_sum)
+        if training.holds_rows:
+            stripe_count = len(columns_of(self._layout.size, self._inputs.stripe))
+            remote_value_count += stripe_count
+            chunk_bytes = plan_sizes[0] * self._inputs.stripe * torch.float32.itemsize
+            if chunk_bytes >= OWN_PAGE_BYTES:  # a large chunk goes to its stripe's node while other plans still train
+                stripe_nodes = round_robin(stripe_count, session.pool.nodes)
+                groups.readers = lambda result: zip(result.chunks, stripe_nodes, strict=True)
+        if training.paging:
+            remote_value_count += training.paging.pages * max(map(len, plans))
+        return session.transport.broadcast(train_group, groups, training, remote_value_count)
 
-    def _receive(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
+    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
         for number, report in result.reports.items():
-            state = join_pages(result.client_state.get(number, ()), self._session.pool.fetch)
-            self.results[number] = replace(report, client_state=state) if state else report
-        self._chunks.append((plan, result.chunks))
-        if subtree is not None and isinstance(result.total, RemoteRef):
-            self._held[result.total.node][subtree] = result.total
-        elif subtree is not None and not isinstance(result.total, RemoteRef):
-            self._tree.add(subtree, result.total)
+            client_state = join_pages(result.client_state.get(number, ()), self._session.pool.fetch)
+            self.results[number] = replace(report, client_state=client_state) if client_state else report
+        self._chunks_by_plan.append((plan, result.chunks))
+        if subtree is None:
+            return
+        if isinstance(result.total, RemoteRef):
+            self._remote_sums_by_node[result.total.node][subtree] = result.total
+        else:
+            self._local_sum.add(subtree, result.total)
 
-    def rows(self, width: int) -> Rows:
-        """The admitted rows in the order of their blocks, from chunks of that width."""
-        reply_layout, slice_width = self._inputs.broadcast.reply_layout, self._session.federation.slice_width
-        plans = sorted((plan, chunks) for plan, chunks in self._chunks if chunks)
-        if not plans:
-            return LocalRows(torch.empty(0, reply_layout.size, dtype=reply_layout.dtype), slice_width)
-        reports = [(number, self.results[number]) for plan, _ in plans for number in plan]
-        blocks = [number for number, each in reports if isinstance(each, BlockReport) for _ in range(len(each.clients))]
-        order = torch.tensor(blocks, dtype=torch.int64).argsort(stable=True)
-        parts = tuple(zip(*(chunks for _, chunks in plans), strict=True))
-        if not isinstance(parts[0][0], RemoteRef):
-            return LocalRows(torch.cat([torch.cat(stripe) for stripe in parts], dim=1)[order], slice_width)
-        rows = self._session.transport.transpose(parts, reply_layout.size, slice_width, width)
-        return rows if blocks == sorted(blocks) else rows.map(Reorder(order))
+    def join_rows(self, chunk_width: int) -> Rows:
+        """Return the admitted updates in the order of their blocks. They stay on the nodes if they are there."""
+        slice_width = self._session.federation.slice_width
+        chunks_by_plan = sorted((plan, chunks) for plan, chunks in self._chunks_by_plan if chunks)
+        if not chunks_by_plan:
+            return LocalRows(torch.empty(0, self._layout.size, dtype=self._layout.dtype), slice_width)
+        block_of_each_row = []
+        for plan, _ in chunks_by_plan:
+            for number in plan:
+                report = self.results[number]
+                if isinstance(report, BlockReport):
+                    block_of_each_row += [number] * len(report.clients)
+        order = torch.tensor(block_of_each_row, dtype=torch.int64).argsort(stable=True)
+        chunks_by_stripe = tuple(zip(*(chunks for _, chunks in chunks_by_plan), strict=True))
+        if not isinstance(chunks_by_stripe[0][0], RemoteRef):
+            stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
+            return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
+        rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, chunk_width)
+        if block_of_each_row == sorted(block_of_each_row):
+            return rows
+        return rows.map(Reorder(order))
 
-    def sums(self, weights: Tensor) -> StripeSums | None:
-        """Complete the sum of all blocks, given the admitted weights[n]. Return None if there is no sum."""
+    def complete_sum(self, weights: Tensor) -> StripeSums | None:
+        """Add the sums of all plans, given the admitted weights[n]. Return None if there is no sum."""
         reduction = self._inputs.reduction
         if not isinstance(reduction, Sum):
             return None
-        weight = float(weights.sum()) if reduction.weighted else None
-        if not self._held:
-            total = self._tree.total()
-            return None if total is None else StripeSums.of(total, weight)
-        summation = Summation(len(self._blocks), self._inputs.broadcast.reply_layout.size, weight)
-        what = f"{round_name(self._inputs.round)}: the updates could not be added"
-        return self._session.transport.sum(self._held, summation, what)
+        total_weight = float(weights.sum()) if reduction.weighted else None
+        if self._remote_sums_by_node:
+            summation = Summation(len(self._blocks), self._layout.size, total_weight)
+            error_message = f"{round_name(self._inputs.round)}: the updates could not be added"
+            return self._session.transport.sum(self._remote_sums_by_node, summation, error_message)
+        total = self._local_sum.total()
+        return None if total is None else StripeSums.of(total, total_weight)
 
 
 def given_up(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:
-    """The blocks that failed before this run was resumed, which count as failed again."""
-    reasons = (session.given_up.get((session.run_state.round, number)) for number in range(len(blocks)))
-    return {number: BlockFailure(reason) for number, reason in enumerate(reasons) if reason is not None}
+    """Return the blocks that failed before this run was resumed, by their number. They count as failed again."""
+    failures = {}
+    for number in range(len(blocks)):
+        reason = session.given_up.get((session.run_state.round, number))
+        if reason is not None:
+            failures[number] = BlockFailure(reason)
+    return failures
 
 
 def train(
@@ -261,39 +312,51 @@ def train(
     item_of: Callable[[Tensor], BlockClients],
     keep: int = 0,
 ) -> Iterator[Result | BlockFailure]:
-    """Yield the result of each block, on a pool without nodes."""
-    failed = given_up(session, blocks)
-    wanted = [clients for number, clients in enumerate(blocks) if number not in failed]
+    """Run a task for each block on a pool without nodes, and yield the results in the order of the blocks.
 
-    def item(number: int) -> BlockClients:
-        following = wanted[number + 1].tolist() if number + 1 < len(wanted) else ()
-        return replace(item_of(wanted[number]), following=tuple(following))
+    Args:
+        session: The running federation.
+        task: The task, such as `train_block`.
+        shared: The inputs that are the same for all blocks.
+        blocks: The clients of each block.
+        item_of: Builds the inputs of one block from its clients.
+        keep: The number of values in a result that stay with the worker.
+    """
+    earlier_failures = given_up(session, blocks)
+    pending_blocks = [clients for number, clients in enumerate(blocks) if number not in earlier_failures]
 
-    computed = session.pool.map(task, Placed(len(wanted), item, sizes=[*map(len, wanted)]), shared, keep)
-    return (failed.get(number) or next(computed) for number in range(len(blocks)))
+    def build_item(index: int) -> BlockClients:
+        item = item_of(pending_blocks[index])
+        if index + 1 == len(pending_blocks):
+            return replace(item, following=())
+        return replace(item, following=tuple(pending_blocks[index + 1].tolist()))
+
+    items = Placed(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
+    results = session.pool.map(task, items, shared, keep)
+    return (earlier_failures.get(number) or next(results) for number in range(len(blocks)))
 
 
 def note_failures(
-    session: Session, blocks: list[Tensor], answers: Sequence[BlockReport | BlockFailure], fatal: bool = True
+    session: Session, blocks: list[Tensor], results: Sequence[BlockReport | BlockFailure], fatal: bool = True
 ) -> int:
     """Log failed and rejected clients, and count the failed ones. If `fatal`, raise FedgenError when all failed."""
     journal = session.journal
     round = session.run_state.round
     failed: dict[int, str] = {}
-    for number, (clients, answer) in enumerate(zip(blocks, answers, strict=True)):
-        if isinstance(answer, BlockFailure):
-            journal.event("block_failed", round, block=number, clients=clients.tolist(), reason=answer.reason)
-            failed.update(dict.fromkeys(clients.tolist(), answer.reason))
+    for number, (clients, result) in enumerate(zip(blocks, results, strict=True)):
+        if isinstance(result, BlockFailure):
+            journal.event("block_failed", round, block=number, clients=clients.tolist(), reason=result.reason)
+            failed.update(dict.fromkeys(clients.tolist(), result.reason))
             continue
-        failed.update(answer.failed)
-        for client, reason in answer.failed.items():
+        failed.update(result.failed)
+        for client, reason in result.failed.items():
             journal.event("failed", round, client=client, reason=reason)
-        for client, reason in answer.rejected.items():
+        for client, reason in result.rejected.items():
             journal.event("rejected", round, client=client, reason=reason)
     if fatal and failed and len(failed) == sum(map(len, blocks)):
         client, reason = next(iter(failed.items()))
         raise FedgenError(
-            f"{round_name(round)}: all {len(failed)} {session.members} failed; {session.members[:-1]} "
+            f"{round_name(round)}: all {len(failed)} {session.members} failed; {session.members.removesuffix('s')} "
             f"{client}: {reason}{session.custom_code_hint(reason)}"
         )
     return len(failed)

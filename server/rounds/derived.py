@@ -14,7 +14,7 @@ from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, d
 from fedgen.aggregation.filtering import with_all_rows
 from fedgen.basics.once import Collect, Result, run_once
 from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
-from fedgen.clients.cohort import honest_among
+from fedgen.clients.attacking import honest_among
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host

@@ -1,4 +1,7 @@
-"""One exchange between the server and its clients: train, attack and admit. The rule runs when the method asks."""
+"""One exchange between the server and its clients: the clients train, attackers act, and the server admits updates.
+
+The result has an `Inbox` for the method. The rule runs only when the method asks that inbox for its aggregate.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,12 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
 from fedgen.basics.once import run_once
+from fedgen.clients.attacking import apply_attack, attack_context_of, honest_among
 from fedgen.clients.cohort import (
     BlockClients,
     BlockReport,
     ExchangeInputs,
     RootUpdate,
-    apply_attack,
-    attack_context_of,
-    honest_among,
     train_root,
 )
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
@@ -79,7 +80,8 @@ class Outcome:
     @property
     def sizes(self) -> dict[int, int]:
         """Client -> the bytes of its message; empty without compression."""
-        return {client: size for report in self.reports for client, size in report.sizes.items()} | self.crafted
+        sizes = {client: size for report in self.reports for client, size in report.sizes.items()}
+        return sizes | self.crafted
 
     @property
     def extras(self) -> dict[int, bytes]:
@@ -97,27 +99,36 @@ class Outcome:
         }
 
     @property
+    def _derivation(self) -> RowDerivation | None:
+        """Set if the method applies the rule to rows that it derives from the updates, rather than to the updates."""
+        derive = self.inbox.derive
+        return derive if isinstance(derive, RowDerivation) else None
+
+    @property
     def aggregation(self) -> Aggregation | None:
         """The last result of the rule in this round, or None if it has not run."""
-        derive = self.inbox.derive
-        return derive.last if isinstance(derive, RowDerivation) else self.inbox.outcome
+        if self._derivation is not None:
+            return self._derivation.last
+        return self.inbox.outcome
 
     @property
     def deviation(self) -> dict[str, float]:
         """The distance and cosine between the aggregate and the honest mean; empty if they are unknown."""
-        derive = self.inbox.derive
-        honest = derive.honest if isinstance(derive, RowDerivation) else self.honest
-        return {} if self.aggregation is None or honest is None else honest.deviation(self.aggregation.aggregate)
+        honest_mean = self.honest if self._derivation is None else self._derivation.honest
+        if self.aggregation is None or honest_mean is None:
+            return {}
+        return honest_mean.deviation(self.aggregation.aggregate)
 
     @property
     def final_quorum(self) -> Quorum:
         """The decision on the rows that the rule received last."""
-        derive = self.inbox.derive
-        return derive.quorum if isinstance(derive, RowDerivation) and derive.quorum else self.quorum
+        if self._derivation is not None and self._derivation.quorum:
+            return self._derivation.quorum
+        return self.quorum
 
     @property
     def kept(self) -> list[PendingState]:
-        """The state of the admitted clients."""
+        """The new state of the admitted clients, which is kept if the round is committed."""
         return [PendingState.of(report, self.inbox.clients) for report in self.reports if report.client_state]
 
     def commit(self, run_state: RunState) -> None:
@@ -141,11 +152,17 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     _check_protections(session, broadcast)
     inputs = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
     results = collect_results(session, inputs, blocks)
-    if federation.privacy_mechanism.fixed_divisor is not None and not len(results.clients):
-        outcome = _empty_outcome(session, broadcast, results)
+    has_central_noise = federation.privacy_mechanism.fixed_divisor is not None
+    if has_central_noise and not len(results.clients):
+        outcome = _build_empty_outcome(session, broadcast, results)
+    elif inputs.summed:
+        outcome = _add_extras(_build_outcome_from_sums(session, inputs, results))
     else:
-        outcome = _with_extras((_summed_outcome if inputs.summed else _rows_outcome)(session, inputs, results))
-    return _with_gpu(session, outcome) if federation.only_workers_have_gpus else outcome
+        outcome = _add_extras(_build_outcome_from_rows(session, inputs, results))
+    if federation.only_workers_have_gpus:
+        inbox = replace(outcome.inbox, on_gpu=partial(_call_on_worker_gpu, session))
+        outcome = replace(outcome, inbox=inbox)
+    return outcome
 
 
 def _check_protections(session: Session, broadcast: Broadcast) -> None:
@@ -164,19 +181,16 @@ def _check_protections(session: Session, broadcast: Broadcast) -> None:
         )
 
 
-def _with_extras(outcome: Outcome) -> Outcome:
+def _add_extras(outcome: Outcome) -> Outcome:
     """Add to the inbox what the admitted clients sent besides their updates."""
-    if not (extras := outcome.extras):
+    extras = outcome.extras
+    if not extras:
         return outcome
-    admitted = {client: extras[client] for client in outcome.inbox.clients.tolist()}
-    return replace(outcome, inbox=replace(outcome.inbox, extras=admitted))
+    admitted_extras = {client: extras[client] for client in outcome.inbox.clients.tolist()}
+    return replace(outcome, inbox=replace(outcome.inbox, extras=admitted_extras))
 
 
-def _with_gpu(session: Session, outcome: Outcome) -> Outcome:
-    return replace(outcome, inbox=replace(outcome.inbox, on_gpu=partial(_on_gpu, session)))
-
-
-def _empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResults) -> Outcome:
+def _build_empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResults) -> Outcome:
     """Build the outcome of an exchange without updates, which central noise treats like any other."""
     return Outcome(
         inbox=empty_inbox(session, broadcast),
@@ -187,123 +201,143 @@ def _empty_outcome(session: Session, broadcast: Broadcast, results: ExchangeResu
     )
 
 
-def _summed_outcome(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
+def _build_outcome_from_sums(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
     """Build the outcome of updates that the blocks have summed."""
     federation = session.federation
 
-    def aggregation() -> Aggregation:
+    def aggregate() -> Aggregation:
         if results.sums is None:
             raise TooFewRows("the sum of the updates could not be unmasked")
         return Aggregation(results.sums.aggregate)
 
-    combine = with_release(session, inputs.broadcast, results.clients, results.weights, aggregation)
-    quorum = _effective_quorum(inputs, federation.quorum(len(results.clients), len(results.rejected)))
-    expected = federation.privacy_mechanism.fixed_divisor
+    combine = with_release(session, inputs.broadcast, results.clients, results.weights, aggregate)
+    quorum = _relax_quorum_without_rule(inputs, federation.quorum(len(results.clients), len(results.rejected)))
+    inbox = Inbox(
+        clients=results.clients,
+        weights=results.weights,
+        updates=None,
+        combine=combine,
+        f=quorum.f,
+        expected=federation.privacy_mechanism.fixed_divisor,
+    )
     return Outcome(
-        inbox=Inbox(results.clients, results.weights, updates=None, combine=combine, f=quorum.f, expected=expected),
+        inbox=inbox,
         quorum=quorum,
         reports=results.reports,
         rejected=results.rejected,
         failed=results.failed,
-        honest=_honest_of_sums(session, inputs, results),
+        honest=_find_honest_mean(session, inputs, results),
     )
 
 
-def _honest_of_sums(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> HonestMean | None:
+def _find_honest_mean(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> HonestMean | None:
+    """Return the mean of the honest updates from their weighted sum, if the blocks have returned one."""
     if results.sums is None or results.sums.honest is None:
         return None
-    weight = results.weights[~session.federation.byzantine_among(results.clients, inputs.round)].sum()
-    if not weight > 0:
+    is_honest = ~session.federation.byzantine_among(results.clients, inputs.round)
+    honest_weight = results.weights[is_honest].sum()
+    if not honest_weight > 0:
         return None
-    return HonestMean(LocalRows(results.sums.honest[None]), 1 / weight[None], inputs.broadcast.reply_layout)
+    return HonestMean(LocalRows(results.sums.honest[None]), 1 / honest_weight[None], inputs.broadcast.reply_layout)
 
 
-def _rows_outcome(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
+def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: ExchangeResults) -> Outcome:
     """Build the outcome of updates that stay with the workers, after an omniscient attack and network faults."""
-    federation, run_state = session.federation, session.run_state
+    federation = session.federation
+    run_state = session.run_state
     broadcast = inputs.broadcast
     # Memories are about training updates; setup exchanges neither see nor change them.
     has_memories = broadcast.phase == "train"
-    attack_memory, rule_memory = (run_state.attack_memory, run_state.rule_memory) if has_memories else ({}, {})
-    root = _root(session, inputs)
+    attack_memory = run_state.attack_memory if has_memories else {}
+    rule_memory = run_state.rule_memory if has_memories else {}
+    root = _train_on_root_samples(session, inputs)
     root_row = None if root is None else root.row
     context = federation.context(
         broadcast.reference, broadcast.reply_layout, results.clients, run_state.round, memory=rule_memory, root=root_row
     )
     # 1. An omniscient attack replaces updates, which then have to be admitted again.
-    rows, weights = results.updates, results.weights
-    limits = None
-    crafted: dict[int, int] = {}
-    expected = federation.quorum(len(weights), len(results.rejected))
-    attack_context = attack_context_of(federation, replace(context, f=expected.f), weights, memory=attack_memory)
+    rows = results.updates
+    weights = results.weights
+    limits = None  # the blocks have checked the updates already
+    crafted_sizes: dict[int, int] = {}
+    expected_f = federation.quorum(len(weights), len(results.rejected)).f
+    attack_context = attack_context_of(federation, replace(context, f=expected_f), weights, memory=attack_memory)
     if federation.attack.omniscient and bool(attack_context.byzantine.any()):
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
-        rows, crafted = _resend(session, broadcast, results, rows, attack_context.byzantine)
+        rows, crafted_sizes = _encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
         limits = federation.limits(broadcast.changes)
     # 2. The network loses or delays messages.
-    lost = federation.participants.lost(results.clients, run_state.round)
-    late = federation.participants.late(results.clients, run_state.round) & ~lost
-    received = ~(lost | late)
-    if not bool(received.all()):
-        rows = rows.map(Select(received))
-        weights = weights[received]
-        context = replace(context, clients=results.clients[received])
+    is_lost = federation.participants.lost(results.clients, run_state.round)
+    is_late = federation.participants.late(results.clients, run_state.round) & ~is_lost
+    is_received = ~(is_lost | is_late)
+    if not bool(is_received.all()):
+        rows = rows.map(Select(is_received))
+        weights = weights[is_received]
+        context = replace(context, clients=results.clients[is_received])
     # 3. The server admits what has arrived.
     decision = decide(federation.rule, rows, weights, context, limits, len(results.rejected))
     rejected = {} if decision.admission is None else decision.admission.of(context.clients)
     for client, reason in rejected.items():
         note_rejected(session, client, reason)
     return Outcome(
-        inbox=_inbox(session, broadcast, decision),
-        quorum=_effective_quorum(inputs, decision.quorum),
+        inbox=_build_inbox(session, broadcast, decision),
+        quorum=_relax_quorum_without_rule(inputs, decision.quorum),
         reports=results.reports,
         rejected=results.rejected | rejected,
         failed=results.failed,
-        late=int(late.sum()),
-        lost=int(lost.sum()),
+        late=int(is_late.sum()),
+        lost=int(is_lost.sum()),
         attack_memory=attack_memory if has_memories else None,
         root=root if broadcast.reduce == "derive" else None,
         honest=honest_among(federation, decision) if broadcast.uses_aggregator else None,
-        crafted=crafted,
+        crafted=crafted_sizes,
     )
 
 
-def _resend(
-    session: Session, broadcast: Broadcast, results: ExchangeResults, updates: Rows, byzantine: Tensor
+def _encode_attacked_rows(
+    session: Session, broadcast: Broadcast, results: ExchangeResults, updates: Rows, is_byzantine: Tensor
 ) -> tuple[Rows, dict[int, int]]:
     """Encode the rows that an omniscient attack has changed. Return all rows, and the sizes of compressed messages."""
     updates = updates.map(AsSent(broadcast.reply_layout.dtype))
     if not session.federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
         return updates, {}
-    tables, attackers = session.tables, results.clients[byzantine]
-    honest, crafted = (tables.table(each.map(Select(byzantine)), attackers) for each in (results.updates, updates))
-    resent = tables.compute(
-        Resend(broadcast.reply_layout, broadcast.local, session.run_state.round), attackers, honest, crafted
-    )
-    return tables.put(updates, byzantine.nonzero().flatten(), resent[ROWS]), resent_sizes(attackers, resent)
+    storage = session.tables
+    attackers = results.clients[is_byzantine]
+    rows_before_attack = storage.table(results.updates.map(Select(is_byzantine)), attackers)
+    rows_after_attack = storage.table(updates.map(Select(is_byzantine)), attackers)
+    compress = Resend(broadcast.reply_layout, broadcast.local, session.run_state.round)
+    compressed = storage.compute(compress, attackers, rows_before_attack, rows_after_attack)
+    updates = storage.put(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
+    return updates, resent_sizes(attackers, compressed)
 
 
-def _effective_quorum(inputs: ExchangeInputs, quorum: Quorum) -> Quorum:
+def _relax_quorum_without_rule(inputs: ExchangeInputs, quorum: Quorum) -> Quorum:
     """Return the quorum of an exchange. One row is enough if no rule is applied."""
-    return quorum if inputs.broadcast.uses_aggregator else replace(quorum, f=quorum.asked, needed=1)
+    if inputs.broadcast.uses_aggregator:
+        return quorum
+    return replace(quorum, f=quorum.asked, needed=1)
 
 
-def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
+def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     federation = session.federation
-    rows, weights, context = decision.updates, decision.weights, decision.context
+    rows = decision.updates
+    weights = decision.weights
+    context = decision.context
     derivation = None
     if broadcast.reduce == "derive":
-        asked = replace(context, f=decision.quorum.asked)
-        derivation = derivation_of(session, broadcast, asked, weights, decision.quorum.rejected)
+        context_with_configured_f = replace(context, f=decision.quorum.asked)
+        derivation = derivation_of(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
 
-    def aggregation() -> Aggregation:
-        return Aggregation(rows.map(total).collect()[0]) if broadcast.reduce == "sum" else decision.aggregation
+    def aggregate() -> Aggregation:
+        if broadcast.reduce == "sum":
+            return Aggregation(rows.map(total).collect()[0])
+        return decision.aggregation
 
     return Inbox(
         clients=context.clients,
         weights=weights,
         updates=rows,
-        combine=with_release(session, broadcast, context.clients, weights, aggregation),
+        combine=with_release(session, broadcast, context.clients, weights, aggregate),
         f=context.f,
         derive=derivation,
         root=context.root,
@@ -312,25 +346,27 @@ def _inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
     )
 
 
-def _on_gpu(session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
+def _call_on_worker_gpu(session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
     """Implement `Inbox.on_gpu` as a task of a worker, for which Ray has reserved the GPU."""
-    results = session.pool.map(_with_learner, [function], tensors)
+    results = session.pool.map(_call_with_learner, [function], tensors)
     (result,) = results_of(results, f"{round_name(session.run_state.round)}: the server could not train")
     return result
 
 
-def _with_learner(federation: Federation, tensors: Tensors, function: Callable[[Learner, Tensors], Result]) -> Result:
+def _call_with_learner(
+    federation: Federation, tensors: Tensors, function: Callable[[Learner, Tensors], Result]
+) -> Result:
     return function(federation.learner, tensors)
 
 
-def _root(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
+def _train_on_root_samples(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
     if session.federation.root is None or not inputs.broadcast.uses_aggregator:
         return None
     server = session.federation.server
-    state = session.run_state.clients.take(server) if inputs.broadcast.reduce == "derive" else {}
+    client_state = session.run_state.clients.take(server) if inputs.broadcast.reduce == "derive" else {}
     try:
-        (root,) = session.pool.map(train_root, [BlockClients(server, state)], inputs)
+        (root,) = session.pool.map(train_root, [BlockClients(server, client_state)], inputs)
         if not isinstance(root, BlockFailure):
             return root
         reason = root.reason

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
-from fedgen.clients.cohort import apply_attack, attack_context_of
+from fedgen.clients.attacking import apply_attack, attack_context_of
 from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows

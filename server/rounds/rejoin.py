@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of
-from fedgen.clients.cohort import apply_attack, attack_context_of, decode_arrivals
+from fedgen.clients.attacking import apply_attack, attack_context_of, decode_arrivals
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.federation.components import Components

@@ -1,4 +1,4 @@
-"""Starts and resumes runs; the Python API of a run."""
+"""`fedgen.run` and `fedgen.resume`: they build the federation, prepare the run folder, and call the `Runner`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from time import monotonic
 
 from fedgen import registry
 from fedgen.basics.debugging import debugging, is_debugging, stop_on_quit
-from fedgen.basics.json_types import Json
+from fedgen.basics.json_types import Json, Table
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
@@ -28,7 +28,7 @@ from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.run.changes import Present, compare_samples
+from fedgen.server.run.changes import Changes, Present, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.given_objects import changes_in, use_objects
@@ -81,7 +81,7 @@ def run(
         RunFailed: The run could not continue.
         RunStopped: Ctrl-C or SIGTERM stopped the run. It is a `KeyboardInterrupt`.
     """
-    began = monotonic()
+    start_time = monotonic()
     with debugging(debug):
         if not isinstance(experiment, Experiment):
             file = Path(experiment)
@@ -95,43 +95,69 @@ def run(
         registry.search_in(search_path)
         if is_debugging():
             experiment = for_debugging(experiment)
-        with project_of_run(experiment, search_path, uses_cluster(experiment)) as notes:
-            notes = [*notes, DEBUG_NOTE] if is_debugging() else notes
-            return _run(experiment, folder, out is not None, text, observers, search_path, notes, began)
+        with project_of_run(experiment, search_path, uses_cluster(experiment)) as project_notes:
+            notes = list(project_notes)
+            if is_debugging():
+                notes.append(DEBUG_NOTE)
+            return _run_in_new_folder(
+                experiment,
+                folder,
+                is_folder_named=out is not None,
+                text=text,
+                observers=observers,
+                search_path=search_path,
+                notes=notes,
+                start_time=start_time,
+            )
 
 
-def _run(
-    experiment: Experiment,
+def _run_in_new_folder(
+    given_experiment: Experiment,
     folder: Path,
-    is_named: bool,
+    *,
+    is_folder_named: bool,
     text: str | None,
     observers: Sequence[Observer],
-    search_path: Sequence[str],
+    search_path: tuple[str, ...],
     notes: Sequence[str],
-    began: float,
+    start_time: float,
 ) -> Result:
+    """Build and check the federation, and only then create the run folder and train."""
     interrupt = Interrupt()
     observers = with_view(observers)
-    watchers = build_observers(experiment, observers)
-    asked, present = experiment, Present()
-    present.hashes(experiment, folder)  # now, as a resume does: trial calls of custom code may change its variables
+    all_observers = build_observers(given_experiment, observers)
+    # The variables of custom code are hashed now, as in a resume, because trial calls may change them.
+    variables = Present()
+    variables.hashes(given_experiment, folder)
     with show_progress(observers):
-        deployment = deployment_of(experiment, begins=True)
-        experiment, make = deployment.begin(experiment, lambda asked, make: check_federation(asked, True, make))
-        federation = check_federation(experiment, begins=True, make=make)
-    folder = run_folder.make(folder, named=is_named)
-    with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, watchers.interrupted):
-        code = code_record(own_sources.sources(experiment), present.hashes(experiment, folder))
-        environment = describe(folder, federation, tuple(search_path), code)
-        if auto_rule := describe_auto(asked, federation.experiment):  # resolved.toml has only its result
+        deployment = deployment_of(given_experiment, begins=True)
+        experiment, build_federation = deployment.begin(
+            given_experiment, lambda experiment, make: check_federation(experiment, begins=True, make=make)
+        )
+        federation = check_federation(experiment, begins=True, make=build_federation)
+    folder = run_folder.make(folder, named=is_folder_named)
+    with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, all_observers.interrupted):
+        code = code_record(own_sources.sources(experiment), variables.hashes(experiment, folder))
+        environment = describe(folder, federation, search_path, code)
+        if auto_rule := describe_auto(given_experiment, federation.experiment):  # resolved.toml has only its result
             environment["auto_rule"] = auto_rule
-        text = text if text is not None else experiment_file.dump(experiment)
-        _begin(folder, federation, environment, text, deployment)
-        runner = Runner(folder, federation, tuple(search_path), watchers, interrupt, began, deployment)
+        if text is None:
+            text = experiment_file.dump(experiment)
+        _write_first_files(folder, federation, environment, text, deployment)
+        runner = Runner(
+            folder=folder,
+            federation=federation,
+            search_path=search_path,
+            observers=all_observers,
+            interrupt=interrupt,
+            start_time=start_time,
+            deployment=deployment,
+        )
         for note in notes:
             runner.opening.add("note", note)
         with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment):
-            return replace(runner.run(runner.recovery.initial_state()), objects=experiment.objects)
+            result = runner.run(runner.recovery.initial_state())
+    return replace(result, objects=experiment.objects)
 
 
 @with_old_names
@@ -169,89 +195,131 @@ def resume(
         RunFailed: The run could not continue.
         RunStopped: Ctrl-C or SIGTERM stopped the run. It is a `KeyboardInterrupt`.
     """
-    began = monotonic()
+    start_time = monotonic()
     interrupt = Interrupt()
     folder = Path(folder)
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
-    changes = {} if experiment is None else changes_in(experiment, recorded)
-    changes |= {**(overrides or {}), **({} if rounds is None else {"federation.rounds": rounds})}
-    experiment = recorded.experiment(changes)
+    new_settings = {} if experiment is None else changes_in(experiment, recorded)
+    new_settings.update(overrides or {})
+    if rounds is not None:
+        new_settings["federation.rounds"] = rounds
+    experiment = recorded.experiment(new_settings)
     use_objects(experiment, resumed=folder)
     keep_fork_server(experiment.objects)
     check_situation(experiment, resumes=True)
     observers = with_view(observers)
-    watchers = build_observers(experiment, observers)
-    code, found = recorded.accept_code(experiment, accept_code)
+    all_observers = build_observers(experiment, observers)
+    code, code_changes = recorded.accept_code(experiment, accept_code)
     project = project_of_run(experiment, recorded.search_path, uses_cluster(experiment))
-    with run_folder.lock_folder(folder), project as notes:
+    with run_folder.lock_folder(folder), project as project_notes:
         with show_progress(observers):
-            deployment = deployment_of(experiment)
-            federation = check_federation(experiment, make=deployment.resume(folder, experiment))
-        recorded.check(federation)
-        runner = Runner(folder, federation, recorded.search_path, watchers, interrupt, began, deployment)
+            runner = _rebuild_runner(recorded, experiment, all_observers, interrupt, start_time)
         run_state = runner.restore()
-        for note in notes:
+        for note in project_notes:
             runner.opening.add("note", note)
-        if run_state.round > experiment.federation.rounds:
-            raise SettingError(
-                f"{folder / file_names.RESOLVED} plans {experiment.federation.rounds} rounds, but {run_state.round} "
-                "have been run; restore the larger number"
-            )
-        if why := recorded.describe_stretching(federation, run_state.round):
-            runner.opening.add("note", why)
-        unknown = found | compare_samples(recorded.environment["data"], federation.dataset)
-        if unknown.unknown and not accept_code:
-            runner.opening.add("note", unknown.describe_unknown())
-        if changed := sorted(found.changed):
-            runner.opening.add("code_changed", f"{' and '.join(changed)} changed", files=changed)
-            _write_main(folder, experiment)
+        _check_planned_rounds(runner, recorded, run_state.round)
+        _note_changed_code(runner, recorded, experiment, code_changes, accept_code)
         adjustment = None
-        if not changes.keys().isdisjoint(ADJUSTABLE):
-            experiment = with_settings_of(experiment, federation.experiment)
-            others = {key: value for key, value in changes.items() if key not in ADJUSTABLE}
-            if settings := adjusted_settings(recorded.experiment(others), experiment):
-                runner.opening.add("note", describe_adjustment(settings))
-                runner.recovery.given_up.clear()  # the blocks may have other clients now
-                adjustment = {"round": run_state.round, "settings": settings}
+        if any(key in ADJUSTABLE for key in new_settings):
+            experiment = with_settings_of(experiment, runner.federation.experiment)
+            adjustment = _note_adjustment(runner, recorded, experiment, new_settings, run_state.round)
         environment = recorded.upgrade(experiment, code, adjustment)
         if environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
-        runner.opening.repair_file(file_names.PARTITION, partition_record(federation))
-        if not (folder / file_names.PREPARATION).exists():  # earlier versions wrote none
-            write_json(folder / file_names.PREPARATION, Preparation.of(federation.dataset).record())
+        _restore_missing_files(runner)
         write_text(folder / file_names.RESOLVED, experiment_file.dump(experiment))
         with (
-            guard.stop_on_signal(interrupt, watchers.interrupted),
+            guard.stop_on_signal(interrupt, all_observers.interrupted),
             runner.tracebacks.storing(),
             noting_unstable_variables(folder, experiment, environment),
         ):
-            return replace(runner.run(run_state), objects=experiment.objects)
+            result = runner.run(run_state)
+    return replace(result, objects=experiment.objects)
 
 
 @process_kept()
 def conclude(folder: Path, reason: str, observers: Sequence[Observer]) -> Result:
     """Complete the folder of a run whose process was killed. Of the observers, only `end` is called."""
-    began = monotonic()
+    start_time = monotonic()
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
     with run_folder.lock_folder(folder):
-        experiment = recorded.experiment({})
-        deployment = deployment_of(experiment)
-        federation = check_federation(experiment, make=deployment.resume(folder, experiment))
-        recorded.check(federation)
-        runner = Runner(folder, federation, recorded.search_path, Observers(observers), Interrupt(), began, deployment)
+        runner = _rebuild_runner(recorded, recorded.experiment({}), Observers(observers), Interrupt(), start_time)
         return runner.conclude(reason)
 
 
-def _begin(
+def _rebuild_runner(
+    recorded: Recorded, experiment: Experiment, observers: Observers, interrupt: Interrupt, start_time: float
+) -> Runner:
+    """Build the runner of a stored run. Raises SettingError if its data or partition have changed."""
+    deployment = deployment_of(experiment)
+    federation = check_federation(experiment, make=deployment.resume(recorded.folder, experiment))
+    recorded.check(federation)
+    return Runner(
+        folder=recorded.folder,
+        federation=federation,
+        search_path=recorded.search_path,
+        observers=observers,
+        interrupt=interrupt,
+        start_time=start_time,
+        deployment=deployment,
+    )
+
+
+def _check_planned_rounds(runner: Runner, recorded: Recorded, completed_rounds: int) -> None:
+    """Refuse fewer rounds than have been run, and note if more rounds stretch a schedule."""
+    planned_rounds = runner.federation.experiment.federation.rounds
+    if completed_rounds > planned_rounds:
+        raise SettingError(
+            f"{runner.folder / file_names.RESOLVED} plans {planned_rounds} rounds, but {completed_rounds} have been "
+            "run; restore the larger number"
+        )
+    if note := recorded.describe_stretching(runner.federation, completed_rounds):
+        runner.opening.add("note", note)
+
+
+def _note_changed_code(
+    runner: Runner, recorded: Recorded, experiment: Experiment, code_changes: Changes, is_accepted: bool
+) -> None:
+    """Note the code that has changed since the run began, and the code and samples that could not be compared."""
+    all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
+    if all_changes.unknown and not is_accepted:
+        runner.opening.add("note", all_changes.describe_unknown())
+    if changed_files := sorted(code_changes.changed):
+        runner.opening.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
+        _write_main_code(runner.folder, experiment)
+
+
+def _note_adjustment(
+    runner: Runner, recorded: Recorded, experiment: Experiment, new_settings: Mapping[str, object], round: int
+) -> Table | None:
+    """Note a new device or new settings that save memory. Return their record for the run folder, if any differ."""
+    other_settings = {key: value for key, value in new_settings.items() if key not in ADJUSTABLE}
+    settings = adjusted_settings(recorded.experiment(other_settings), experiment)
+    if not settings:
+        return None
+    runner.opening.add("note", describe_adjustment(settings))
+    runner.recovery.given_up.clear()  # the blocks may have other clients now
+    return {"round": round, "settings": settings}
+
+
+def _restore_missing_files(runner: Runner) -> None:
+    """Write the files that are damaged, or that an earlier version did not write."""
+    runner.opening.repair_file(file_names.PARTITION, partition_record(runner.federation))
+    preparation_file = runner.folder / file_names.PREPARATION
+    if not preparation_file.exists():
+        write_json(preparation_file, Preparation.of(runner.federation.dataset).record())
+
+
+def _write_first_files(
     folder: Path, federation: Federation, environment: Mapping[str, Json], text: str, deployment: Deployment
 ) -> None:
     """Write the first files of a run folder, all or none, so that a folder on a full disk can be used again."""
     try:
         write_json(folder / file_names.ENVIRONMENT, environment)
         write_text(folder / file_names.EXPERIMENT, text)
-        _write_main(folder, federation.experiment)
+        _write_main_code(folder, federation.experiment)
         write_json(folder / file_names.PARTITION, partition_record(federation))
         dataset = federation.dataset
         deployment.write_files(folder, federation)
@@ -268,7 +336,7 @@ def _begin(
         raise
 
 
-def _write_main(folder: Path, experiment: Experiment) -> None:
-    """Keep the source of parts that a notebook or script defines, as no module has it."""
+def _write_main_code(folder: Path, experiment: Experiment) -> None:
+    """Keep the source of components that a notebook or script defines, as no module has it."""
     if names := own_sources.named_in_main(experiment):
         write_text(folder / file_names.MAIN, own_sources.main_code(names))

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from fedgen.attacks.backdoor import Backdoor
-from fedgen.clients.cohort import train_survivors
+from fedgen.clients.client_failures import train_survivors
 from fedgen.contracts.attack import GlobalModel
 from fedgen.errors import SettingError
 from fedgen.federation import Federation

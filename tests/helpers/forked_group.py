@@ -25,7 +25,7 @@ from fedgen.server.pools.process_groups import Membership
 from fedgen.server.pools.rank import Command, Rank, Reply
 from fedgen.server.pools.ray_group import confirm_connection
 from fedgen.server.pools.worker_output import show_output
-from fedgen.server.run.runner import Runner
+from fedgen.server.run.pool_factory import PoolFactory
 
 
 class MockNccl:
@@ -153,16 +153,17 @@ class ForkedGroup:
 
 def forking(patch):
     """Runs with the collective transport use forks; returns the list of their groups. patch(object, name, value)."""
-    groups, plain = [], Runner._pool
+    groups = []
+    start_real_pool = PoolFactory.start
 
-    def pool(runner, journal, backend):
-        runtime = runner.federation.experiment.runtime
+    def start(factory, backend, log_event):
+        runtime = factory.federation.experiment.runtime
         if not runtime.is_collective:
-            return plain(runner, journal, backend)
-        runner._room_bytes = sys.maxsize
-        groups.append(ForkedGroup(runner.federation, runtime.workers, runner._usage))
+            return start_real_pool(factory, backend, log_event)
+        factory.free_bytes = sys.maxsize
+        groups.append(ForkedGroup(factory.federation, runtime.workers, factory.usage))
         return groups[-1]
 
-    patch(Runner, "_pool", pool)
+    patch(PoolFactory, "start", start)
     patch(transfer_doctor, "RayGroup", lambda federation, ranks, interrupt: ForkedGroup(federation, ranks, Usage()))
     return groups

@@ -16,7 +16,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import canonical
 from fedgen.server.pools.pool import Placed, WorkLost
 from fedgen.server.pools.ray_broadcast import INLINE_BYTES
-from fedgen.server.run.runner import Runner
+from fedgen.server.run.pool_factory import PoolFactory
 
 COORDINATOR = "coordinator"
 
@@ -142,14 +142,13 @@ class OneGpuCluster(SimulatedCluster):
 def simulate(monkeypatch, kind=SimulatedCluster, **settings):
     """Runs with runtime.backend = "ray" use a simulated cluster; returns the list to which each is added."""
     clusters = []
+    start_real_pool = PoolFactory.start
 
-    def pool(runner, journal, backend):
-        clusters.append(kind(runner.federation, **settings))
+    def start(factory, backend, log_event):
+        if backend.name != "ray":
+            return start_real_pool(factory, backend, log_event)
+        clusters.append(kind(factory.federation, **settings))
         return clusters[-1]
 
-    monkeypatch.setattr(
-        Runner,
-        "_pool",
-        lambda runner, *words, plain=Runner._pool: (pool if runner.recovery.on_ray else plain)(runner, *words),
-    )
+    monkeypatch.setattr(PoolFactory, "start", start)
     return clusters

@@ -14,7 +14,7 @@ from flwr.app import Array, Message
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, as_sent, decide
-from fedgen.clients.cohort import apply_attack, attack_context_of, decode_arrivals, honest_among
+from fedgen.clients.attacking import apply_attack, attack_context_of, decode_arrivals, honest_among
 from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.flower import private

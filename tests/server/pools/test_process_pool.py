@@ -288,7 +288,7 @@ def alive(process: int | str) -> bool:
 def test_auto_takes_processes_once_they_save_time(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, copying: None
 ) -> None:
-    monkeypatch.setattr("fedgen.server.run.runner.default_workers", lambda: 2)
+    monkeypatch.setattr("fedgen.server.run.pool_factory.default_workers", lambda: 2)
     monkeypatch.setattr("fedgen.server.run.backend.cores", lambda: 2)
     hired: list[int] = []
     monkeypatch.setattr(process_pool, "fork", lambda work, others: hired.append(1) or forks.fork(work, others))

@@ -24,7 +24,7 @@ from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.measures import evaluate_server
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.result import RunFailed
-from fedgen.server.run.runner import REPLAYS
+from fedgen.server.run.runner import MAX_ROUND_RETRIES
 from fedgen.server.store.journal import read_lines
 from fedgen.tracking.record import RoundRecord
 
@@ -258,13 +258,13 @@ def losing(times: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_round_whose_work_is_lost_is_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = run(small(), tmp_path / "whole")
-    losing(REPLAYS, monkeypatch)
+    losing(MAX_ROUND_RETRIES, monkeypatch)
     result = run(small(), tmp_path / "run")
     assert (result.state, result.sha256) == ("completed", expected.sha256)
     events = read_lines(tmp_path / "run" / "events.jsonl")
     reasons = [event["reason"] for event in events if event["event"] == "retried"]
-    assert ["round 1 is re-run" in each for each in reasons] == [True] * REPLAYS
+    assert ["round 1 is re-run" in each for each in reasons] == [True] * MAX_ROUND_RETRIES
     assert not any(event.get("reason") == "of a try that does not count" for event in events)
-    losing(REPLAYS + 1, monkeypatch)
+    losing(MAX_ROUND_RETRIES + 1, monkeypatch)
     with pytest.raises(RunFailed, match=r"lost.*`fedgen resume "):
         run(small(), tmp_path / "failed")

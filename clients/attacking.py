@@ -1,0 +1,144 @@
+"""Calls the experiment's attack on updates, and checks what it returns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgen.aggregation.admission import (
+    WEIGHT_LIMIT,
+    Decision,
+    HonestMean,
+    as_sent,
+)
+from fedgen.basics.used_settings import mark_used
+from fedgen.basics.wire import Malformed, decode, encode
+from fedgen.contracts import Attack, AttackContext, Block, Context, Rows, Update
+from fedgen.custom.returns import check_return_type
+from fedgen.errors import FedgenError
+from fedgen.federation.components import Components
+from fedgen.parameters import Layout, Tensors
+from fedgen.rows import LocalRows
+
+
+def attack_context_of(
+    components: Components,
+    context: Context,
+    weights: Tensor,
+    *,
+    memory: Tensors | None = None,
+    receiver: int | None = None,
+    start: Tensor | None = None,
+) -> AttackContext:
+    """Build what the attack knows about the updates that the rule's `context` describes."""
+    return AttackContext(
+        byzantine=components.byzantine_among(context.clients, context.round),
+        weights=weights,
+        context=context,
+        rule=components.rule,
+        memory=memory or {},
+        receiver=receiver,
+        start=start,
+    )
+
+
+def apply_attack(components: Components, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
+    """Return the rows, the weights and the attack's memory after the attack."""
+    result = components.attack.corrupt(updates, attack_context)
+    return check_attack_result(components, result, attack_context)
+
+
+def check_attack_result(
+    components: Components, result: object, attack_context: AttackContext
+) -> tuple[Rows, Tensor, Tensors]:
+    """Check what the attack's `corrupt` has returned, and return it with the weights that the receiver will use."""
+    attack = components.attack
+    values: tuple[Any, ...] = check_return_type(result, tuple, attack, "corrupt")
+    if len(values) != 3:
+        raise FedgenError(
+            f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(values)} values"
+        )
+    updates, weights, memory = values
+    if type(attack).corrupt is not Attack.corrupt:
+        mark_used("byzantine.attack")
+    if weights is not attack_context.weights and not components.experiment.weighs_samples:
+        # Receivers ignore reported weights, but admission still rejects a message with an invalid one.
+        is_valid = (weights > 0) & (weights <= WEIGHT_LIMIT)
+        weights = torch.where(is_valid, attack_context.weights, weights)
+    return updates, weights, memory
+
+
+def attack_block_rows(
+    components: Components,
+    phase: str,
+    layout: Layout,
+    block: Block,
+    update: Update,
+    reference: Tensor,
+    start: Tensor | None = None,
+) -> tuple[Tensor, Tensor]:
+    """Return the rows[n, d] and weights[n] that the clients of a block send, after an attack on single updates.
+
+    Other attacks act later: an omniscient one on the whole round, and one for each neighbour at the merge.
+
+    Args:
+        components: The components of the experiment.
+        phase: The phase of the broadcast, which is "train" except in setup exchanges.
+        layout: The layout of a row.
+        block: The clients.
+        update: What they have computed.
+        reference: [d], the model to which the rows refer.
+        start: [n, d], the models before training, if the rows are models.
+    """
+    attack = components.attack
+    weights = update.weights
+    if components.experiment.aggregation.weights == "equal":
+        weights = torch.ones_like(weights)
+    has_attackers = components.byzantine_among(block.clients, block.round).any()
+    if not has_attackers or attack.omniscient or components.attacks_inboxes(phase):
+        return update.rows, weights
+    context = components.context(reference, layout, block.clients, block.round)
+    attack_context = attack_context_of(components, context, weights, start=start)
+    rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), attack_context)
+    if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
+        raise FedgenError(
+            f"{type(attack).__name__}.corrupt returns a memory, which only an omniscient attack keeps between rounds, "
+            "because others run once per block; set omniscient = True in the class, or return attack_context.memory"
+        )
+    return as_sent(rows.collect(), layout.dtype), weights
+
+
+def decode_arrivals(
+    components: Components, reply_layout: Layout, round: int, clients: Tensor, rows: Tensor, weights: Tensor
+) -> tuple[Tensor, Tensor, dict[int, str]]:
+    """Return the decoded rows and weights, and {position: why the message could not be decoded}.
+
+    Rows are encoded as messages only if Byzantine clients forge message bytes.
+    """
+    forge = components.attack.forger()
+    is_byzantine = components.byzantine_among(clients, round)
+    if forge is None or not is_byzantine.any():
+        return rows, weights, {}
+    rows = rows.clone()
+    weights = weights.clone()
+    reasons = {}
+    for position, client in enumerate(clients.tolist()):
+        message = encode(rows[position], float(weights[position]), reply_layout, round, client)
+        if is_byzantine[position]:
+            message = forge(message)
+        try:
+            rows[position], weights[position] = decode(message, reply_layout, round, client)
+        except Malformed as error:
+            reasons[position] = str(error)
+    return rows, weights, reasons
+
+
+def honest_among(components: Components, decision: Decision) -> HonestMean | None:
+    """Return the mean of the honest rows that the rule sees, if the experiment has Byzantine clients."""
+    if not components.experiment.byzantine.clients:
+        return None
+    context = decision.context
+    is_byzantine = components.byzantine_among(context.clients, context.round)
+    return HonestMean.of(decision.updates, decision.weights, is_byzantine, context.layout)
