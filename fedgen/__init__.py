@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from fedgen.server.compare.stress_result import StressResult as StressResult
     from fedgen.server.experiment_file import load_experiment as load_experiment
     from fedgen.server.exports.folder import predict as predict
+    from fedgen.server.run.check import check as check
+    from fedgen.server.run.check import load_data as load_data
     from fedgen.server.run.replay import replay as replay
     from fedgen.server.run.result import Result as Result
     from fedgen.server.run.result import RunFailed as RunFailed
@@ -46,8 +48,10 @@ _HOMES = {
     "FedgenError": "fedgen.errors",
     "aggregate": "fedgen.aggregation.aggregate",
     "audit": "fedgen.tables.audit.audit",
+    "check": "fedgen.server.run.check",
     "evaluate_samples": "fedgen.judging.judge",
     "export": "fedgen.server.samples.export",
+    "load_data": "fedgen.server.run.check",
     "load_experiment": "fedgen.server.experiment_file",
     "load_generator": "fedgen.server.samples.exported",
     "Observer": "fedgen.tracking.observer",
@@ -85,9 +89,11 @@ __all__ = [
     "__version__",
     "aggregate",
     "audit",
+    "check",
     "evaluate_samples",
     "export",
     "judge",
+    "load_data",
     "load_experiment",
     "load_generator",
     "predict",

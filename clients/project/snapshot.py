@@ -78,14 +78,19 @@ class ProjectSnapshot:
         self.install_files()
         failed = self.import_modules(self.used)
         notes = self._adopt(keeps_own=self.has_baseline, without=failed)
-        if failed:  # they may need a variable that the script has set before it imported them
-            errors = self.import_modules(failed)
-            notes += self._adopt(keeps_own=False, without={*self.used} - {*failed} | {*errors})
-            notes += [f"the module {name!r} cannot be imported on a worker ({why})" for name, why in errors.items()]
+        if failed:
+            notes += self._retry_imports(set(failed))
         self._check_code()
         self._receive_inputs()
         self._receive_objects()
         return [f"{NOTE_PREFIX}{note}" for note in (*_state.notes, *notes)]
+
+    def _retry_imports(self, names: set[str]) -> list[str]:
+        """Import modules again that may have lacked a variable which the script had set. Return notes."""
+        errors = self.import_modules(name for name in self.used if name in names)
+        newly_imported = names - errors.keys()
+        notes = self._adopt(keeps_own=False, without=set(self.used) - newly_imported)
+        return notes + [f"the module {name!r} cannot be imported on a worker ({why})" for name, why in errors.items()]
 
     def install_files(self) -> None:
         """Install the files, the import path, the working directory, the arguments and the environment variables."""

@@ -1,5 +1,6 @@
 """Writes the page of the example: each stage beside its baseline and with its warnings, and the table of variants."""
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,14 +9,9 @@ from statistics import mean, stdev
 import numpy as np
 from figures import draw_figure, image_strip, rule_weights, sent, settings_of
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from matplotlib.ticker import EngFormatter
 
-from fedgen import Result, load_generator
-from fedgen.basics.amounts import human_bytes
-from fedgen.exhibits import Text
-from fedgen.federation.samples import load_dataset
-from fedgen.server.report.header import STATE_WORDS, state_words
-from fedgen.server.report.run_record import RunFolder
-from fedgen.server.words import upper_first
+from fedgen import Result, load_data, load_generator
 
 MOST_CLASSES, REAL, GENERATED = 20, 3, 9
 """The size of the table of samples."""
@@ -43,7 +39,7 @@ def per_cent(share: float | None) -> str:
 
 def sample_rows(generator: Result) -> list[tuple[str, str, str]]:
     """Return the name of each class, with a strip of real and one of generated images."""
-    data = load_dataset(settings_of(generator)).dataset
+    data = load_data(settings_of(generator))
     trained = load_generator(generator.folder)
     rows = []
     for label, name in enumerate(data.classes[:MOST_CLASSES]):
@@ -54,16 +50,28 @@ def sample_rows(generator: Result) -> list[tuple[str, str, str]]:
     return rows
 
 
+def read_log(file: Path) -> list[dict]:
+    """Read a log of the run folder, which has one JSON object per line."""
+    if not file.exists():
+        return []
+    return [json.loads(line) for line in file.read_text("utf-8").splitlines()]
+
+
 def warnings_of(result: Result) -> list[str]:
-    """Return what a stage's report says about its state, its notes, and what its generator reveals."""
-    run = RunFolder.read(result.folder)
-    state = state_words(run)
-    found = [] if state == STATE_WORDS["completed"].format(member=run.members[:-1]) else [state]
-    found.append(upper_first(result.message))
-    found += [upper_first(event["reason"]) for event in run.events if event["event"] == "note"]
-    items = [shown.exhibit for shown in run.exhibits if shown.exhibit.name in VERDICTS]
-    found += [f"{item.title}: {item.text}" for item in items if isinstance(item, Text)]
-    return list(dict.fromkeys(filter(None, [*found, *run.notices])))
+    """Return what is unusual about a stage, its notes, and what its generator reveals."""
+    events = read_log(result.folder / "events.jsonl")
+    warnings = []
+    if result.state != "completed":
+        warnings.append(f"the run ended as {result.state}")
+    warnings.append(result.message)
+    if rejected := sum(record.honest_rejected or 0 for record in result.records):
+        warnings.append(f"admission rejected {rejected} of the honest peers' updates")
+    if any(event["event"] == "bound_broken" for event in events):
+        warnings.append("an inbox had more Byzantine peers than aggregation.f, so the rule gives no guarantee")
+    warnings += [event["reason"] for event in events if event["event"] == "note"]
+    newest_items = {item["name"]: item for item in read_log(result.folder / "exhibits.jsonl")}
+    warnings += [f"{item['title']}: {item['text']}" for name, item in newest_items.items() if name in VERDICTS]
+    return list(dict.fromkeys(warning for warning in warnings if warning))
 
 
 def summary_of(result: Result) -> dict[str, object]:
@@ -72,7 +80,7 @@ def summary_of(result: Result) -> dict[str, object]:
     return {
         "rule": settings_of(result).aggregation.rule.name,
         "weights": [f"{np.mean(each):.2f}" for each in weights if each],
-        "sent": human_bytes(sent(result)[-1]),
+        "sent": EngFormatter(unit="B", places=1)(sent(result)[-1]),
         "warnings": warnings_of(result),
         "report": result.report and f"{result.folder.name}/{result.report.name}",
     }

@@ -5,6 +5,7 @@ python examples/five_methods/run.py [--quick] [--mnist | --images DIR --shifted 
 
 import argparse
 import sys
+import tomllib
 from pathlib import Path
 
 from domains import own_domains
@@ -13,7 +14,15 @@ from page import Runs, write_page
 from stages import Changes, Stages
 
 from fedgen import FedgenError, RunStopped
-from fedgen.settings.experiment import parse_override
+
+
+def parse_change(text: str) -> tuple[str, object]:
+    """Parse KEY=VALUE. The value is read as TOML, or else as a string."""
+    key, _, value = text.partition("=")
+    try:
+        return key, tomllib.loads(f"value = {value}")["value"]
+    except tomllib.TOMLDecodeError:
+        return key, value
 
 
 def parse_options() -> argparse.Namespace:
@@ -43,7 +52,7 @@ def domains_of(options: argparse.Namespace) -> tuple[Changes, ...]:
 
 def main() -> None:
     options = parse_options()
-    changes = dict(map(parse_override, options.set)) | ({"runtime.address": options.address} if options.address else {})
+    changes = dict(map(parse_change, options.set)) | ({"runtime.address": options.address} if options.address else {})
     stages = Stages(options.out.resolve(), domains_of(options), changes, options.quick)
     stages.check()
 

@@ -7,10 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import fedgen
-from fedgen.data.dataset import Dataset, sample_hashes
-from fedgen.federation.samples import load_dataset
-from fedgen.server.run.loops import check_federation
-from fedgen.server.screen.run_view import view_for
+from fedgen.data.dataset import Dataset
 
 HERE = Path(__file__).resolve().parent
 GENERATOR, CLASSIFIER, ADAPTATION = (HERE / f"{name}.toml" for name in ("1-generator", "2-classifier", "3-adaptation"))
@@ -49,7 +46,8 @@ class Stages:
         for file, domain in ((GENERATOR, before), (CLASSIFIER, before), (ADAPTATION, after)):
             experiment = self._load(file, domain, {"data.synthetic": {}, "model.weights": None})
             try:
-                datasets.append(check_federation(experiment, begins=True).dataset)
+                fedgen.check(experiment)
+                datasets.append(fedgen.load_data(experiment))
             except fedgen.SettingError as error:
                 raise fedgen.SettingError(f"{file.name}: {error}") from error
         check_shift(datasets[0], datasets[-1])
@@ -77,16 +75,39 @@ class Stages:
 
     def _run(self, experiment: fedgen.Experiment) -> fedgen.Result:
         """Run a stage in a folder that is named after its settings and data. An earlier run is reused, or resumed."""
-        data = load_dataset(experiment).dataset
-        contents = (sample_hashes(data.x), sample_hashes(data.test_x), data.y.numpy(), data.test_y.numpy())
-        digest = hashlib.sha256(b"".join([experiment.identity.encode(), *(each.tobytes() for each in contents)]))
-        folder = self.out / f"{experiment.experiment.name}-{digest.hexdigest()[:8]}-{experiment.federation.rounds}"
+        digest = hash_settings_and_data(experiment)
+        folder = self.out / f"{experiment.experiment.name}-{digest[:8]}-{experiment.federation.rounds}"
         if folder.exists() and (result := fedgen.Result.open(folder)).state in ("completed", "degraded"):
             return result
-        with view_for(sys.stderr) as view:
-            if folder.exists():
-                return fedgen.resume(folder, observers=[view])
-            return fedgen.run(experiment, folder, observers=[view], search_path=[str(HERE)])
+        if folder.exists():
+            return fedgen.resume(folder, observers=[Progress()])
+        return fedgen.run(experiment, folder, observers=[Progress()], search_path=[str(HERE)])
+
+
+class Progress(fedgen.Observer):
+    """Prints the notes of a run, and its evaluated rounds."""
+
+    def start(self, plan: fedgen.Plan) -> None:
+        self.rounds = plan.rounds
+
+    def round(self, record: fedgen.RoundRecord) -> None:
+        if not record.evaluated:
+            return
+        accuracy = record.metrics.get("accuracy")
+        score = "" if accuracy is None else f": accuracy {accuracy:.1%}"
+        print(f"  round {record.round + 1} of {self.rounds}{score}", file=sys.stderr)
+
+    def note(self, message: str) -> None:
+        print(f"  note: {message}", file=sys.stderr)
+
+
+def hash_settings_and_data(experiment: fedgen.Experiment) -> str:
+    data = fedgen.load_data(experiment)
+    digest = hashlib.sha256(experiment.identity.encode())
+    for values in (data.x, data.y, data.test_x, data.test_y):
+        for start in range(0, len(values), 1000):  # large data sets are read on demand
+            digest.update(values[start : start + 1000].numpy().tobytes())
+    return digest.hexdigest()
 
 
 def merge_changes(*layers: Changes) -> Changes:

@@ -110,9 +110,8 @@ class Federation(Components):
         self.owners = client_split.owners
         # 3. The server's samples.
         root_size = self.rule.root_samples if client_split.serves else 0
-        self.root, other_held_out = root_of(
-            experiment, root_size, client_split.held_out, Streams(experiment.split_seed)
-        )
+        split_streams = Streams(experiment.split_seed)
+        self.root, other_held_out = root_of(experiment, root_size, client_split.held_out, split_streams)
         self.trusted, self.validation = trusted_of(self, other_held_out)
         self.personalise = personalise_of(experiment)
         # 4. The tensors from which blocks are built.

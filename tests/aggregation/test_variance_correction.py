@@ -1,4 +1,4 @@
-"""Variance correction: the law of averaging, the way back, where it is left out, and who cannot abuse it."""
+"""Variance correction: how averaging shrinks the variance, how it is restored, skipped tensors, and attackers."""
 
 from __future__ import annotations
 
@@ -33,70 +33,81 @@ LAYOUT = Layout({"a.weight": (64, 64), "a.bias": (64,), "b.weight": (10, 64)})
 PEERS = 64
 
 
-def network(topology: Any, peers: int = PEERS) -> GossipNetwork:
+def build_network(topology: Any, peers: int = PEERS) -> GossipNetwork:
     return network_of(Experiment(data={"clients": peers}, federation={"mode": "gossip"}, gossip={"topology": topology}))
 
 
-def strangers(peers: int = PEERS, seed: int = 0) -> Tensor:
-    """[N, d]: models that have never met."""
+def independent_models(peers: int = PEERS, seed: int = 0) -> Tensor:
+    """Return independently initialised models [N, d]."""
     return torch.randn(peers, LAYOUT.size, generator=torch.Generator().manual_seed(seed))
 
 
-def inboxes(graph: Any, models: Tensor, rule: Any, keep: float = 0.5, layout: Layout = LAYOUT, **more: Any) -> Inboxes:
+def build_inboxes(
+    graph: Any, models: Tensor, rule: Any, self_weight: float = 0.5, layout: Layout = LAYOUT, **fields: Any
+) -> Inboxes:
     weights, received = normalise_rows(graph.in_weights)
-    seen = merging(rule).observe(models, layout)
-    return Inboxes(models, models, weights, UniformMixing(keep).share(received), layout, seen, seen, **more)
+    variances = batched_form(rule).observe(models, layout)
+    neighbour_share = UniformMixing(self_weight).share(received)
+    return Inboxes(models, models, weights, neighbour_share, layout, variances, variances, **fields)
 
 
-def merging(rule: Rule) -> BatchedMerge:
-    """How a rule merges many inboxes at once."""
+def batched_form(rule: Rule) -> BatchedMerge:
+    """Return the form of a rule that merges many inboxes at once."""
     batched = rule.batched()
     assert batched is not None
     return batched
 
 
-def spread(models: Tensor) -> float:
-    """The mean variance of the larger weight."""
+def mean_variance(models: Tensor) -> float:
+    """Return the variance of the weight "a.weight", as a mean over the models."""
     return float(measure_variances(models, LAYOUT)[:, 0].mean())
 
 
-# The law.
+# The variance after averaging.
 
 
-@pytest.mark.parametrize("keep", [0.2, 0.5, 0.8])
+@pytest.mark.parametrize("self_weight", [0.2, 0.5, 0.8])
 @pytest.mark.parametrize("degree", [2, 4, 8])
-def test_mixing_independent_models_shrinks_the_variance_as_predicted(keep: float, degree: int) -> None:
-    models, graph = strangers(), network({"name": "k_regular", "degree": degree}).graph(0)
-    mixed = merging(Mean()).merge(inboxes(graph, models, Mean(), keep)).models
-    assert spread(mixed) / spread(models) == pytest.approx(keep**2 + (1 - keep) ** 2 / degree, rel=0.03)
+def test_mixing_independent_models_shrinks_the_variance_as_predicted(self_weight: float, degree: int) -> None:
+    models = independent_models()
+    graph = build_network({"name": "k_regular", "degree": degree}).graph(0)
+    mixed = batched_form(Mean()).merge(build_inboxes(graph, models, Mean(), self_weight)).models
+    assert mean_variance(mixed) / mean_variance(models) == pytest.approx(
+        self_weight**2 + (1 - self_weight) ** 2 / degree, rel=0.03
+    )
 
 
 @pytest.mark.parametrize("topology", [{"name": "k_regular", "degree": 4}, "scale_free"])
 def test_the_variance_floor_follows_from_the_stationary_distribution(topology: Any) -> None:
-    """sigma^2 |v|^2, which is sigma^2 / N where all have as many neighbours."""
-    drawn, models = network(topology), strangers()
-    stationary = np.linalg.matrix_power(drawn.matrix(0).toarray(), 4096)[0]
+    """The floor is sigma^2 |v|^2 for the stationary distribution v, which is sigma^2 / N on a regular graph."""
+    peers = build_network(topology)
+    models = independent_models()
+    stationary = np.linalg.matrix_power(peers.matrix(0).toarray(), 4096)[0]
     mixed = models
     for _ in range(200):
-        mixed = merging(Mean()).merge(inboxes(drawn.graph(0), mixed, Mean())).models
-    assert spread(mixed) / spread(models) == pytest.approx(float((stationary**2).sum()), rel=0.05)
+        mixed = batched_form(Mean()).merge(build_inboxes(peers.graph(0), mixed, Mean())).models
+    assert mean_variance(mixed) / mean_variance(models) == pytest.approx(float((stationary**2).sum()), rel=0.05)
 
 
 @pytest.mark.parametrize("policy", ["paper", "auto"])
 @pytest.mark.parametrize("topology", [{"name": "k_regular", "degree": 4}, "scale_free", "ring"])
 def test_corrected_models_keep_their_variance(topology: Any, policy: Any) -> None:
-    rule, graph = VarianceCorrection(inner=Mean(), policy=policy), network(topology).graph(0)
-    models, memory = strangers(), {}
-    first = spread(models)
+    rule = VarianceCorrection(inner=Mean(), policy=policy)
+    graph = build_network(topology).graph(0)
+    models = independent_models()
+    memory = {}
+    initial_variance = mean_variance(models)
     for _ in range(20):
-        mixed = merging(rule).merge(inboxes(graph, models, rule, memory=memory))
-        models, memory = mixed.models, mixed.memory
-        assert abs(log(spread(models) / first)) < 0.1
+        mixed = batched_form(rule).merge(build_inboxes(graph, models, rule, memory=memory))
+        models = mixed.models
+        memory = mixed.memory
+        assert abs(log(mean_variance(models) / initial_variance)) < 0.1
 
 
 @pytest.mark.extra
 def test_the_variance_is_kept_while_peers_train(run_in: Callable[..., Result]) -> None:
-    def ratios(wrappers: list[str]) -> list[float]:
+    def log_variance_ratios(wrappers: list[str]) -> list[float]:
+        """Return log(variance / initial variance) of a layer in each round. Xavier's variance is 1 / 64."""
         experiment = Experiment(
             data={"clients": 32, "validation": 0.0, "standardise": True},
             model={"hidden": [64, 64], "init": "xavier"},
@@ -109,19 +120,19 @@ def test_the_variance_is_kept_while_peers_train(run_in: Callable[..., Result]) -
         records = read_lines(run_in(experiment, str(wrappers)).folder / "metrics.jsonl")
         return [log(record["variance"]["3.weight"] * 64) for record in records]
 
-    assert max(map(abs, ratios(["variance_correction"]))) < 0.1
-    assert min(ratios([])) < log(0.1)
+    assert max(map(abs, log_variance_ratios(["variance_correction"]))) < 0.1
+    assert min(log_variance_ratios([])) < log(0.1)
 
 
 # The paper's formula and ours.
 
 
-def formula(models: Tensor, senders: list[int], receiver: int, keep: float) -> dict[str, Tensor]:
+def correct_by_formula(models: Tensor, senders: list[int], receiver: int, self_weight: float) -> dict[str, Tensor]:
     """The corrected model of one receiver, tensor after tensor, as the paper has it."""
     views = LAYOUT.view(models.double())
     corrected = {}
     for name, tensor in views.items():
-        merged = keep * tensor[receiver] + (1 - keep) * tensor[senders].mean(0)
+        merged = self_weight * tensor[receiver] + (1 - self_weight) * tensor[senders].mean(0)
         if tensor.dim() > 2:
             target = torch.stack([tensor[sender].var(correction=0) for sender in senders]).mean()
             merged = (merged - merged.mean()) * (target / merged.var(correction=0)).sqrt() + merged.mean()
@@ -131,15 +142,15 @@ def formula(models: Tensor, senders: list[int], receiver: int, keep: float) -> d
 
 @given(
     seed=st.integers(0, 1000),
-    keep=st.floats(0.0, 0.9, allow_subnormal=False),
+    self_weight=st.floats(0.0, 0.9, allow_subnormal=False),
     offset=st.floats(-2, 2, allow_subnormal=False),
 )
-def test_the_papers_policy_is_the_papers_formula(seed: int, keep: float, offset: float) -> None:
-    models = strangers(6, seed) * torch.linspace(0.5, 2.0, 6)[:, None] + offset
-    graph = network({"name": "k_regular", "degree": 3}, 6).graph(0)
+def test_the_policy_paper_equals_the_published_formula(seed: int, self_weight: float, offset: float) -> None:
+    models = independent_models(6, seed) * torch.linspace(0.5, 2.0, 6)[:, None] + offset
+    graph = build_network({"name": "k_regular", "degree": 3}, 6).graph(0)
     rule = VarianceCorrection(inner=Mean(), policy="paper")
-    mixed = LAYOUT.view(merging(rule).merge(inboxes(graph, models, rule, keep)).models)
-    for name, expected in formula(models, graph.inbox(2).tolist(), 2, keep).items():
+    mixed = LAYOUT.view(batched_form(rule).merge(build_inboxes(graph, models, rule, self_weight)).models)
+    for name, expected in correct_by_formula(models, graph.inbox(2).tolist(), 2, self_weight).items():
         torch.testing.assert_close(mixed[name][2].double(), expected, rtol=1e-3, atol=2e-4)
 
 
@@ -148,21 +159,22 @@ def test_the_papers_policy_is_the_papers_formula(seed: int, keep: float, offset:
     seed=st.integers(0, 1000),
     policy=st.sampled_from(["paper", "auto"]),
     topology=st.sampled_from(["ring", "star", "scale_free"]),
-    drifted=st.booleans(),
+    has_drift=st.booleans(),
 )
 def test_batched_correction_equals_correcting_each_inbox_alone(
-    seed: int, policy: Any, topology: str, drifted: bool
+    seed: int, policy: Any, topology: str, has_drift: bool
 ) -> None:
-    models = strangers(8, seed) * torch.linspace(0.5, 2.0, 8)[:, None]
-    graph, rule = network(topology, 8).graph(0), VarianceCorrection(inner=Mean(), policy=policy)
-    memory = {DRIFT: torch.full((8, 2), 0.015, dtype=torch.float64)} if drifted else {}
-    together = merging(rule).merge(inboxes(graph, models, rule, memory=memory))
+    models = independent_models(8, seed) * torch.linspace(0.5, 2.0, 8)[:, None]
+    graph = build_network(topology, 8).graph(0)
+    rule = VarianceCorrection(inner=Mean(), policy=policy)
+    memory = {DRIFT: torch.full((8, 2), 0.015, dtype=torch.float64)} if has_drift else {}
+    together = batched_form(rule).merge(build_inboxes(graph, models, rule, memory=memory))
     for peer in range(8):
         senders = torch.from_numpy(graph.inbox(peer))
         own = {name: value[peer] for name, value in memory.items()}
         context = Context(models[peer], LAYOUT, senders, 0, own, share=0.5)
-        rows, equal = LocalRows(models[senders] - models[peer], 64), torch.ones(len(senders)).double()
-        alone = rule.aggregate(rows, equal, context)
+        rows = LocalRows(models[senders] - models[peer], 64)
+        alone = rule.aggregate(rows, torch.ones(len(senders)).double(), context)
         torch.testing.assert_close(models[peer] + 0.5 * alone.aggregate, together.models[peer], rtol=1e-3, atol=1e-3)
         torch.testing.assert_close(
             alone.diagnostics.by_weight[FACTOR], together.diagnostics.by_weight[FACTOR][peer], rtol=1e-4, atol=1e-5
@@ -171,8 +183,8 @@ def test_batched_correction_equals_correcting_each_inbox_alone(
 
 
 @given(st.integers(0, 1000))
-def test_moments_of_slices_are_those_of_rows(seed: int) -> None:
-    rows, reference = strangers(3, seed), strangers(1, seed + 1)[0]
+def test_variances_from_sliced_updates_equal_those_of_whole_models(seed: int) -> None:
+    rows, reference = independent_models(3, seed), independent_models(1, seed + 1)[0]
     whole = torch.from_numpy(measure_variances(reference + rows, LAYOUT))
     sliced = torch.from_numpy(measure_variances_of_updates(LocalRows(rows, 192), reference, LAYOUT))
     torch.testing.assert_close(sliced, whole, rtol=1e-4, atol=1e-6)
@@ -180,7 +192,7 @@ def test_moments_of_slices_are_those_of_rows(seed: int) -> None:
 
 @given(factor=st.floats(0.1, 10.0), offset=st.floats(-3, 3, allow_subnormal=False))
 def test_rescaling_multiplies_deviations_and_keeps_the_mean(factor: float, offset: float) -> None:
-    models = strangers(2) + offset
+    models = independent_models(2) + offset
     changed = models.clone()
     rescale_weights(changed, np.array([[factor, 1.0], [1.0, 1.0]]), LAYOUT)
     before, after = LAYOUT.view(models), LAYOUT.view(changed)
@@ -195,20 +207,20 @@ def test_rescaling_multiplies_deviations_and_keeps_the_mean(factor: float, offse
 # Where "auto" does not act.
 
 
-def test_small_factors_are_skipped_until_their_product_is_worth_it() -> None:
+def test_small_factors_are_skipped_until_their_product_exceeds_the_tolerance() -> None:
     rule = VarianceCorrection(inner=Mean())
-    drift, layout = torch.zeros(1, 2, dtype=torch.float64), LAYOUT
-    models, scales = strangers(1), []
-    first = measure_variances(models, layout)[0, 0]
+    drift = torch.zeros(1, 2, dtype=torch.float64)
+    models = independent_models(1)
+    initial_variance = measure_variances(models, LAYOUT)[0, 0]
+    scales = []
     for _ in range(12):
-        shrunk = models * exp(-0.004)
-        own = measure_variances(models, layout)
-        _, drift = rule._correct_models(shrunk, own, {DRIFT: drift}, layout)
-        models = shrunk
-        scales.append(0.5 * log(measure_variances(models, layout)[0, 0] / first))
+        targets = measure_variances(models, LAYOUT)
+        models = models * exp(-0.004)
+        _, drift = rule._correct_models(models, targets, {DRIFT: drift}, LAYOUT)
+        scales.append(0.5 * log(measure_variances(models, LAYOUT)[0, 0] / initial_variance))
     assert max(map(abs, scales)) < 0.021, "the drift stays within the tolerance"
-    assert min(scales) < -0.015, "and is let be inside it"
-    assert scales[4] == pytest.approx(0.0, abs=1e-4), "then all of it is made good"
+    assert min(scales) < -0.015, "a drift within the tolerance is not corrected"
+    assert scales[4] == pytest.approx(0.0, abs=1e-4), "the whole drift is corrected at once"
 
 
 def block(*names: str) -> torch.nn.Module:
@@ -225,16 +237,19 @@ def test_a_convolution_is_normalised_if_its_block_declares_its_norm_next() -> No
 
 def test_layers_followed_by_a_normalisation_are_not_rescaled() -> None:
     layout = replace(LAYOUT, scale_free=frozenset({"a.weight"}))
-    graph, models = network("ring", 8).graph(0), strangers(8)
+    graph, models = build_network("ring", 8).graph(0), independent_models(8)
     rule = VarianceCorrection(inner=Mean())
-    plain = merging(Mean()).merge(inboxes(graph, models, Mean(), layout=layout)).models
-    corrected = merging(rule).merge(inboxes(graph, models, rule, layout=layout))
+    plain = batched_form(Mean()).merge(build_inboxes(graph, models, Mean(), layout=layout)).models
+    corrected = batched_form(rule).merge(build_inboxes(graph, models, rule, layout=layout))
     assert torch.equal(layout.view(corrected.models)["a.weight"], layout.view(plain)["a.weight"])
     assert (corrected.diagnostics.by_weight[FACTOR][:, 0] == 1).all()
     assert (corrected.diagnostics.by_weight[FACTOR][:, 1] > 1.3).all()
-    papers = VarianceCorrection(inner=Mean(), policy="paper")
+    paper_rule = VarianceCorrection(inner=Mean(), policy="paper")
     assert (
-        merging(papers).merge(inboxes(graph, models, papers, layout=layout)).diagnostics.by_weight[FACTOR] > 1.3
+        batched_form(paper_rule)
+        .merge(build_inboxes(graph, models, paper_rule, layout=layout))
+        .diagnostics.by_weight[FACTOR]
+        > 1.3
     ).all()
 
 
@@ -250,10 +265,10 @@ def test_layers_followed_by_a_normalisation_are_detected(norm: str) -> None:
 
 
 def test_constant_tensors_stay_as_they_are() -> None:
-    models, graph = torch.zeros(4, LAYOUT.size), network("ring", 4).graph(0)
+    models, graph = torch.zeros(4, LAYOUT.size), build_network("ring", 4).graph(0)
     for policy in ("paper", "auto"):
         rule = VarianceCorrection(inner=Mean(), policy=policy)
-        assert torch.equal(merging(rule).merge(inboxes(graph, models, rule)).models, models)
+        assert torch.equal(batched_form(rule).merge(build_inboxes(graph, models, rule)).models, models)
 
 
 # Running statistics.
@@ -261,7 +276,7 @@ def test_constant_tensors_stay_as_they_are() -> None:
 
 @pytest.mark.parametrize("inner", ["mean", "median"])
 def test_running_variances_are_those_of_all_samples(inner: str) -> None:
-    """Three peers that hear one another, all of equal share: the mixture is the pool of what they have seen."""
+    """Three connected peers with equal shares get the mean and variance of their pooled samples."""
     names = ["norm.running_mean", "norm.running_var"]
     layout = Layout(dict.fromkeys(names, (5,)), running=running_statistics(names))
     assert layout.running == {"norm.running_var": "norm.running_mean"}
@@ -277,36 +292,38 @@ def test_running_variances_are_those_of_all_samples(inner: str) -> None:
     torch.testing.assert_close(merged["norm.running_mean"], pool.mean(0).float(), atol=1e-5, rtol=0)
     torch.testing.assert_close(merged["norm.running_var"], pool.var(0, correction=0).float(), atol=0.05, rtol=0.02)
     if inner == "mean":
-        graph = network("complete", 3).graph(0)
-        together = merging(rule).merge(inboxes(graph, models, rule, keep=1 / 3, layout=layout)).models[1]
+        graph = build_network("complete", 3).graph(0)
+        together = (
+            batched_form(rule).merge(build_inboxes(graph, models, rule, self_weight=1 / 3, layout=layout)).models[1]
+        )
         torch.testing.assert_close(layout.view(together)["norm.running_var"], merged["norm.running_var"])
 
 
 # Byzantine clients.
 
 
-@pytest.mark.parametrize("lie", [30.0, -2.0, 0.0], ids=["x30", "x-2", "zeros"])
-def test_a_minority_of_attackers_does_not_set_the_target_variance(lie: float) -> None:
-    def after(policy: Any, robust: bool) -> float:
+@pytest.mark.parametrize("factor", [30.0, -2.0, 0.0], ids=["x30", "x-2", "zeros"])
+def test_a_minority_of_attackers_does_not_set_the_target_variance(factor: float) -> None:
+    def log_variance_error(policy: Any, robust: bool) -> float:
         rule = VarianceCorrection(inner=TrimmedMean(), policy=policy)
-        models = strangers(9)
-        models[:2] = lie * models[:2] if lie else 0.0
+        models = independent_models(9)
+        models[:2] = factor * models[:2] if factor else 0.0
         context = Context(models[8], LAYOUT, torch.arange(8), 2, share=0.5, robust=robust)
         aggregate = rule.aggregate(LocalRows(models[:8] - models[8]), torch.ones(8).double(), context).aggregate
-        return abs(log(spread((models[8] + 0.5 * aggregate)[None])))
+        return abs(log(mean_variance((models[8] + 0.5 * aggregate)[None])))
 
-    assert after("auto", robust=False) < 0.1
-    assert after("paper", robust=True) < 0.1
-    assert after("paper", robust=False) > 0.2
+    assert log_variance_error("auto", robust=False) < 0.1
+    assert log_variance_error("paper", robust=True) < 0.1
+    assert log_variance_error("paper", robust=False) > 0.2
 
 
 def test_the_target_stays_near_the_peers_own_variance_under_a_byzantine_majority() -> None:
     rule = VarianceCorrection(inner=TrimmedMean())
-    models = strangers(5)
+    models = independent_models(5)
     models[:4] *= 1000
     context = Context(models[4], LAYOUT, torch.arange(4), 1, share=0.5)
     aggregate = rule.aggregate(LocalRows(models[:4] - models[4]), torch.ones(4).double(), context).aggregate
-    assert spread((models[4] + 0.5 * aggregate)[None]) == pytest.approx(4 * spread(models[4:]), rel=0.01)
+    assert mean_variance((models[4] + 0.5 * aggregate)[None]) == pytest.approx(4 * mean_variance(models[4:]), rel=0.01)
 
 
 def test_a_server_rescales_the_merged_weights_and_keeps_their_direction(tmp_path: Path) -> None:

@@ -1,4 +1,7 @@
-"""Federated training of generators: what travels, what the server derives, and one hash however a run is computed."""
+"""FedSyn and ServerGen: what clients send, the server's step, sampling, attacks and invalid settings.
+
+The last ten values of an update are the client's label distribution.
+"""
 
 from __future__ import annotations
 
@@ -54,31 +57,31 @@ def experiment(method: str | dict[str, Any] = "servergen", **tables: dict[str, A
     return Experiment(**merged)
 
 
-def last_line(folder: Path) -> dict[str, Any]:
+def read_last_record(folder: Path) -> dict[str, Any]:
     line: dict[str, Any] = json.loads((folder / "metrics.jsonl").read_text().splitlines()[-1])
     return line
 
 
-def derives(
+def build_derivation(
     rule: Any, weights: Tensor, context: Context, limits: Limits, refuse: Callable[[int, str], None]
 ) -> RowDerivation:
-    """What aggregates derived rows, without a release."""
+    """Return the object that applies the rule to the rows which the server derives, without a privacy mechanism."""
     mechanism_context = MechanismContext(context.clients, weights, context.layout, 0, len(weights), 1, Streams(0))
     return RowDerivation(
         rule, weights, context, limits, 64, refuse, PrivacyMechanism(), mechanism_context, lambda decision: None
     )
 
 
-def inbox_of(method: ServerGen, rows: Tensor, weights: Tensor) -> Inbox:
+def build_inbox(method: ServerGen, rows: Tensor, weights: Tensor) -> Inbox:
     context = Context(
         torch.zeros(method.update_layout.size), method.update_layout, torch.arange(len(rows)), 0, streams=Streams(0)
     )
-    derive = derives(Mean(), weights, context, Limits(1e6, 1e6), lambda client, reason: None)
+    derive = build_derivation(Mean(), weights, context, Limits(1e6, 1e6), lambda client, reason: None)
     return Inbox(context.clients, weights, LocalRows(rows), lambda: pytest.fail("rows are derived"), derive=derive)
 
 
-def served(**method: object) -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
-    """A federation of servergen, its method and first state, and what three clients send: rows and weights."""
+def train_three_clients(**method: object) -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
+    """Return a federation of ServerGen, its method and initial state, and the rows and weights of three clients."""
     federation = Federation(experiment({"name": "servergen", **method}))
     servergen = federation.method
     assert isinstance(servergen, ServerGen)
@@ -88,50 +91,49 @@ def served(**method: object) -> tuple[Federation, ServerGen, Tensors, Tensor, Te
     return federation, servergen, state, update.rows, update.weights
 
 
-def test_the_servers_step_is_autograds_on_the_mixture_of_the_clients_losses() -> None:
-    """One step of the generator against a plain loop: sum of n_k / n times the loss against D_k, on labels of pi_k."""
-    federation, method, state, rows, weights = served(generator_steps=1, ema=0.0)
-    new = method.server_update(state, inbox_of(method, rows, weights), 0)
+def test_the_servers_step_equals_autograd_on_the_weighted_client_losses() -> None:
+    """The loss is the sum of n_k / n times that against client k's discriminator, on labels from its distribution."""
+    federation, method, state, rows, weights = train_three_clients(generator_steps=1, ema=0.0)
+    new = method.server_update(state, build_inbox(method, rows, weights), 0)
     model = federation.learner.model
     uniform = federation.streams.uniform("labels.0", 0, torch.arange(3), method.generator_batch)
     seeds = federation.streams.words("generator.0", 0, torch.arange(3), 1)[:, 0].tolist()
     generator = state["model"].clone().requires_grad_()
     total = torch.zeros(())
     for client in range(3):
-        judge, label_distribution = rows[client].split([method.update_layout.size - 10, 10])
-        labels = torch.tensor(
-            [int((label_distribution.double().cumsum(0) <= u).sum()) for u in uniform[client].double()]
-        )
+        discriminator, label_distribution = rows[client].split([method.update_layout.size - 10, 10])
+        cumulative = label_distribution.double().cumsum(0)
+        labels = torch.tensor([int((cumulative <= u).sum()) for u in uniform[client].double()])
         draws = torch.Generator().manual_seed(seeds[client])
         objective = method.objective(GENERATOR)
-        numbers = torch.randn(len(labels), objective.normals, generator=draws)
-        drawn = torch.cat([numbers, torch.rand(len(labels), objective.uniforms, generator=draws)], 1)
-        tensors = model.layout.view(torch.cat([generator, judge]))
-        losses = model.forward(tensors, torch.zeros(len(labels), 1, 8, 8), labels, drawn, GENERATOR)
+        normals = torch.randn(len(labels), objective.normals, generator=draws)
+        random_inputs = torch.cat([normals, torch.rand(len(labels), objective.uniforms, generator=draws)], 1)
+        tensors = model.layout.view(torch.cat([generator, discriminator]))
+        losses = model.forward(tensors, torch.zeros(len(labels), 1, 8, 8), labels, random_inputs, GENERATOR)
         total = total + weights[client] / weights.sum() * losses.mean()
-    (slope,) = torch.autograd.grad(total.float(), generator)
+    (gradient,) = torch.autograd.grad(total.float(), generator)
     moved = torch.nn.Parameter(state["model"].clone())
-    moved.grad = slope
+    moved.grad = gradient
     torch.optim.Adam([moved], 1e-3, (0.5, 0.999)).step()
     torch.testing.assert_close(new["model"], moved.detach(), rtol=1e-3, atol=2e-5)
     assert torch.equal(new[EMA], new["model"])
     torch.testing.assert_close(new[LABEL_DISTRIBUTION].double(), (weights / weights.sum()) @ rows[:, -10:].double())
 
 
-def test_a_discriminator_resumes_where_it_was_and_labels_are_the_clients_own() -> None:
-    federation, method, state, rows, _ = served()
+def test_a_client_continues_its_discriminator_and_sends_its_label_distribution() -> None:
+    federation, method, state, rows, _ = train_three_clients()
     broadcast = method.broadcast(state, 0)
     clients = torch.arange(3)
     first = method.client_update(broadcast, federation.block(clients, broadcast.start, {}, 0))
-    again = method.client_update(broadcast, federation.block(clients, broadcast.start, first.client_state, 1))
-    begun = federation.learner.model.initial(federation.streams, 0)[method.objective("discriminator").columns]
-    assert ((first.rows[:, :-10] - begun).norm(dim=1) > 0).all()
-    distance = (again.rows[:, :-10] - first.rows[:, :-10]).norm(dim=1)
+    second = method.client_update(broadcast, federation.block(clients, broadcast.start, first.client_state, 1))
+    initial = federation.learner.model.initial(federation.streams, 0)[method.objective("discriminator").columns]
+    assert ((first.rows[:, :-10] - initial).norm(dim=1) > 0).all()
+    distance = (second.rows[:, :-10] - first.rows[:, :-10]).norm(dim=1)
     assert (distance > 0).all()
-    assert (distance < (again.rows[:, :-10] - begun).norm(dim=1)).all()
+    assert (distance < (second.rows[:, :-10] - initial).norm(dim=1)).all()
     for client in range(3):
-        held = federation.dataset.y[federation.shards[client]]
-        counted = torch.bincount(held, minlength=10) / len(held)
+        client_labels = federation.dataset.y[federation.shards[client]]
+        counted = torch.bincount(client_labels, minlength=10) / len(client_labels)
         torch.testing.assert_close(rows[client, -10:], counted.float())
 
 
@@ -144,84 +146,87 @@ def test_networks_that_are_not_synchronised_are_client_state(sync: str, mode: st
     method = Federation(settings).method
     assert isinstance(method, FedSyn)
     names = {name.partition(".")[0] for name in method.layout.shapes} - {LABEL_DISTRIBUTION}
-    assert names == {"both": {"generator", "discriminator", "head"}, "generator": {"generator"}}.get(
-        sync, {"discriminator", "head"}
-    )
+    sent_networks = {
+        "both": {"generator", "discriminator", "head"},
+        "generator": {"generator"},
+        "discriminator": {"discriminator", "head"},
+    }
+    assert names == sent_networks[sync]
     result = run(settings, tmp_path / "run")
     assert result.state == "completed"
     accuracy = result.metrics["tstr_knn_accuracy"]
     assert accuracy is not None
     assert 0 <= accuracy <= 1
-    assert "train_generator_loss" in last_line(tmp_path / "run")["metrics"]
+    assert "train_generator_loss" in read_last_record(tmp_path / "run")["metrics"]
 
 
 @pytest.mark.parametrize("method", ["servergen", "fedsyn"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_the_label_distribution_is_that_of_all_clients(method: str, mode: str) -> None:
-    """Whoever took part, whatever was sent: the server may have heard of a single class, or of lies."""
+    """It does not depend on the state, which may reflect only one cohort, or the updates of attackers."""
     if (method, mode) == ("servergen", "gossip"):
         return
     partition = {"name": "classes", "per_client": 1}
     federation = Federation(experiment(method, data={"clients": 10, "partition": partition}, federation={"mode": mode}))
     state = federation.method.initial_state(0)
-    heard = {name: torch.full_like(value, 7.0) for name, value in state.items()}
-    generators = federation.method.state_evaluator().generators(heard, {})
+    false_state = {name: torch.full_like(value, 7.0) for name, value in state.items()}
+    generators = federation.method.state_evaluator().generators(false_state, {})
     assert generators is not None
-    held = torch.cat([federation.dataset.y[shard] for shard in federation.shards])
-    assert generators.label_distribution.tolist() == np.bincount(held.numpy(), minlength=10).tolist()
+    client_labels = torch.cat([federation.dataset.y[shard] for shard in federation.shards])
+    assert generators.label_distribution.tolist() == np.bincount(client_labels.numpy(), minlength=10).tolist()
 
 
 def test_noise_follows_the_laplace_distribution(tmp_path: Path) -> None:
-    quiet, loud = (Federation(experiment({"name": "fedsyn", "noise": noise})) for noise in (0.0, 0.25))
     rows = []
-    for federation in (quiet, loud):
+    for scale in (0.0, 0.25):
+        federation = Federation(experiment({"name": "fedsyn", "noise": scale}))
         broadcast = federation.method.broadcast(federation.method.initial_state(0), 0)
         block = federation.block(torch.arange(6), broadcast.start, {}, 0)
         rows.append(federation.method.client_update(broadcast, block).rows)
     noise = (rows[1] - rows[0])[:, :-10].double()
-    assert torch.equal(rows[1][:, -10:], rows[0][:, -10:]), "the label law is no parameter"
+    assert torch.equal(rows[1][:, -10:], rows[0][:, -10:]), "the label distribution gets no noise"
     assert float(noise.abs().mean()) == pytest.approx(0.25, rel=0.05)
     assert float((noise**2).mean()) == pytest.approx(2 * 0.25**2, rel=0.1)
 
 
 @dataclass(frozen=True)
-class Counting(BaseRule):
-    """Its aggregate is how often it was asked."""
+class CallCounter(BaseRule):
+    """A rule whose aggregate is the number of times that it has been called."""
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         calls = context.memory.get("calls", torch.zeros(())) + 1
         return Aggregation(calls.expand(updates.size), memory={"calls": calls})
 
 
-def derivation(rule: Any, rows: int, f: int = 0) -> tuple[RowDerivation, list[tuple[int, str]]]:
-    refused: list[tuple[int, str]] = []
+def derivation_with_log(rule: Any, rows: int, f: int = 0) -> tuple[RowDerivation, list[tuple[int, str]]]:
+    rejections: list[tuple[int, str]] = []
     clients = torch.arange(10, 10 + rows)
     context = Context(torch.zeros(3), Layout({"sent": (3,)}), clients, f)
     weights = torch.ones(rows, dtype=torch.float64)
-    return derives(rule, weights, context, Limits(5.0, 1e6), lambda *why: refused.append(why)), refused
+    return build_derivation(rule, weights, context, Limits(5.0, 1e6), lambda *why: rejections.append(why)), rejections
 
 
 def test_derived_rows_are_admitted_again() -> None:
-    derive, refused = derivation(Mean(), 3)
+    derive, rejections = derivation_with_log(Mean(), 3)
     rows = torch.tensor([[1.0, 0.0], [float("nan"), 0.0], [3.0, 0.0]])
-    made = derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
-    assert made.aggregate.tolist() == [2.0, 0.0]
-    assert made.coefficients is not None
-    assert made.coefficients.tolist() == [0.5, 0.0, 0.5]
-    assert refused == [(11, "update is not finite")]
+    result = derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
+    assert result.aggregate.tolist() == [2.0, 0.0]
+    assert result.coefficients is not None
+    assert result.coefficients.tolist() == [0.5, 0.0, 0.5]
+    assert rejections == [(11, "update is not finite")]
     derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
-    assert len(refused) == 1, "a client is told of once"
+    assert len(rejections) == 1, "a client's rejection is logged only once"
 
 
 def test_too_few_derived_rows_skip_the_round() -> None:
-    derive, _ = derivation(Median(), 3, f=1)
+    derive, _ = derivation_with_log(Median(), 3, f=1)
     rows = torch.full((3, 2), 1e9)
     with pytest.raises(TooFewRows, match=r"0 of 3.*norm 1.41e\+09"):
         derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
 
 
 def test_a_rules_memory_carries_over_between_steps() -> None:
-    derive, _ = derivation(Counting(), 4)
+    derive, _ = derivation_with_log(CallCounter(), 4)
     layout, reference = Layout({"w": (2,)}), torch.zeros(2)
     rows = torch.tensor([[1.0, 0.0], [1.0, 1.0], [0.5, 0.0], [0.0, 2.0]])
     first = derive(Derived(rows, layout, reference))
@@ -245,16 +250,17 @@ def test_generators_draw_the_labels_that_are_asked_for() -> None:
     )
     mixed = both.draw(federation.learner.model, labels, seed=4)
     doubled = Generators(2 * generators.rows, generators.layout, generators.label_distribution)
-    same = (mixed == both_of(generators, doubled, federation, labels, mixed)).flatten(1).all(1)
-    assert same.all()
+    assert torch.equal(mixed, draw_from_two_generators(generators, doubled, federation, labels, mixed))
 
 
-def both_of(one: Generators, other: Generators, federation: Federation, labels: Tensor, mixed: Tensor) -> Tensor:
-    """For every sample of `mixed` what the one or the other generator makes of its numbers, whichever is nearer."""
+def draw_from_two_generators(
+    one: Generators, other: Generators, federation: Federation, labels: Tensor, mixed: Tensor
+) -> Tensor:
+    """Draw samples in the shape of `mixed` with a plain loop, each from a randomly chosen generator."""
     generator = torch.Generator().manual_seed(4)
     z = torch.randn(len(labels), 8, generator=generator)
     chosen = torch.randint(2, labels.shape, generator=generator)
-    made = torch.empty_like(mixed)
+    samples = torch.empty_like(mixed)
     for number, generators in enumerate((one, other)):
         row = {name: value[0] for name, value in generators.layout.view(generators.rows).items()}
         model = federation.learner.model
@@ -262,43 +268,47 @@ def both_of(one: Generators, other: Generators, federation: Federation, labels: 
         with torch.no_grad():
             for name, value in row.items():
                 gan.get_parameter(name).copy_(value)
-            places = (chosen == number).nonzero()[:, 0]
-            made[places] = gan.generate(z[places], labels[places])  # type: ignore[operator]
-    return made
+            indices = (chosen == number).nonzero()[:, 0]
+            samples[indices] = gan.generate(z[indices], labels[indices])  # type: ignore[operator]
+    return samples
 
 
-def test_the_jury_selects_the_most_realistic_samples_of_each_label() -> None:
-    """Against a plain loop; a discriminator of NaN has no say, and one alone moves a likeness by its share at most."""
-    federation, method, state, rows, weights = served(keep=0.25, generator_steps=1)
-    state = method.server_update(state, inbox_of(method, rows, weights), 0)
+def test_the_discriminator_filter_selects_the_most_realistic_samples_of_each_label() -> None:
+    """A discriminator of NaN is ignored, and a false one changes a score by at most its share."""
+    federation, method, state, rows, weights = train_three_clients(keep=0.25, generator_steps=1)
+    state = method.server_update(state, build_inbox(method, rows, weights), 0)
     generators = method.state_evaluator().generators(state, {})
-    jury = generators.sample_filter
-    assert jury is not None
+    sample_filter = generators.sample_filter
+    assert sample_filter is not None
     model = federation.learner.model
     labels = torch.tensor([1, 7, 7, 1, 1])
-    y = jury.list_candidates(labels)
+    y = sample_filter.list_candidates(labels)
     assert torch.bincount(y, minlength=8).tolist() == [0, 12, 0, 0, 0, 0, 0, 8]
     x = replace(generators, sample_filter=None).draw(model, y, seed=2)
     gan = model.fresh()
     likeness = torch.zeros(len(y), dtype=torch.float64)
-    counts = jury.counts.double()
-    for row, held in zip(jury.rows, counts, strict=True):
-        if held.sum() > 0:
-            for name, value in jury.layout.view(row).items():
+    counts = sample_filter.counts.double()
+    for row, label_counts in zip(sample_filter.rows, counts, strict=True):
+        if label_counts.sum() > 0:
+            for name, value in sample_filter.layout.view(row).items():
                 gan.get_parameter(name).data.copy_(value)
-            likeness += (held / counts.sum(0))[y].nan_to_num(0) * gan.likeness(x, y).detach().double()  # type: ignore[operator]
+            likeness += (label_counts / counts.sum(0))[y].nan_to_num(0) * gan.likeness(x, y).detach().double()  # type: ignore[operator]
     chosen = generators.draw(model, labels, seed=2)
     for label in (1, 7):
         best = x[y == label][likeness[y == label].argsort(descending=True)[: int((labels == label).sum())]]
         found = {tuple(each.flatten().tolist()) for each in chosen[labels == label]}
         assert found == {tuple(each.flatten().tolist()) for each in best}
     with torch.no_grad():
-        honest = jury.score(gan, x, y)
-        lying = replace(jury, rows=torch.cat([jury.rows[:1] * -1000, jury.rows[1:]])).score(gan, x, y)
-        silent = replace(jury, rows=torch.cat([jury.rows[:1] * torch.nan, jury.rows[1:]])).score(gan, x, y)
+        honest_scores = sample_filter.score(gan, x, y)
+        with_false_weights = replace(
+            sample_filter, rows=torch.cat([sample_filter.rows[:1] * -1000, sample_filter.rows[1:]])
+        ).score(gan, x, y)
+        with_nan_weights = replace(
+            sample_filter, rows=torch.cat([sample_filter.rows[:1] * torch.nan, sample_filter.rows[1:]])
+        ).score(gan, x, y)
     share = (counts[0] / counts.sum(0)).nan_to_num(0)[y]
-    assert ((lying - honest).abs() <= share + 1e-9).all()
-    assert silent.isfinite().all()
+    assert ((with_false_weights - honest_scores).abs() <= share + 1e-9).all()
+    assert with_nan_weights.isfinite().all()
 
 
 @pytest.mark.slow
@@ -339,8 +349,8 @@ def test_label_distributions_of_attackers_are_valid() -> None:
 
 
 @pytest.fixture(scope="module")
-def sending() -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
-    """As `served`, of twelve clients, the last of which sends its discriminator times -10."""
+def attacked_updates() -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
+    """As `train_three_clients`, but with twelve clients. The last one sends its discriminator times -10."""
     federation = Federation(experiment(data={"clients": 12}, federation={"cohort": 12}))
     method = federation.method
     assert isinstance(method, ServerGen)
@@ -354,9 +364,9 @@ def sending() -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
 @pytest.mark.parametrize("wrapper", ["", "nnm"])
 @pytest.mark.parametrize("rule", list(registry.members("rule")))
 def test_every_rule_can_train_a_generator(
-    rule: str, wrapper: str, sending: tuple[Federation, ServerGen, Tensors, Tensor, Tensor]
+    rule: str, wrapper: str, attacked_updates: tuple[Federation, ServerGen, Tensors, Tensor, Tensor]
 ) -> None:
-    federation, method, state, rows, weights = sending
+    federation, method, state, rows, weights = attacked_updates
     supplied = {"run_info": federation.run_info}
     built = registry.build("rule", rule, {}, **supplied)
     if wrapper:
@@ -365,7 +375,7 @@ def test_every_rule_can_train_a_generator(
     context = Context(
         torch.zeros(method.update_layout.size), method.update_layout, torch.arange(12), 1, streams=federation.streams
     )
-    derive = derives(built, weights, context, Limits(1e6, 1e6), lambda client, reason: None)
+    derive = build_derivation(built, weights, context, Limits(1e6, 1e6), lambda client, reason: None)
     inbox = Inbox(
         torch.arange(12), weights, LocalRows(rows), lambda: pytest.fail("rows are derived"), derive=derive, root=root
     )
@@ -376,8 +386,8 @@ def test_every_rule_can_train_a_generator(
 
 
 @pytest.fixture(scope="module")
-def honest(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
-    """honest(method) -> the hash of its run without an attack."""
+def hash_without_attack(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
+    """Return a function that gives the hash of a method's run without an attack."""
 
     @cache
     def hash_of(method: str) -> str:
@@ -392,15 +402,15 @@ def honest(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 @pytest.mark.parametrize("method", quick(["servergen", "fedsyn"], "servergen"))
 @pytest.mark.parametrize("attack", list(registry.members("attack")))
 def test_every_attack_acts_on_what_is_sent(
-    attack: str, method: str, tmp_path: Path, honest: Callable[[str], str]
+    attack: str, method: str, tmp_path: Path, hash_without_attack: Callable[[str], str]
 ) -> None:
     if attack == "dissensus":
-        pytest.skip("of gossip")
+        pytest.skip("this attack needs gossip")
     settings = experiment(method, byzantine={"attack": attack, "clients": 2}, aggregation={"rule": "median", "f": 2})
     result = run(settings, tmp_path / "run")
     assert result.state in ("completed", "degraded")
     if attack != "none":
-        assert result.sha256 != honest(method)
+        assert result.sha256 != hash_without_attack(method)
 
 
 @pytest.mark.extra
@@ -426,18 +436,18 @@ def test_the_root_discriminator_persists_across_rounds(tmp_path: Path) -> None:
         ({"training": {"method": {"name": "servergen", "classifiers": ["svm"]}}}, "classifiers.*'svm'"),
     ],
 )
-def test_incompatible_settings_are_refused_by_name(tables: dict[str, Any], complaint: str, tmp_path: Path) -> None:
-    base = experiment(**tables) if "model" not in tables else experiment().replace(model=tables["model"])
-    with pytest.raises((SettingError, RunFailed), match=complaint):
+def test_incompatible_settings_are_refused_by_name(tables: dict[str, Any], message: str, tmp_path: Path) -> None:
+    base = experiment().replace(model=tables["model"]) if "model" in tables else experiment(**tables)
+    with pytest.raises((SettingError, RunFailed), match=message):
         run(base, tmp_path / "run")
 
 
-def test_a_round_of_distributions_and_discriminators_counts_its_traffic(tmp_path: Path) -> None:
+def test_servergen_uploads_discriminators_and_downloads_the_generator(tmp_path: Path) -> None:
     result: Result = run(experiment(), tmp_path / "run")
     federation = Federation(experiment())
     method = federation.method
     assert isinstance(method, ServerGen)
-    traffic = last_line(tmp_path / "run")["bytes"]
+    traffic = read_last_record(tmp_path / "run")["bytes"]
     assert traffic == {"up": 6 * 4 * method.update_layout.size, "down": 6 * 4 * method.layout.size}
     assert replace(method) == method
     assert np.isfinite([value for value in result.metrics.values() if value is not None]).all()

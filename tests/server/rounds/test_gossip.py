@@ -1,4 +1,4 @@
-"""Gossip in rounds: merging equals a per-receiver reference, attacks reach inboxes, one hash, errors."""
+"""Gossip in rounds: merging against a plain reference, attacks, lost messages, churn and invalid settings."""
 
 from __future__ import annotations
 
@@ -46,48 +46,56 @@ BASE: dict[str, dict[str, Any]] = {
 }
 
 
-def gossip(**tables: dict[str, Any]) -> Experiment:
-    """Twelve peers on a random 4-regular graph, some keys of some tables changed."""
+def gossip_experiment(**tables: dict[str, Any]) -> Experiment:
+    """Return an experiment with twelve peers on a random 4-regular graph, with the given settings changed."""
     return Experiment(**{name: BASE.get(name, {}) | tables.get(name, {}) for name in BASE | tables})
 
 
-def own_model(name: str, **tables: dict[str, Any]) -> Experiment:
-    """The same with a model of the user's own."""
+def experiment_with_model(name: str, **tables: dict[str, Any]) -> Experiment:
+    """Return the same experiment with a custom model."""
     return Experiment(**{**BASE, **tables, "model": {"name": name}})
 
 
 # Merging.
 
 
-def models(seed: int, size: int) -> tuple[Tensor, Tensor]:
-    """(own[N, d], sent[N, d]): what two peers send is not their own."""
+def draw_models(seed: int, size: int) -> tuple[Tensor, Tensor]:
+    """Return the peers' own models [N, d], and those that they send. Peers 3 and 7 send false ones."""
     own = torch.randn(PEERS, size, generator=torch.Generator().manual_seed(seed))
     sent = own.clone()
-    sent[3], sent[7] = -2 * sent[3], torch.nan
+    sent[3] *= -2
+    sent[7] = torch.nan
     return own, sent
 
 
-def reference(federation: Federation, own: Tensor, sent: Tensor, heard: Any, counts: Tensor) -> Tensor:
-    """The merged models, one receiver and one message after another, straight from the formula."""
-    section, f = federation.experiment.gossip, federation.experiment.aggregation.f
+def merge_by_formula(federation: Federation, own: Tensor, sent: Tensor, mixing_weights: Any, counts: Tensor) -> Tensor:
+    """Merge one receiver after another. mixing_weights[i, j] is the weight that peer i gives to peer j."""
+    settings = federation.experiment.gossip
+    f = federation.experiment.aggregation.f
     merged = own.clone()
     for receiver in range(len(own)):
-        arrived = [sender for sender in range(len(own)) if heard[receiver, sender] > 0]
+        arrived = [sender for sender in range(len(own)) if mixing_weights[receiver, sender] > 0]
         senders = [sender for sender in arrived if sent[sender].isfinite().all()]
-        least = max(0, f - (len(arrived) - len(senders)))  # only if all that were refused were Byzantine
-        fitting = [bound for bound in range(least, f + 1) if len(senders) >= max(1, federation.rule.minimum(bound))]
-        if not fitting:
+        # f may be lowered by the number of rejected messages, if the rule needs that.
+        lowest_f = max(0, f - (len(arrived) - len(senders)))
+        possible_f = [each for each in range(lowest_f, f + 1) if len(senders) >= max(1, federation.rule.minimum(each))]
+        if not possible_f:
             continue
-        allowed = max(fitting)
-        weights = torch.tensor([float(heard[receiver, sender] * counts[sender]) for sender in senders]).double()
-        uniform = section.mixing == "uniform"
-        share = (0.5 if section.self_weight is None else 1 - section.self_weight) if uniform else float(weights.sum())
+        weights = torch.tensor(
+            [float(mixing_weights[receiver, sender] * counts[sender]) for sender in senders]
+        ).double()
+        if settings.mixing != "uniform":
+            share = float(weights.sum())
+        elif settings.self_weight is None:
+            share = 0.5
+        else:
+            share = 1 - settings.self_weight
         rows = torch.stack([sent[sender] - own[receiver] for sender in senders])
         context = Context(
             own[receiver],
             federation.method.layout,
             torch.tensor(senders),
-            allowed,
+            max(possible_f),
             streams=federation.streams,
             share=share,
         )
@@ -96,46 +104,49 @@ def reference(federation: Federation, own: Tensor, sent: Tensor, heard: Any, cou
     return merged
 
 
-def merged(federation: Federation, own: Tensor, sent: Tensor, counts: Tensor, blocks: int = 5) -> Tensor:
-    heard = federation.network.mixing.weights(federation.network.graph(0))
-    own_seen, seen = observe(federation, own), observe(federation, sent)
-    messages = Messages(sent, np.arange(PEERS), counts.numpy(), seen)
-    merge = MergeInputs(0, federation.method.layout, own, {}, messages, own_seen)
+def merge_in_blocks(federation: Federation, own: Tensor, sent: Tensor, counts: Tensor, blocks: int = 5) -> Tensor:
+    mixing_weights = federation.network.mixing.weights(federation.network.graph(0))
+    own_statistics = observe(federation, own)
+    sent_statistics = observe(federation, sent)
+    messages = Messages(sent, np.arange(PEERS), counts.numpy(), sent_statistics)
+    merge = MergeInputs(0, federation.method.layout, own, {}, messages, own_statistics)
     result = torch.empty_like(own)
     for receivers in torch.arange(PEERS).split(blocks):
-        report = merge_peers(federation, merge, Delivery(receivers, heard[receivers.numpy()], {}, Memories()))
+        report = merge_peers(federation, merge, Delivery(receivers, mixing_weights[receivers.numpy()], {}, Memories()))
         result[report.receivers] = report.state["model"]
     return result
 
 
-ROOTED = [name for name, rule in registry.members("rule").items() if registry.build("rule", name, {}).root_samples]
+RULES_WITH_SERVER_DATA = [
+    name for name, rule in registry.members("rule").items() if registry.build("rule", name, {}).root_samples
+]
 RULES = [
-    *(name for name in registry.members("rule") if name not in ROOTED),
+    *(name for name in registry.members("rule") if name not in RULES_WITH_SERVER_DATA),
     *(f"{wrapper} median" for wrapper in registry.members("rule_wrapper")),
 ]
 
 
-def with_rule(name: str) -> Federation:
+def federation_with_rule(name: str) -> Federation:
     *wrappers, rule = name.split()
     section = {"rule": rule, "wrappers": wrappers, "f": 1}
     topology = "complete" if "rare_inputs" in wrappers else {"name": "k_regular", "degree": 8}
-    return Federation(gossip(aggregation=section, gossip={"topology": topology}))
+    return Federation(gossip_experiment(aggregation=section, gossip={"topology": topology}))
 
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_merges_like_the_per_receiver_reference(rule: str) -> None:
-    federation = with_rule(rule)
-    own, sent = models(1, federation.method.layout.size)
+    federation = federation_with_rule(rule)
+    own, sent = draw_models(1, federation.method.layout.size)
     counts = torch.ones(PEERS, dtype=torch.float64)
-    heard = federation.network.mixing.weights(federation.network.graph(0)).toarray()
-    expected = reference(federation, own, sent, heard, counts)
-    torch.testing.assert_close(merged(federation, own, sent, counts), expected, rtol=1e-4, atol=1e-5)
+    mixing_weights = federation.network.mixing.weights(federation.network.graph(0)).toarray()
+    expected = merge_by_formula(federation, own, sent, mixing_weights, counts)
+    torch.testing.assert_close(merge_in_blocks(federation, own, sent, counts), expected, rtol=1e-4, atol=1e-5)
 
 
 @cache
-def sparse(mixing: str, topology: str) -> Federation:
-    return Federation(gossip(gossip={"topology": topology, "mixing": mixing, "protocol": "push_pull"}))
+def federation_on_graph(mixing: str, topology: str) -> Federation:
+    return Federation(gossip_experiment(gossip={"topology": topology, "mixing": mixing, "protocol": "push_pull"}))
 
 
 @given(
@@ -148,48 +159,49 @@ def sparse(mixing: str, topology: str) -> Federation:
 def test_the_sparse_product_is_the_mean_of_every_inbox(
     seed: int, topology: str, mixing: str, weighted: bool, blocks: int
 ) -> None:
-    federation = sparse(mixing, topology)
-    own, sent = models(seed, federation.method.layout.size)
+    federation = federation_on_graph(mixing, topology)
+    own, sent = draw_models(seed, federation.method.layout.size)
     uniform = mixing == "uniform"
     counts = torch.arange(1.0, PEERS + 1).double() if weighted and uniform else torch.ones(PEERS).double()
-    heard = federation.network.mixing.weights(federation.network.graph(0)).toarray()
-    expected = reference(federation, own, sent, heard, counts)
-    torch.testing.assert_close(merged(federation, own, sent, counts, blocks), expected, rtol=1e-5, atol=1e-5)
+    mixing_weights = federation.network.mixing.weights(federation.network.graph(0)).toarray()
+    expected = merge_by_formula(federation, own, sent, mixing_weights, counts)
+    torch.testing.assert_close(merge_in_blocks(federation, own, sent, counts, blocks), expected, rtol=1e-5, atol=1e-5)
 
 
 def test_a_message_is_refused_by_its_distance_from_the_receiver() -> None:
-    """Nobody else's is: the bound that spares computing a distance never decides one."""
-    federation = Federation(gossip(aggregation={"norm_limit": 3.0}, gossip={"topology": "ring"}))
+    """A large model is admitted if it is near the receiver's, so the cheap bound from the norms rejects nothing."""
+    federation = Federation(gossip_experiment(aggregation={"norm_limit": 3.0}, gossip={"topology": "ring"}))
     size = federation.method.layout.size
     own = torch.zeros(PEERS, size)
-    own[:, 0] = torch.arange(float(PEERS)) * 2.0  # neighbours are 2 apart, and long themselves; the ring closes with 22
-    ones, heard = torch.ones(PEERS).double(), federation.network.graph(0).in_weights
-    seen = observe(federation, own)
-    messages = Messages(own, np.arange(PEERS), ones.numpy(), seen)
+    own[:, 0] = torch.arange(float(PEERS)) * 2.0  # neighbours are 2 apart, but the first and the last peer 22
+    ones = torch.ones(PEERS).double()
+    mixing_weights = federation.network.graph(0).in_weights
+    sent_statistics = observe(federation, own)
+    messages = Messages(own, np.arange(PEERS), ones.numpy(), sent_statistics)
     merge = MergeInputs(0, federation.method.layout, own, {}, messages)
-    report = merge_peers(federation, merge, Delivery(torch.arange(PEERS), heard, {}, Memories()))
+    report = merge_peers(federation, merge, Delivery(torch.arange(PEERS), mixing_weights, {}, Memories()))
     assert {sender: times for sender, (_, times) in report.refused.items()} == {0: 1, PEERS - 1: 1}
     assert "above aggregation.norm_limit 3" in report.refused[0][0]
-    assert report.state["model"][0, 0] == pytest.approx(1.0), "half own, half the one neighbour that is left"
+    assert report.state["model"][0, 0] == pytest.approx(1.0), "the mean of its own model and its remaining neighbour's"
 
 
 # Rounds.
 
 
-def peers_of(result: Result) -> Tensors:
+def load_peer_states(result: Result) -> Tensors:
     loaded = load_newest(result.folder)
     assert loaded is not None
     return loaded[0].state
 
 
 def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Result]) -> None:
-    experiment = gossip(training={"optimizer": {"name": "sgd", "lr": 1e-30}})
+    experiment = gossip_experiment(training={"optimizer": {"name": "sgd", "lr": 1e-30}})
     federation = Federation(experiment)
     start = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
     power = np.linalg.matrix_power(federation.network.matrix(0).toarray(), 3)
     expected = torch.from_numpy(power).float() @ start
     result = run_in(experiment.replace(federation={"rounds": 3}))
-    torch.testing.assert_close(peers_of(result)["model"], expected, rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(load_peer_states(result)["model"], expected, rtol=1e-4, atol=1e-5)
     record = read_lines(result.folder / "metrics.jsonl")[-1]
     assert record["messages"] == 4 * PEERS
     assert record["bytes"]["up"] == record["bytes"]["down"] == 4 * PEERS * start[0].nbytes
@@ -198,10 +210,11 @@ def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Res
 
 def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     attackers = [0, 5]
-    experiment = gossip(byzantine={"attack": "sign_flip", "clients": attackers})
+    experiment = gossip_experiment(byzantine={"attack": "sign_flip", "clients": attackers})
     result = run_in(experiment)
     federation = Federation(experiment)
-    models, honest = peers_of(result)["model"], [peer for peer in range(PEERS) if peer not in attackers]
+    models = load_peer_states(result)["model"]
+    honest = [peer for peer in range(PEERS) if peer not in attackers]
     data = federation.dataset
     accuracies = federation.method.evaluate({"model": models[honest]}, data.test_x, data.test_y)["accuracy"].mean(1)
     assert result.metrics["accuracy"] == pytest.approx(float(accuracies.mean()))
@@ -215,34 +228,36 @@ def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
 def test_the_result_is_the_mean_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     from safetensors.torch import load_file
 
-    result = run_in(gossip(byzantine={"attack": "sign_flip", "clients": [1]}))
+    result = run_in(gossip_experiment(byzantine={"attack": "sign_flip", "clients": [1]}))
     honest = [peer for peer in range(PEERS) if peer != 1]
-    expected = Federation(gossip()).method.layout.view(peers_of(result)["model"][honest].mean(0))
+    expected = Federation(gossip_experiment()).method.layout.view(load_peer_states(result)["model"][honest].mean(0))
     for name, tensor in load_file(result.folder / "model.safetensors").items():
         torch.testing.assert_close(tensor, expected[name])
 
 
 def test_attacks_change_the_model_that_is_sent(run_in: Callable[..., Result]) -> None:
-    """Zeros are a model of zeros, not a model that did not move; and a Byzantine peer keeps its own model."""
-    still = gossip(training={"optimizer": {"name": "sgd", "lr": 1e-30}}, federation={"mode": "gossip", "rounds": 1})
-    result = run_in(still.replace(byzantine={"attack": "zeros", "clients": [4]}, federation={"rounds": 1}))
-    federation = Federation(still)
+    """The attack "zeros" sends a model of zeros rather than an update of zeros, and the attacker keeps its model."""
+    untrained = gossip_experiment(
+        training={"optimizer": {"name": "sgd", "lr": 1e-30}}, federation={"mode": "gossip", "rounds": 1}
+    )
+    result = run_in(untrained.replace(byzantine={"attack": "zeros", "clients": [4]}, federation={"rounds": 1}))
+    federation = Federation(untrained)
     own = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(PEERS)])
     sent = own.clone()
     sent[4] = 0
-    expected = reference(
+    expected = merge_by_formula(
         federation, own, sent, federation.network.graph(0).in_weights.toarray(), torch.ones(PEERS).double()
     )
-    torch.testing.assert_close(peers_of(result)["model"], expected, rtol=1e-4, atol=1e-6)
+    torch.testing.assert_close(load_peer_states(result)["model"], expected, rtol=1e-4, atol=1e-6)
 
 
 @pytest.fixture(scope="module")
-def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str, str], str]:
+def hash_of_run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str, str], str]:
     @cache
     def measure(attack: str, rule: str, norm: str) -> str:
         tables = {"byzantine": {"attack": attack, "clients": 2}, "aggregation": {"rule": rule, "f": 1, "slice": 64}}
         tables["model"] = {"norm": norm}
-        result = run(gossip(**tables, federation={"rounds": 2}), tmp_path_factory.mktemp("attacked") / "run")
+        result = run(gossip_experiment(**tables, federation={"rounds": 2}), tmp_path_factory.mktemp("attacked") / "run")
         assert result.state == "completed"
         assert np.isfinite(result.metrics["consensus_distance"])
         return result.sha256
@@ -255,19 +270,19 @@ def hash_under(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str, 
 @pytest.mark.parametrize("attack", [name for name in registry.members("attack") if name != "none"])
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_every_attack_changes_the_models_on_a_graph(
-    attack: str, rule: str, hash_under: Callable[[str, str, str], str]
+    attack: str, rule: str, hash_of_run: Callable[[str, str, str], str]
 ) -> None:
     norm = "batch" if attack == "statistics" else "none"
-    assert hash_under(attack, rule, norm) != hash_under("none", rule, norm)
+    assert hash_of_run(attack, rule, norm) != hash_of_run("none", rule, norm)
 
 
 def test_garbage_gets_only_its_sender_rejected(run_in: Callable[..., Result]) -> None:
-    result = run_in(gossip(byzantine={"attack": "garbage", "clients": [2]}))
+    result = run_in(gossip_experiment(byzantine={"attack": "garbage", "clients": [2]}))
     assert result.state == "completed"
     events = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "rejected"]
     assert {event["client"] for event in events} == {2}
     assert all(event["receivers"] == 4 for event in events)
-    assert peers_of(result)["model"].isfinite().all()
+    assert load_peer_states(result)["model"].isfinite().all()
 
 
 FRAGILE = """
@@ -287,23 +302,26 @@ class Fragile(torch.nn.Module):
 def test_a_peer_that_fails_is_silent_and_still_receives(
     run_in: Callable[..., Result], user_module: Callable[[str, str], Path]
 ) -> None:
-    federation = Federation(gossip())
-    ramp = torch.arange(64.0)
-    sums = federation.dataset.x.flatten(1) @ ramp
-    unlucky = next(peer for peer, shard in enumerate(federation.shards) if (sums == sums[shard[0]]).sum() == 1)
-    value = float(sums[federation.shards[unlucky][0]])
+    federation = Federation(gossip_experiment())
+    # The model fails on one sample, which it recognises by a checksum that no other sample has.
+    checksums = federation.dataset.x.flatten(1) @ torch.arange(64.0)
+    first_checksums = [checksums[shard[0]] for shard in federation.shards]
+    failing_peer = next(peer for peer, checksum in enumerate(first_checksums) if (checksums == checksum).sum() == 1)
+    value = float(first_checksums[failing_peer])
     user_module("fragile_peer", FRAGILE.format(condition=f"(x.flatten(1) @ torch.arange(64.0) == {value!r}).any()"))
     training = {"engine": "reference", "steps": 1, "batch_size": 1000}
-    result = run_in(own_model("fragile_peer:Fragile", training=training))
+    result = run_in(experiment_with_model("fragile_peer:Fragile", training=training))
     assert result.state == "degraded"
     events = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "failed"]
-    assert [event["client"] for event in events] == [unlucky] * ROUNDS
+    assert [event["client"] for event in events] == [failing_peer] * ROUNDS
     records = read_lines(result.folder / "metrics.jsonl")
     assert {record["messages"] for record in records} == {4 * (PEERS - 1)}
     assert records[0]["clients"] == {"admitted": PEERS - 1, "rejected": 0, "failed": 1, "late": 0, "lost": 0}
-    models = peers_of(result)["model"]
-    first = Federation(own_model("fragile_peer:Fragile", training=training)).method.initial_state(unlucky)["model"]
-    assert (models[unlucky] - models.mean(0)).norm() < (first - models.mean(0)).norm()
+    models = load_peer_states(result)["model"]
+    first = Federation(experiment_with_model("fragile_peer:Fragile", training=training)).method.initial_state(
+        failing_peer
+    )["model"]
+    assert (models[failing_peer] - models.mean(0)).norm() < (first - models.mean(0)).norm()
 
 
 def test_all_peers_failing_fails_the_run(
@@ -311,14 +329,14 @@ def test_all_peers_failing_fails_the_run(
 ) -> None:
     user_module("broken_peer", FRAGILE.format(condition="True"))
     with pytest.raises(FedgenError, match="all 12 peers failed"):
-        run_in(own_model("broken_peer:Fragile", training={"engine": "reference", "steps": 1}))
+        run_in(experiment_with_model("broken_peer:Fragile", training={"engine": "reference", "steps": 1}))
 
 
 # Losses and churn.
 
 
 def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
-    result = run_in(gossip(federation={"rounds": 12}, faults={"loss": 0.5}))
+    result = run_in(gossip_experiment(federation={"rounds": 12}, faults={"loss": 0.5}))
     messages = [record["messages"] for record in read_lines(result.folder / "metrics.jsonl")]
     assert sum(messages) == pytest.approx(12 * 4 * PEERS / 2, rel=0.1)
     assert len(set(messages)) > 1
@@ -326,37 +344,37 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 
 @given(seed=st.integers(0, 100), away=st.integers(1, 5), first=st.integers(0, 5))
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
-    churn, streams = Churn(0.2, away, first, first + 8), Streams(seed)
+    churn = Churn(0.2, away, first, first + 8)
+    streams = Streams(seed)
     gone = np.array([churn.gone(streams, 40, round) for round in range(first + 8 + away)])
     assert not gone[:first].any()
     assert not churn.gone(streams, 40, first + 8 + away).any()
-    left = gone & ~np.vstack([np.zeros(40, bool), gone[:-1]])
-    for round, peer in np.argwhere(left):
+    has_just_left = gone & ~np.vstack([np.zeros(40, bool), gone[:-1]])
+    for round, peer in np.argwhere(has_just_left):
         assert gone[round : round + away, peer].all()
 
 
 @pytest.mark.extra
 def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path: Path) -> None:
-    still = {"optimizer": {"name": "sgd", "lr": 1e-30}, "steps": 1}
+    no_learning = {"optimizer": {"name": "sgd", "lr": 1e-30}, "steps": 1}
     churning = {"churn": 0.1, "away": 3, "loss": 0.999999}
-    experiment = gossip(training=still, federation={"rounds": 30}, faults=churning)
+    experiment = gossip_experiment(training=no_learning, federation={"rounds": 30}, faults=churning)
     federation = Federation(experiment)
-    network, states = federation.network, []
-    for rounds in range(1, 12):
-        result = (
-            run(experiment.replace(federation={"rounds": rounds}), tmp_path / "run")
-            if rounds == 1
-            else resume(tmp_path / "run", rounds=rounds)
-        )
-        states.append(peers_of(result)["model"])
+    network = federation.network
+    first_round = run(experiment.replace(federation={"rounds": 1}), tmp_path / "run")
+    states = [load_peer_states(first_round)["model"]]
+    for rounds in range(2, 12):
+        states.append(load_peer_states(resume(tmp_path / "run", rounds=rounds))["model"])
     returned = 0
     for round in range(1, 11):
-        back = network.gone(round - 1) & ~network.gone(round)
+        has_returned = network.gone(round - 1) & ~network.gone(round)
         for peer in range(PEERS):
-            near = [states[round - 1][each] for each in network.graph(round).inbox(peer)]
-            same = torch.equal(states[round][peer], states[round - 1][peer])
-            assert same or (back[peer] and any(torch.equal(states[round][peer], each) for each in near))
-        returned += int(back.sum())
+            model = states[round][peer]
+            neighbours_models = [states[round - 1][neighbour] for neighbour in network.graph(round).inbox(peer)]
+            is_unchanged = torch.equal(model, states[round - 1][peer])
+            is_pulled = any(torch.equal(model, other) for other in neighbours_models)
+            assert is_unchanged or (has_returned[peer] and is_pulled)
+        returned += int(has_returned.sum())
     assert returned > 0
 
 
@@ -364,7 +382,8 @@ def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path:
 
 
 def test_defaults_depend_on_the_mode() -> None:
-    peers, star = Federation(gossip()).experiment, Federation(Experiment(data={"clients": 12})).experiment
+    peers = Federation(gossip_experiment()).experiment
+    star = Federation(Experiment(data={"clients": 12})).experiment
     assert (peers.training.keep_optimizer, peers.aggregation.weights) == (True, "equal")
     assert (star.training.keep_optimizer, star.aggregation.weights) == (False, "samples")
     assert peers.cohort_size == PEERS
@@ -373,9 +392,8 @@ def test_defaults_depend_on_the_mode() -> None:
 def test_seed_agreement_gives_all_peers_the_same_initial_model() -> None:
     from fedgen.server.rounds.gossip import Gossip
 
-    own, agreed = (
-        Gossip().initial_state(Federation(gossip(gossip={"seed_agreement": agree})))["model"] for agree in (False, True)
-    )
+    own = Gossip().initial_state(Federation(gossip_experiment(gossip={"seed_agreement": False})))["model"]
+    agreed = Gossip().initial_state(Federation(gossip_experiment(gossip={"seed_agreement": True})))["model"]
     assert (agreed == agreed[0]).all()
     assert (own[0] == agreed[0]).all()
     assert len({tuple(row.tolist()) for row in own}) == PEERS
@@ -423,22 +441,22 @@ def test_invalid_gossip_settings_are_refused_before_anything_is_written(
     tables: dict[str, Any], words: str, tmp_path: Path
 ) -> None:
     with pytest.raises(SettingError, match=words):
-        run(gossip(**tables), tmp_path / "run")
+        run(gossip_experiment(**tables), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
 def test_rounds_in_which_nobody_merges_are_skipped_and_degrade(tmp_path: Path) -> None:
     """Nearly all messages are lost."""
-    result = run(gossip(aggregation={"rule": "median", "f": 1}, faults={"loss": 0.95}), tmp_path / "run")
+    result = run(gossip_experiment(aggregation={"rule": "median", "f": 1}, faults={"loss": 0.95}), tmp_path / "run")
     assert result.state == "degraded"
     assert "no peer received enough messages to merge" in result.message
     assert any(record.skipped for record in result.records)
 
 
-# Exchanges of what is no model.
+# Setup exchanges.
 
 
-class Counting(MethodWrapper):
+class SampleCounter(MethodWrapper):
     """Before round 0 all peers learn how many samples there are."""
 
     @property
@@ -466,9 +484,9 @@ class Counting(MethodWrapper):
 
 
 def test_sums_are_flooded_to_all_peers(registered: Callable[..., Any], run_in: Callable[..., Result]) -> None:
-    registered("wrapper", "counting")(dataclass(frozen=True, kw_only=True)(Counting))
-    experiment = gossip(training={**BASE["training"], "wrappers": ["counting"]})
+    registered("wrapper", "counting")(dataclass(frozen=True, kw_only=True)(SampleCounter))
+    experiment = gossip_experiment(training={**BASE["training"], "wrappers": ["counting"]})
     result = run_in(experiment)
     total = float(len(Federation(experiment).training))
-    assert peers_of(result)["samples"].flatten().tolist() == [total] * PEERS
+    assert load_peer_states(result)["samples"].flatten().tolist() == [total] * PEERS
     assert result.rounds == ROUNDS

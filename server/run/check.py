@@ -1,0 +1,43 @@
+"""`fedgen.check` and `fedgen.load_data`, for scripts that prepare several runs."""
+
+from __future__ import annotations
+
+from fedgen import registry
+from fedgen.contracts.dataset import Dataset
+from fedgen.federation.samples import load_dataset
+from fedgen.machine.process import process_kept
+from fedgen.server.run.given_objects import use_objects
+from fedgen.server.run.loops import check_federation
+from fedgen.settings.experiment import Experiment
+
+
+def load_data(experiment: Experiment) -> Dataset:
+    """Load the data set of an experiment, before it is divided among the clients.
+
+    Args:
+        experiment: The experiment.
+
+    Returns:
+        The data set. If it is standardised, its `scaling.restored` gives samples their own units back.
+
+    Raises:
+        SettingError: The data cannot be read.
+    """
+    registry.search_in(experiment.search_path)
+    use_objects(experiment)
+    return load_dataset(experiment).dataset
+
+
+@process_kept()
+def check(experiment: Experiment) -> None:
+    """Build the data, model and components of an experiment as a run does, without training or writing a run folder.
+
+    Args:
+        experiment: The experiment.
+
+    Raises:
+        SettingError: The run could not begin.
+    """
+    registry.search_in(experiment.search_path)
+    use_objects(experiment)
+    check_federation(experiment, begins=True)
