@@ -22,7 +22,7 @@ from fedgen.registry import register
 from fedgen.training.layers import Arrays, Draws, Flatten, Linear, Saved
 from fedgen.training.loader import places_of
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import SummedUpdates, Task, Trained
+from fedgen.training.task import SummedUpdates, Task, Trained
 
 TOGETHER = 128
 """The samples per client up to which deferring pays; its cost is quadratic in them."""

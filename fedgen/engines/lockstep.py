@@ -14,7 +14,7 @@ from fedgen.errors import SettingError
 from fedgen.machine.device import beside
 from fedgen.parameters import Array
 from fedgen.training.loader import lockstep_batches
-from fedgen.training.trainer import Task, Trained
+from fedgen.training.task import Task, Trained
 
 StepGradients = Callable[["LockstepStep"], Tensor]
 """Writes step.gradients[k, p] of the mean loss of each client; returns the sums of losses[k]."""

@@ -21,7 +21,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import Wanted, load, places_of
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
-from fedgen.training.trainer import SummedUpdates, Task, Trained, train_in_parts
+from fedgen.training.task import SummedUpdates, Task, Trained, train_in_parts
 
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 

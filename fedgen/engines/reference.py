@@ -15,7 +15,7 @@ from fedgen.models.tensor_kinds import tensor_of, tensors_of
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
-from fedgen.training.trainer import OptimizerStep, Task, Trained
+from fedgen.training.task import OptimizerStep, Task, Trained
 
 
 @register("engine", "reference")

@@ -17,7 +17,7 @@ from fedgen.models.objectives import AlternatingModel, LossTerm, TrainingObjecti
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.training.layers import LAYERS, Arrays, Draws, Dropout, Layer
-from fedgen.training.trainer import Task, Trained, train_in_parts
+from fedgen.training.task import Task, Trained, train_in_parts
 
 TOGETHER = 2_000_000
 """The total parameter count of the GAN clients that train together."""

@@ -19,7 +19,7 @@ from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.registry import register
-from fedgen.training.trainer import Task, Trained
+from fedgen.training.task import Task, Trained
 
 
 def per_client(loss: Callable[..., Tensor], common: bool) -> Callable[..., tuple[Tensors, Tensor]]:

@@ -30,7 +30,8 @@ from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.server_optimizers import apply_server_optimizer, initial_server_state
-from fedgen.training.trainer import Pace, Trainer
+from fedgen.training.task import Pace
+from fedgen.training.trainer import Trainer
 
 
 @register("method", "fedsyn")

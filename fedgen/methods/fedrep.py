@@ -14,7 +14,7 @@ from fedgen.methods.personal import LocalPart
 from fedgen.registry import register
 from fedgen.training.learner import planned_steps
 from fedgen.training.optimizers import MaskedOptimizer
-from fedgen.training.trainer import Trained
+from fedgen.training.task import Trained
 
 
 @register("method", "fedrep")

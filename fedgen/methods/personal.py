@@ -15,7 +15,7 @@ from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.training.server_optimizers import apply_server_optimizer
-from fedgen.training.trainer import Trained
+from fedgen.training.task import Trained
 
 
 @dataclass(frozen=True)

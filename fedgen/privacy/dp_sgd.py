@@ -21,7 +21,7 @@ from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
 from fedgen.training.loader import Wanted, load
-from fedgen.training.trainer import OptimizerStep, Task, Trained
+from fedgen.training.task import OptimizerStep, Task, Trained
 
 MOST_NUMBERS = 50_000_000
 """The maximum number of elements of per-sample gradients in memory at a time."""

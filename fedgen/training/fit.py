@@ -30,7 +30,8 @@ from fedgen.training.client_dataset import ClientDataset
 from fedgen.training.kept_buffers import as_client_state
 from fedgen.training.loader import Batch, client_batches
 from fedgen.training.personal_model import PersonalModels, read_personal
-from fedgen.training.trainer import Trained, Trainer
+from fedgen.training.task import Trained
+from fedgen.training.trainer import Trainer
 from fedgen.training.upcoming import expect_clients
 
 RECEIVED = "server_sent"

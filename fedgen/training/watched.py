@@ -13,7 +13,8 @@ from fedgen.contracts import Block
 from fedgen.models.objectives import LossTerm
 from fedgen.training.batches import Batches
 from fedgen.training.learner import Learner
-from fedgen.training.trainer import Task, Trained, Trainer
+from fedgen.training.task import Task, Trained
+from fedgen.training.trainer import Trainer
 
 OF_BATCHES = ("batch_size", "drop_last", "epochs", "steps", "augmenter")
 OF_STEPS = ("optimizer", "schedule", "keep_optimizer", "proximal", "clip_norm", "micro_batch_size", "precision")

@@ -12,11 +12,12 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from plain_flag import plain_flag
 
 from fedgen import aggregate, registry
 from fedgen.aggregation.base import residual
 from fedgen.aggregation.centred_clipping import CentredClipping
-from fedgen.aggregation.flag import EPSILON, Flag
+from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.geometric_median import GeometricMedian
 from fedgen.aggregation.krum import Krum, MultiKrum
 from fedgen.aggregation.median import Median
@@ -124,49 +125,6 @@ def normalised_mean(rows: Array, f: int) -> Array:
     return np.asarray(np.median(lengths) * (rows / lengths[:, None]).mean(0))
 
 
-def flag(
-    rows: Array,
-    f: int,
-    form: str = "unit",
-    iterations: int = 5,
-    regularisation: float = 0.0,
-    pairs: str = "paper",
-    length: str = "median",
-) -> Array:
-    """By singular values of the [d, columns] matrix, as the paper's code has it, from Y = 0."""
-    n = len(rows)
-    rank = -(-(n + 1) // 2)
-    lengths = np.linalg.norm(rows, axis=1)
-    unit = (rows / lengths[:, None]).T
-    found, least = np.zeros((rows.shape[1], 1)), np.inf
-    for number in range(iterations):
-        explained = np.square(found.T @ unit).sum(0)
-        columns = [unit * (np.abs(1 - explained) + EPSILON) ** -0.25]
-        for i in range(n if regularisation else 0):
-            for j in range(n):
-                apart = unit[:, i] - unit[:, j]
-                square = apart @ apart
-                if i == j:
-                    continue
-                lacking = 1 - np.square(found.T @ apart).sum() / (square if pairs == "paper" else 1)
-                scale = (abs(lacking) + EPSILON) ** -0.25
-                if pairs == "paper":
-                    columns.append(scale * np.sqrt(regularisation / (n - 1) / square) * apart[:, None])
-                else:
-                    columns.append(scale * regularisation / (n * (n - 1)) * apart[:, None])
-        left, sizes, _ = np.linalg.svd(np.hstack(columns), full_matrices=False)
-        updated = left[:, :rank][:, sizes[:rank] ** 2 > 1e-12 * sizes[0] ** 2]
-        missing = np.sqrt(np.clip(1 - np.square(updated.T @ unit).sum(0), 0, None)).sum()
-        if number and least - missing < 1e-10:
-            found = found if missing > least else updated
-            break
-        found, least = updated, missing
-    if form == "paper":
-        return np.asarray(found @ (found.T @ rows.sum(0)) / n)
-    size = np.median(lengths) / n if length == "median" else 1 / rank
-    return np.asarray(size * (found @ (found.T @ unit.sum(1))))
-
-
 def cge(rows: Array, f: int) -> Array:
     return np.asarray(rows[np.argsort(np.linalg.norm(rows, axis=1))[: len(rows) - f]].mean(0))
 
@@ -260,7 +218,7 @@ REFERENCES: dict[str, Reference] = {
     "smea": smea,
     "dnc": dnc,
     "normalised_mean": normalised_mean,
-    "flag": flag,
+    "flag": plain_flag,
     "cge": cge,
     "mda": mda,
     "foolsgold": foolsgold,
@@ -318,38 +276,6 @@ def test_the_geometric_median_has_the_least_sum_of_distances(n: int, d: int, see
     others = np.arange(n) != near if lengths[near] < 1e-4 * np.median(lengths) or n == 1 else np.ones(n, bool)
     slope = np.linalg.norm((pulls[others] / lengths[others, None]).sum(0))
     assert slope <= (1e-6 if others.all() else 1 + 1e-6) or n == 2
-
-
-@given(
-    st.integers(2, 12),
-    st.integers(13, 40),
-    st.sampled_from(["unit", "paper"]),
-    st.sampled_from(["median", "unit"]),
-    st.sampled_from([1, 2, 5]),
-    st.integers(0, 999),
-)
-@settings(max_examples=60)
-def test_flag_is_the_singular_value_form(n: int, d: int, form: str, length: str, iterations: int, seed: int) -> None:
-    rows = rows_of(n, d, seed)
-    ours = Flag(form=form, length=length, iterations=iterations)(rows).aggregate  # type: ignore[arg-type]
-    np.testing.assert_allclose(
-        ours, flag(rows, 0, form=form, length=length, iterations=iterations), rtol=1e-9, atol=1e-9
-    )
-
-
-@given(
-    st.integers(2, 8),
-    st.integers(9, 30),
-    st.sampled_from([0.5, 4.0]),
-    st.sampled_from(["paper", "code"]),
-    st.integers(0, 99),
-)
-@settings(max_examples=40)
-def test_flag_with_pairs_is_the_singular_value_form(n: int, d: int, weight: float, pairs: str, seed: int) -> None:
-    rows = rows_of(n, d, seed)
-    ours = Flag(regularisation=weight, pairs=pairs, iterations=1)(rows).aggregate  # type: ignore[arg-type]
-    theirs = flag(rows, 0, regularisation=weight, pairs=pairs, iterations=1)
-    np.testing.assert_allclose(ours, theirs, rtol=1e-6, atol=1e-6)
 
 
 @given(st.integers(1, 20), st.data())
@@ -667,35 +593,9 @@ def test_smea_beyond_its_subsets_is_near_the_exact_one() -> None:
     assert torch.equal(exact, greedy), "three rows five times as long are the ones to leave out"
 
 
-def test_a_huge_update_dominates_flag_in_paper_form_but_not_in_unit_form() -> None:
-    rows = rows_of(9, 20, 8)
-    rows[0] *= 1e6
-    honest = np.linalg.norm(rows[1:], axis=1).max()
-    assert np.linalg.norm(Flag(form="paper")(rows, f=1).aggregate) > 1e3 * honest
-    assert np.linalg.norm(Flag()(rows, f=1).aggregate) < honest
-
-
-def test_flags_objective_never_rises() -> None:
-    rows = rows_of(12, 40, 9)
-    missing = []
-    for iterations in range(1, 8):
-        value = Flag(iterations=iterations)(rows).diagnostics.by_row["value"]
-        missing.append(float((1 - value).clamp_min(0).sqrt().sum()))
-    assert all(later <= earlier + 1e-9 for earlier, later in pairwise(missing))
-
-
 def test_the_residual_is_the_most_that_rows_vary_in_one_direction() -> None:
     rows = rows_of(8, 20, 10)
     inner = rows - rows.mean(0)
     expected = np.linalg.svd(inner, compute_uv=False)[0] ** 2 / 8
     assert residual(rows @ rows.T, np.full(8, 1 / 8)) == pytest.approx(expected)
     assert float(aggregate(rows, "krum", f=1).diagnostics.scalars["residual"]) > expected
-
-
-@pytest.mark.parametrize(("high", "share"), [(0.1, 0.6), (100.0, 0.1)])
-def test_weighted_flag_withstands_uniform_noise_of_any_size(high, share):
-    generator = torch.Generator().manual_seed(0)
-    rows = 0.02 * (torch.randn(2000, generator=generator) + 3 * torch.randn(15, 2000, generator=generator))
-    rows[:3] = high * torch.rand(3, 2000, generator=generator)
-    shifts = {form: float(Flag(form=form)(rows, f=3).aggregate.mean()) for form in ("unit", "weighted")}
-    assert abs(shifts["weighted"]) < share * shifts["unit"]

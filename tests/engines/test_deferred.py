@@ -19,7 +19,7 @@ from fedgen.engines.reference import Reference
 from fedgen.engines.stacked import Stacked
 from fedgen.federation import Federation
 from fedgen.training.optimizers import Adam, Sgd
-from fedgen.training.trainer import Task
+from fedgen.training.task import Task
 
 FEW = st.tuples(st.none(), st.integers(1, 5)) | st.tuples(st.integers(1, 3), st.none())
 NAMES = ["logistic", "mlp", "mlp with dropout"]

@@ -25,7 +25,8 @@ from fedgen.models.objectives import ObjectiveDraws, TrainingObjective, objectiv
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd, fuse_optimizer
-from fedgen.training.trainer import Task, Trained, Trainer, optimizer_steps_of
+from fedgen.training.task import Task, Trained, optimizer_steps_of
+from fedgen.training.trainer import Trainer
 
 SHAPE, CLASSES = (1, 4, 4), 3
 GAN: Mapping[str, object] = {"networks": {"name": "mlp", "hidden": (6,)}, "latent": 5, "augment": ["translate"]}

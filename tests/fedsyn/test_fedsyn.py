@@ -427,7 +427,7 @@ def test_the_root_discriminator_persists_across_rounds(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("tables", "complaint"),
+    ("tables", "message"),
     [
         ({"model": {"name": "mlp"}}, "training.method 'servergen' .* trains a generator.*set model.name = \"gan\""),
         ({"training": {"method": "sgd"}}, "training.method 'sgd' .* trains one loss.*in alternation"),

@@ -35,7 +35,7 @@ from fedgen.server.pools.worker_records import MapJob
 from fedgen.server.run.result import Result, RunFailed
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
-from fedgen.training.trainer import Task, Trained
+from fedgen.training.task import Task, Trained
 
 RunIn = Callable[..., Result]
 Tiny = Callable[..., Experiment]

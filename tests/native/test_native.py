@@ -30,7 +30,7 @@ from fedgen.native import library, perceptron
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
-from fedgen.training.trainer import Task, Trained, optimizer_steps_of
+from fedgen.training.task import Task, Trained, optimizer_steps_of
 
 CLASSES = 3
 TOLERANCE = 1e-4

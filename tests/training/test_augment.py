@@ -23,7 +23,7 @@ from fedgen.settings.conflicts import combination_notes, find_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.client.policy import Policy
 from fedgen.training.loader import client_batches
-from fedgen.training.trainer import Task, Trained
+from fedgen.training.task import Task, Trained
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

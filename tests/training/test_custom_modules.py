@@ -23,7 +23,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import Task, optimizer_steps_of
+from fedgen.training.task import Task, optimizer_steps_of
 
 
 def twice() -> nn.Module:

@@ -27,7 +27,8 @@ from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd
 from fedgen.training.server_optimizers import ServerSgd
-from fedgen.training.trainer import Task, Trainer, optimizer_steps_of
+from fedgen.training.task import Task, optimizer_steps_of
+from fedgen.training.trainer import Trainer
 
 FAST = [name for name in registry.members("engine") if name != "reference" and not (name == "native" and missing())]
 

@@ -24,7 +24,7 @@ from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
 from fedgen.training.optimizers import Sgd
-from fedgen.training.trainer import Task, optimizer_steps_of
+from fedgen.training.task import Task, optimizer_steps_of
 
 FEATURES, TOKENS, LENGTH, CLASSES = 6, 11, 5, 3
 
