@@ -1,12 +1,13 @@
 """RoBERTa classifies SST-2 through a prompt: one-byte SPSA against FedAvg on the same weights, with equal tuning.
 
 As in examples/spsa-prompt.toml, only the scores of the two label words are trained. Their inputs never change, so they
-are computed once, and every run trains a linear layer on them that starts from RoBERTa's own scores.
+are computed once, and every run trains a linear layer on them that equals fedgen's calibrated head.
 """
 
 from __future__ import annotations
 
 import gzip
+import sys
 import tempfile
 from functools import partial
 from importlib import import_module
@@ -21,17 +22,19 @@ from torch.utils.data import TensorDataset
 
 from benchmarks.harness import ROOT, spread, table
 from fedgen import Experiment, Result, run
+from fedgen.contracts.targets import Targets
 from fedgen.files.folders import data_folder
+from fedgen.models.hub.prompt import load_prompted_model
 
-MODEL, PROMPT, WORDS = "FacebookAI/roberta-base", "{} It was<mask>.", (" terrible", " great")
+MODEL, PROMPT, WORDS = "FacebookAI/roberta-base", "{} It was<mask>.", ("terrible", "great")
 SENTENCES = {"train": 1600, "dev": 480, "test": None}
 CLIENTS, TUNING_SEED = 8, 100
 
 SPSA = {"method": {"name": "spsa", "eps": 0.002}, "batch_size": 10_000}
 CASES: dict[str, tuple[dict[str, Any], int, float]] = {
-    "SPSA, 750 rounds": (SPSA, 750, 1.25e-3),
-    "FedAvg, 20 rounds": ({}, 20, 4e-3),
-    "FedAvg, 1 round": ({}, 1, 1e-3),
+    "SPSA, 750 rounds": (SPSA, 750, 5e-5),
+    "FedAvg, 20 rounds": ({}, 20, 2.5e-4),
+    "FedAvg, 1 round": ({}, 1, 2.5e-4),
 }
 """Name -> the table [training], the number of rounds, and the lowest learning rate that is tried."""
 
@@ -44,7 +47,10 @@ Features = dict[str, Tensor]
 
 def prompted(seeds: list[int], tiny: bool) -> str:
     """Test accuracy (%) on SST-2 over five seeds. Learning rates are chosen by the dev loss, with another seed."""
-    features = _draw_features() if tiny else _load_features(ROOT / "runs" / "language-prompted.safetensors")
+    if tiny:
+        features = _draw_features()
+    else:
+        features = _calibrate(_load_features(ROOT / "runs" / "language-prompted.safetensors"))
     rows = []
     for name, (_, _, lowest_lr) in CASES.items():
         train = partial(_train, features, name, tiny)
@@ -56,6 +62,7 @@ def prompted(seeds: list[int], tiny: bool) -> str:
         loss = spread([_read_loss(result) for result in results], 3)
         sent_bytes = sum(record.bytes.up for record in results[0].records) // CLIENTS
         tried = ", ".join(f"{lr:g}: {dev_loss:.3f}" for lr, dev_loss in dev_losses.items())
+        print(name, accuracy, loss, tried, file=sys.stderr, flush=True)
         rows.append((name, accuracy, loss, f"{sent_bytes:,}", f"{best_lr:g}", tried))
     scores = nn.functional.linear(features["test.x"], features["weight"], features["bias"])
     accuracy_before = 100 * (scores.argmax(1) == features["test.y"]).float().mean()
@@ -99,6 +106,19 @@ def _draw_features() -> Features:
     return features
 
 
+def _calibrate(states: Features) -> Features:
+    """Standardise the states as fedgen's head does, and return them with the linear layer that equals that head."""
+    folder = import_module("huggingface_hub").try_to_load_from_cache(MODEL, "config.json").removesuffix("config.json")
+    targets = Targets("classes", len(WORDS), ("0", "1"))
+    module = load_prompted_model(folder, "model.name", targets, "{text} It was {gap}.", WORDS, length=128)
+    head = module.model.get_output_embeddings()
+    features = {"weight": head.known * head.deviation, "bias": head.bias.detach()}
+    for split in SENTENCES:
+        features[f"{split}.x"] = (states[f"{split}.x"] - head.mean) / head.deviation
+        features[f"{split}.y"] = states[f"{split}.y"]
+    return features
+
+
 def _load_features(path: Path) -> Features:
     """Read the features from a file, after computing them if it does not exist."""
     if not path.exists():
@@ -112,8 +132,7 @@ def _compute_features() -> Features:
     transformers: Any = import_module("transformers")
     tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
     model = transformers.AutoModelForMaskedLM.from_pretrained(MODEL).eval()
-    word_ids = [tokenizer.encode(word, add_special_tokens=False)[0] for word in WORDS]
-    features = {"weight": model.lm_head.decoder.weight[word_ids], "bias": model.lm_head.decoder.bias[word_ids]}
+    features = {}
     model.lm_head.decoder = nn.Identity()  # so that the model returns the inputs of the scores
     for split, count in SENTENCES.items():
         path = data_folder(None) / "sst2" / "sentence" / f"{split}.tsv.gz"
