@@ -28,7 +28,9 @@ from fedgen.models.hub.prompt import load_prompted_model
 
 MODEL, PROMPT, WORDS = "FacebookAI/roberta-base", "{} It was<mask>.", ("terrible", "great")
 SENTENCES = {"train": 1600, "dev": 480, "test": None}
-CLIENTS, TUNING_SEED = 8, 100
+CLIENTS = 8
+TUNING_SEED = 100
+FEATURE_FILE = ROOT / "runs" / "language-prompted.safetensors"
 
 SPSA = {"method": {"name": "spsa", "eps": 0.002}, "batch_size": 10_000}
 CASES: dict[str, tuple[dict[str, Any], int, float]] = {
@@ -47,10 +49,7 @@ Features = dict[str, Tensor]
 
 def prompted(seeds: list[int], tiny: bool) -> str:
     """Test accuracy (%) on SST-2 over five seeds. Learning rates are chosen by the dev loss, with another seed."""
-    if tiny:
-        features = _draw_features()
-    else:
-        features = _calibrate(_load_features(ROOT / "runs" / "language-prompted.safetensors"))
+    features = _draw_features() if tiny else _calibrate(_load_features(FEATURE_FILE))
     rows = []
     for name, (_, _, lowest_lr) in CASES.items():
         train = partial(_train, features, name, tiny)
