@@ -14,7 +14,8 @@ from fedgen.server.pools.ray_cluster import use_assigned_gpu
 @pytest.fixture
 def cuda(monkeypatch):
     monkeypatch.setattr(device, "GPU", device.GPU)
-    monkeypatch.setattr(device, "cuda", mock := Mock())
+    mock = Mock(get_arch_list=list)
+    monkeypatch.setattr(device, "cuda", mock)
     for name in device.VISIBLE_GPUS:
         monkeypatch.delenv(name, raising=False)
     return mock
