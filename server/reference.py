@@ -73,6 +73,7 @@ def _choices(kind: str, default: str | None) -> Schema:
             properties |= {key: {"type": "array"} for key in ("aggregated_tensors", "local_tensors")}
             properties["output_kind"] = {"enum": ["auto", "logits", "log_probabilities", "probabilities", "legacy"]}
             properties["frozen_dtype"] = {"enum": ["float32", "bfloat16"]}
+            properties["quantisation"] = {"enum": ["nf4"]}
             properties["trained"] = {"x-fedgen-kind": "subset", "x-fedgen-default": "all"}
         tables.append(
             {

@@ -11,10 +11,11 @@ from importlib.util import find_spec
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.weight_copies import has_part_of
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import read_weights, without_prefix
 from fedgen.data.hub import package, quiet
@@ -45,6 +46,8 @@ def why_no_adapter(section: ModelSection) -> str:
 def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:
     if section.weights is not None:
         yield from _head_notes(section.weights, model)
+    if section.trained.name == "all" and _trains_beside_quantised(model.skeleton):
+        yield "the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft"
     if section.trained.name != "lora":
         return
     module = model.skeleton
@@ -66,6 +69,10 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
                 )
     if is_pretrained(section) and (why := _why_not_exportable(section, model, dataset.x[:2])):
         yield f"`fedgen export` will write the merged model only, and refuse --adapter: {why}"
+
+
+def _trains_beside_quantised(module: nn.Module) -> bool:
+    return has_part_of("bitsandbytes", module) and not has_part_of("peft", module)
 
 
 def _head_notes(weights: str, model: Model) -> Iterator[str]:

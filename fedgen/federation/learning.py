@@ -41,6 +41,7 @@ from fedgen.federation.hugging_face_objects import check_dtypes, dataset_kind, p
 from fedgen.federation.measures import KEYS, build_measure
 from fedgen.federation.model_checks import check_tokens, first_samples
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
+from fedgen.federation.quantisation import check_quantisation, check_start_weights, mark_quantised
 from fedgen.federation.task_trial import as_task_model, probe_task, with_findings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
@@ -54,6 +55,7 @@ from fedgen.models.model import AnswerScoring, Model
 from fedgen.models.networks import Network, TokenNetwork
 from fedgen.models.peft_adapters import load_factors, load_saved_modules, merge_adapter
 from fedgen.models.pretrained import SavedNetwork
+from fedgen.models.quantised import marked_layers
 from fedgen.models.recompute import blocks_of
 from fedgen.models.saved import SavedModel, as_single
 from fedgen.models.shared_weights import MadeAhead, SharedWeights
@@ -81,6 +83,8 @@ def build_model(
     device: torch.device = HOST,
 ) -> Model:
     """Build the experiment's model and its criteria on a device, and probe it there unless `probe` is supplied."""
+    if probe is None:
+        check_quantisation(experiment.model)
     if experiment.training.compute_loss:
         return _task_model(experiment, dataset, streams, probe, device)
     section = experiment.model
@@ -306,6 +310,7 @@ def _with_start_weights(
     adapter = read_adapter(section.weights)
 
     def start(module: nn.Module) -> None:
+        check_start_weights(section, module)
         if adapter is not None:
             load_saved_modules(module, adapter)
             if not isinstance(subset, Lora):
@@ -313,6 +318,7 @@ def _with_start_weights(
         elif section.weights is not None:
             load_weights(module, section.weights, partial(fit_weights, module, last_layer))
         subset.choose(module)
+        mark_quantised(section, module)
         if section.frozen_statistics:
             keep_evaluation_mode(module, dropout=bool(section.frozen_dropout))
             freeze_statistics(module)
@@ -364,6 +370,8 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
         return _per_sample(model, dataset, precision), ""
     if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
         return "sequential" if training.engine == "auto" else training.engine, ""
+    if training.engine == "auto" and marked_layers(model.skeleton):
+        return "sequential", ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
         return "sequential", ""
     torch_for = ""

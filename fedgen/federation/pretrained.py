@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Json, Table
+from fedgen.custom import objects
+from fedgen.custom.weight_copies import is_hugging_face
 from fedgen.data.adapter_files import ADAPTER_CONFIG, read_adapter
 from fedgen.data.embeddings import build_component
 from fedgen.data.hub import HubSnapshot, settings_in, versions
@@ -16,6 +19,7 @@ from fedgen.data.hub_datasets import dataset_revision
 from fedgen.data.hub_images import HubImages
 from fedgen.data.own_images import OwnImages
 from fedgen.errors import SettingError
+from fedgen.federation.quantisation import model_folder
 from fedgen.files.folders import data_folder
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.pretrained import from_folder
@@ -56,6 +60,11 @@ def pin_revisions(
         _check_is_no_adapter(model.params["folder"], model.params["folder"])
         if dataset.name == "chat" and dataset.params["tokenizer"] == "model":
             reads = {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
+    elif dataset.name == "chat" and dataset.params["tokenizer"] == "model" and (home := _home_of(model.name)):
+        reads = {
+            "tokenizer": home,
+            "revision": HubSnapshot.of(home, dataset.params["revision"], weights=False).revision,
+        }
     for key in READERS:
         name = str(dataset.params.get(key, ""))
         if registry.is_pretrained(name) and not reads:
@@ -81,6 +90,15 @@ def pin_revisions(
         revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
         changes.setdefault("data", {})["encoder"] = {**encoder.model_dump(), "revision": revision}
     return experiment.replace(**changes) if changes else experiment
+
+
+def _home_of(name: str) -> str:
+    """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
+    held = objects.lookup(name)
+    if held is None or not is_hugging_face(held.value):
+        return ""
+    home = str(held.value.config.name_or_path)
+    return f"./{home}" if home and "/" not in home and Path(home).is_dir() else home
 
 
 def hub_dataset(experiment: Experiment) -> Choice | None:
@@ -125,9 +143,7 @@ def _check_is_no_adapter(name: str, folder: str) -> None:
 
 def check_has_no_adapter(model: ModelSection) -> None:
     """Refuse a new run whose model has an adapter, which transformers attaches whenever peft is installed."""
-    folder = model.params["folder"] if model.name == "transformers" else None
-    if registry.is_pretrained(model.name):
-        folder = str(HubSnapshot.of(model.name, model.params["revision"], weights=False).folder)
+    folder = model_folder(model)
     if folder and settings_in(folder, ADAPTER_CONFIG):
         raise SettingError(
             f"the model in {folder!r} has an adapter beside its weights; move the files adapter_* into a folder of "

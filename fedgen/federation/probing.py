@@ -161,7 +161,7 @@ def _probe_pretrained(
     try:
         with model.trial_module() as module, own_generator(), free_layers(module, model.has_gradients) as free:
             outputs = module(few_x)
-        caches = is_worth_caching(module, free) and not (model.weightless or model.answers)
+        caches = is_worth_caching(module, free) and not (model.weightless or model.answers or model.is_quantised)
         paths = tuple(path for path, part in module.named_modules() if part in free and not model.weightless)
     except SettingError:
         raise

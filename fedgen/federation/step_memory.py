@@ -30,6 +30,7 @@ from fedgen.machine.generator import evaluating, own_generator, own_global_gener
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.in_parts import part_size
 from fedgen.models.model import Model
+from fedgen.models.quantised import base_weight, marked_layers
 from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import stored_dtype
 from fedgen.privacy.dp_sgd import unfused_attention
@@ -68,7 +69,7 @@ class MemoryPlan:
             ("frozen weights", self.frozen_bytes, f"{human_count(self.frozen_weights)} parameters"),
             ("trained weights", self.trained_bytes, f"{human_count(self.trained_weights)} parameters"),
             ("a step", self.step_bytes, "activations; with gradients also updates and optimiser state"),
-            ("evaluation", self.evaluation_bytes, "activations and outputs; never at the same time as a step"),
+            ("evaluation", self.evaluation_bytes, "activations and outputs, also to score the saved model"),
             ("peak", self.peak_bytes, "tensors only: CUDA and its allocator need more"),
         ]
         unknown = "the model needs real weights to run, so that the peak lacks this"
@@ -94,6 +95,7 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     x, y = _longest(federation.dataset.x, federation.dataset.y)
     has_gradients = federation.declared.traits.gradients
     row_bytes = 4 * model.layout.size
+    copies_row = has_gradients or bool(frozen)  # in evaluation, or to score the saved model
     step = _peak_of(simulation, lambda: (_train if has_gradients else _forward)(federation, simulation, x, y))
     evaluation = _peak_of(simulation, lambda: _evaluate(federation, simulation, x, y))
     return MemoryPlan(
@@ -102,7 +104,7 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
         frozen_bytes=_frozen_bytes(model),
         trained_bytes=row_bytes,
         step_bytes=step,
-        evaluation_bytes=None if evaluation is None else evaluation + has_gradients * row_bytes,
+        evaluation_bytes=None if evaluation is None else evaluation + copies_row * row_bytes,
     )
 
 
@@ -133,7 +135,9 @@ def _frozen_bytes(model: Model) -> int:
     frozen = (weight for weight in model.skeleton.parameters() if not weight.requires_grad)
     if not isinstance(model, SavedModel):
         return sum(weight.nbytes for weight in frozen)
-    return sum(weight.numel() * stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen)
+    sizes: dict[Tensor, float] = {weight: stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen}
+    sizes |= {base_weight(layer): layer.bytes_per_weight for layer in marked_layers(model.skeleton).values()}
+    return round(sum(weight.numel() * size for weight, size in sizes.items()))
 
 
 def _try_passes(federation: Federation) -> PassMemory | None:

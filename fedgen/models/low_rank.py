@@ -15,6 +15,7 @@ from torch.nn.utils.parametrize import is_parametrized, register_parametrization
 
 from fedgen.errors import SettingError, suggest
 from fedgen.models.last_layer import FindLastLayer, made_last
+from fedgen.models.quantised import is_packed, packed_forward
 from fedgen.models.subsets import Legacy, Patterns, Subset, fitting, train_only, vocabulary_parameters
 from fedgen.models.task_modules import Pretrained
 from fedgen.registry import register
@@ -45,11 +46,14 @@ def _parts(layer: Any) -> tuple[Tensor, Tensor, Tensor]:
 
 def _linear(layer: Any, x: Tensor) -> Tensor:
     weight, a, b = _parts(layer)
-    return linear(x, weight, layer.bias) + linear(linear(x, a), b)
+    frozen = packed_forward(layer, x) if is_packed(layer) else linear(x, weight, layer.bias)
+    return frozen + linear(linear(x, a), b)
 
 
 def _conv1d_forward(layer: Any, x: Tensor) -> Tensor:
     weight, a, b = _parts(layer)
+    if is_packed(layer):
+        return packed_forward(layer, x) + x @ b @ a
     return x @ weight + x @ b @ a + layer.bias  # type: ignore[no-any-return]
 
 

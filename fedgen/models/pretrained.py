@@ -16,6 +16,7 @@ from fedgen.contracts.targets import Targets
 from fedgen.data.hub import display_name, has_weights, is_planning, package, quiet, settings_in
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
+from fedgen.models.quantised import BYTES_PER_WEIGHT, adopt, bitsandbytes, quantisable_layers, unpack
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.registry import register
 
@@ -50,10 +51,31 @@ def from_folder(loader: str, folder: str, **settings: object) -> Any:
         with quiet():
             if is_model and is_planning() and not has_weights(folder):
                 return _from_configuration(loader, folder, settings)
-            return getattr(transformers, loader).from_pretrained(folder, **safe, **settings)
+            load = getattr(transformers, loader).from_pretrained
+            if loader.startswith("AutoModelFor") and "output_loading_info" in settings and _is_nf4(folder):
+                bitsandbytes()
+                model, loading_info = load(folder, **safe, **settings, device_map="cpu")
+                adopt(model, {*loading_info["missing_keys"]})
+                return model, loading_info
+            return load(folder, **safe, **settings)
     except (OSError, ValueError) as error:
         why = str(error).partition("\n")[0]
         raise SettingError(f"{display_name(folder)!r} holds no {KINDS.get(loader, 'model')} ({why})") from error
+
+
+def saved_quantisation(folder: str) -> str:
+    """Return "nf4" or another name for the way in which a folder's weights are quantised; "" if they are not."""
+    config = settings_in(folder, "config.json")
+    settings = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config")
+    if not settings:
+        return ""
+    if settings.get("load_in_4bit"):
+        return str(settings.get("bnb_4bit_quant_type", "fp4"))
+    return "8-bit integers" if settings.get("load_in_8bit") else str(settings.get("quant_method", "an unknown format"))
+
+
+def _is_nf4(folder: str) -> bool:
+    return saved_quantisation(folder) == "nf4"
 
 
 def _from_configuration(loader: str, folder: str, settings: Mapping[str, object]) -> Any:
@@ -67,6 +89,12 @@ def _from_configuration(loader: str, folder: str, settings: Mapping[str, object]
         part._buffers |= {name: torch.zeros(each.shape, dtype=each.dtype) for name, each in buffers}
     base = set(model.base_model.parameters())
     missing = [name for name, parameter in model.named_parameters() if parameter not in base and labels]
+    if _is_nf4(folder):
+        settings_of_nf4 = settings_in(folder, "config.json").get("quantization_config") or {}
+        skipped = settings_of_nf4.get("llm_int8_skip_modules") or ()
+        for path, layer in quantisable_layers(model).items():
+            if f"{path}.weight" not in missing and not any(f".{name}." in f".{path}." for name in skipped):
+                layer.bytes_per_weight = BYTES_PER_WEIGHT[bool(settings_of_nf4.get("bnb_4bit_use_double_quant"))]
     return (model, {"missing_keys": missing, "mismatched_keys": []}) if settings.get("output_loading_info") else model
 
 
@@ -85,7 +113,7 @@ class SavedNetwork(ABC):
         """The module with its weights still in their files, and in their dtype."""
 
     def module(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
-        return self.map_weights(input_shape, outputs).float()
+        return unpack(self.map_weights(input_shape, outputs)).float()
 
 
 def filler(of: Any) -> int:

@@ -23,6 +23,7 @@ from fedgen.models.low_rank import detach_adapters
 from fedgen.models.mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place, place_views
+from fedgen.models.quantised import base_weight, marked_layers, pack, pack_fake, rounded_weight
 from fedgen.models.stand_ins import copy_module, fake_copy, stored_dtype, without_weights
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Tensors
@@ -78,7 +79,7 @@ class SavedModel(SingleModel):
 
     @lazy_property
     def skeleton(self) -> nn.Module:
-        return without_weights(self._build(self.seed)).train()
+        return _skeleton_of(self._build(self.seed))
 
     @lazy_property
     def module(self) -> nn.Module:
@@ -89,7 +90,8 @@ class SavedModel(SingleModel):
             raise SettingError("model.name: the model cannot be checked without its weights, which its folder lacks")
         keep_weights_in_place(module)
         if "skeleton" not in vars(self):
-            vars(self)["skeleton"] = without_weights(module).train()
+            vars(self)["skeleton"] = _skeleton_of(module)
+        pack(module, self.device)
         row = torch.empty(self.layout.size, device=self.device)
         place(module, self.device, self.frozen_dtype, self.layout.view(row), move_into)
         vars(self)["working_row"] = row
@@ -98,6 +100,10 @@ class SavedModel(SingleModel):
     @lazy_property
     def _constants(self) -> Tensors:
         return {name: buffer.to(self.device) for name, buffer in self.skeleton.named_buffers()}
+
+    @property
+    def is_quantised(self) -> bool:
+        return bool(marked_layers(self.skeleton))
 
     @property
     def can_be_tried(self) -> bool:
@@ -137,6 +143,7 @@ class SavedModel(SingleModel):
     def fake_module(self) -> nn.Module:
         """A new module with fake weights in their dtypes."""
         module = fake_copy(self.skeleton, self.frozen_dtype)
+        pack_fake(module)
         if self.frozen_dtype != torch.float32:
             compute_in_bfloat16(module, HOST)
         return module
@@ -154,17 +161,23 @@ class SavedModel(SingleModel):
         return {name: tensor.compute() for name, tensor in self.deferred_state(row).items()}
 
     def deferred_state(self, row: Tensor) -> dict[str, DeferredTensor]:
-        """Compute the state on the host, with frozen weights from the files, unaffected by `frozen_dtype`."""
+        """Compute the state on the host, with frozen weights from the files, unaffected by `frozen_dtype`.
+
+        Quantised weights have their rounded values, beside which the adapters were trained.
+        """
         module = self._build(self.seed)
         tensors = dict((*module.named_parameters(), *module.named_buffers()))
         trained = {id(tensors[name]): value for name, value in self.layout.view(row).items()}
         adapters = detach_adapters(module)
         state = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
         uses = Counter(map(id, state.values()))
+        quantised = {id(base_weight(layer)): layer for layer in marked_layers(module).values()}
 
         def final(tensor: Tensor) -> Tensor:
             value = torch.empty(tensor.shape, dtype=stored_dtype(tensor, torch.float32))
-            if id(tensor) in trained or uses[id(tensor)] > 1:
+            if id(tensor) in quantised:
+                value.copy_(rounded_weight(quantised[id(tensor)], self.device))
+            elif id(tensor) in trained or uses[id(tensor)] > 1:
                 value.copy_(trained.get(id(tensor), tensor).detach())
             else:
                 move_into(value, tensor.detach())
@@ -179,3 +192,10 @@ class SavedModel(SingleModel):
             name: DeferredTensor(stored_dtype(tensor, torch.float32), tuple(tensor.shape), partial(final, tensor))
             for name, tensor in state.items()
         }
+
+
+def _skeleton_of(module: nn.Module) -> nn.Module:
+    skeleton = without_weights(module).train()
+    for layer in marked_layers(skeleton).values():
+        vars(layer).pop("packed", None)
+    return skeleton

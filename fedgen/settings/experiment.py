@@ -105,6 +105,7 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "model.output_kind": ("auto", "logits", "log_probabilities", "legacy"),
     "model.frozen_dropout": (None,),
     "model.frozen_dtype": ("float32",),
+    "model.quantisation": (None,),
     "model.frozen_statistics": (True,),
     "model.aggregate_changes": (True,),
     "model.ignored_target": ("auto",),

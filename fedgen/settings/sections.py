@@ -235,6 +235,9 @@ class ModelSection(Choice):
     frozen_dtype: Literal["float32", "bfloat16"] = Field(
         "float32", description="dtype of frozen weight matrices; bfloat16 halves their memory and uses autocast"
     )
+    quantisation: Literal["nf4"] | None = Field(
+        None, description="store the frozen linear layers of a Hugging Face model in 4 bits, as in QLoRA"
+    )
     save_trained_only: bool = Field(
         False, description="model.safetensors and best.safetensors hold only trained tensors, not the merged model"
     )

@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import save
+from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.custom.weight_copies import is_of
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.data.hub import COMMIT, display_name, package
+from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation.finetuning_notes import why_no_adapter
+from fedgen.federation.learning import maker_of
+from fedgen.federation.own_model import has_own_model
 from fedgen.files.atomic import write_files
+from fedgen.machine.generator import seed_generator
+from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of
-from fedgen.models.pretrained import from_folder
-from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
+from fedgen.models.pretrained import from_folder, saved_quantisation
+from fedgen.models.quantised import linear_layers, marked_layers
+from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained, without_wrapper
+from fedgen.parameters import Tensors
+from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage, verify_custom_adapter
 from fedgen.server.exports.folder import check_new_folder, origin_of, write_card
 from fedgen.server.exports.pretrained import files_of, loader_of
 from fedgen.server.exports.readme import LIMIT, page_of
@@ -28,8 +40,21 @@ from fedgen.server.exports.verify import verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import StoredModels, preparation_of
 from fedgen.server.store.file_names import CARD, README
+from fedgen.settings.experiment import Experiment
 
 UNCHECKED = 'The export is unchecked, because peft is not installed; pip install "fedgen[hub]".'
+
+
+@dataclass(frozen=True)
+class _Adapter:
+    """What an export writes, with the further `files` of the tokenizer, and the check of the written folder."""
+
+    config: dict[str, Json]
+    tensors: Tensors
+    files: dict[str, bytes]
+    usage: list[str]
+    classes: list[str]
+    verify: Callable[[Path], None]
 
 
 def export_adapter(run: Path, folder: Path, best: bool = False, client: str | int | None = None) -> Path:
@@ -38,27 +63,24 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     recorded = Recorded.read(run)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
-    if why := why_no_adapter(experiment.model):
+    is_custom = has_own_model(experiment)
+    if not is_custom and (why := why_no_adapter(experiment.model)):
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
     preparation = preparation_of(recorded, experiment)
-    stored = StoredModels.of(run, experiment.replace(model={"frozen_dtype": "float32"}), preparation.example_data)
-    model = stored.components.learner.model
-    module = model.module
-    assert isinstance(module, Pretrained)
-    with torch.no_grad():
-        model.working_row.copy_(stored.row(client, best))
-    config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params["alpha"])
-    config |= _base_of(module)
-    files = {name: data for name, data in files_of(module, preparation).items() if name != "config.json"}
-    files[ADAPTER_CONFIG] = (json.dumps(config, indent=2) + "\n").encode()
-    files[ADAPTER_WEIGHTS] = save(tensors, {"format": "pt"})
-    parameters = sum(tensor.numel() for tensor in tensors.values())
-    settings = _base_settings(module)
-    usage = _usage(module, config, settings)
-    described: dict[str, Any] = {"network": {"adapter": config["base_model_name_or_path"]}, "parameters": parameters}
-    if "id2label" in settings:
-        described["classes"] = [name for _, name in sorted(settings["id2label"].items())]
+    exact = experiment if is_custom else experiment.replace(model={"frozen_dtype": "float32"})
+    stored = StoredModels.of(run, exact, preparation.example_data)
+    describe = _of_custom_model if is_custom else _of_pretrained_model
+    adapter = describe(experiment, preparation, stored.components.learner.model, stored.row(client, best))
+    files = {name: data for name, data in adapter.files.items() if name != "config.json"}
+    files[ADAPTER_CONFIG] = (json.dumps(adapter.config, indent=2) + "\n").encode()
+    files[ADAPTER_WEIGHTS] = save(adapter.tensors, {"format": "pt"})
+    parameters = sum(tensor.numel() for tensor in adapter.tensors.values())
+    usage = [*adapter.usage]
+    network = {"adapter": adapter.config["base_model_name_or_path"]}
+    described: dict[str, Any] = {"network": network, "parameters": parameters}
+    if adapter.classes:
+        described["classes"] = adapter.classes
     if not (has_peft := find_spec("peft") is not None):
         described["unchecked"] = UNCHECKED
         usage.append(f"{UNCHECKED}\n")
@@ -67,9 +89,50 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
     if has_peft:
         with verifying(folder):
-            base = from_folder(loader_of(module), module.home, **settings)
-            verify_pretrained(folder, module, preparation, package("peft").PeftModel.from_pretrained(base, str(folder)))
+            adapter.verify(folder)
     return folder
+
+
+def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Model, row: Tensor) -> _Adapter:
+    module = model.module_at(row)
+    config, tensors = custom_adapter(experiment.model, model, module)
+
+    def verify(folder: Path) -> None:
+        seed_generator(model.seed)
+        untrained = without_wrapper(maker_of(experiment, preparation.example_data)())
+        verify_custom_adapter(folder, untrained, model.state_dict(row))
+
+    files = files_of(module, preparation) if isinstance(module, LanguageModel) else {}
+    return _Adapter(config, tensors, files, custom_usage(config), [], verify)
+
+
+def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model: Model, row: Tensor) -> _Adapter:
+    module = model.module
+    assert isinstance(module, Pretrained)
+    with torch.no_grad():
+        model.working_row.copy_(row)
+    config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params["alpha"])
+    config |= _base_of(module)
+    settings = _base_settings(module)
+
+    def verify(folder: Path) -> None:
+        adapted = package("peft").PeftModel.from_pretrained(_load_base(module, settings), str(folder))
+        verify_pretrained(folder, module, preparation, adapted)
+
+    classes = [name for _, name in sorted(settings.get("id2label", {}).items())]
+    return _Adapter(config, tensors, files_of(module, preparation), _usage(module, config, settings), classes, verify)
+
+
+def _load_base(module: Pretrained, settings: dict[str, Any]) -> Any:
+    """Load the base model on the host. It computes in float32, whatever a quantised folder says."""
+    if not marked_layers(module):
+        return from_folder(loader_of(module), module.home, **settings)
+    base = from_folder(loader_of(module), module.home, **settings, device_map="cpu")
+    for layer in base.modules():
+        if is_of("bitsandbytes", layer):
+            layer.compute_dtype = torch.float32
+            layer.support_avx512bf16_for_cpu = False
+    return torch.nn.Module.float(base)
 
 
 def _base_of(module: Pretrained) -> dict[str, Json]:
@@ -92,6 +155,14 @@ def _base_settings(module: Pretrained) -> dict[str, Any]:
         settings["pad_token_id"] = module.padding
     elif isinstance(module, Outputs):
         settings["text_config"] = {"pad_token_id": module.padding}
+    if (quantised := marked_layers(module.model)) and not saved_quantisation(module.home):
+        settings["quantization_config"] = {
+            "quant_method": "bitsandbytes",
+            "load_in_4bit": True,
+            "bnb_4bit_quant_type": "nf4",
+            "bnb_4bit_use_double_quant": True,
+            "llm_int8_skip_modules": [path for path in linear_layers(module.model) if path not in quantised],
+        }
     return settings
 
 

@@ -20,6 +20,7 @@ from fedgen.basics.json_types import Json
 from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
 from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.weight_copies import has_part_of, is_of
 from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
@@ -29,7 +30,7 @@ from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.pretrained import text_generator
-from fedgen.models.task_modules import LanguageModel, Pretrained
+from fedgen.models.task_modules import CustomLanguageModel, LanguageModel, Pretrained
 from fedgen.server.exports.alone import Model
 from fedgen.server.exports.example import example_of
 from fedgen.server.exports.excerpt import excerpt
@@ -94,6 +95,8 @@ def export_model(run: Path, folder: Path, best: bool = False, client: str | int 
 def _export_model(run: Path, folder: Path, best: bool, client: str | int | None) -> Path:
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
+    if isinstance(trained.module, CustomLanguageModel):
+        return _write_pretrained(folder, _merged(run, trained.module), trained.preparation, origin)
     if isinstance(trained.preparation.intake, Prompts) and isinstance(trained.module, LanguageModel):
         return _write_pretrained(folder, trained.module, trained.preparation, origin)
     files, described = standard_network(trained)
@@ -108,6 +111,17 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None)
     if not described:
         raise SettingError(f"{run}: torch.export cannot trace the model, so that it would not load without fedgen")
     return write_model(folder, trained, (files, described), origin, StoredRun(run).contents(COLUMNS))
+
+
+def _merged(run: Path, module: CustomLanguageModel) -> CustomLanguageModel:
+    """Convert the user's language model to float32, and merge the adapters of peft into it."""
+    if has_part_of("bitsandbytes", module):
+        raise SettingError(
+            f"{run} has trained a quantised model, whose weights would round a merged adapter away; use --adapter"
+        )
+    if is_of("peft", module.float().model):
+        module.model = module.model.merge_and_unload()
+    return module
 
 
 def origin_of(run: Path, best: bool, client: str | int | None) -> dict[str, Json]:

@@ -79,7 +79,7 @@ def scores_rows(federation: Federation) -> bool:
         return experiment.training.on_gpu or experiment.model.save_trained_only
     if not isinstance(model, SavedModel) or not experiment.training.on_gpu:
         return False
-    return model.frozen_dtype != torch.float32
+    return model.frozen_dtype != torch.float32 or model.is_quantised
 
 
 def score_initial_weights(session: Session) -> Metrics:

@@ -178,7 +178,9 @@ IN_CI = ("own_parts", "fedproto", "algorithms/fedgen", "fedsyn", "gossip", "pape
 FILES = [
     str(file.relative_to(EXAMPLES).with_suffix(""))
     for file in sorted(EXAMPLES.rglob("*.toml"))
-    if not file.name.endswith(".schema.toml") and file.parent.name != "five_methods"
+    if not file.name.endswith(".schema.toml")
+    and file.parent.name != "five_methods"
+    and file.name != "spsa-7b.toml"  # test_large_language_models.py runs it with a tiny model
 ]
 
 

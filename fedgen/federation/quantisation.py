@@ -1,0 +1,91 @@
+"""Applies `model.quantisation`, and refuses the quantised models and settings that cannot be trained."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from fedgen import registry
+from fedgen.data.adapter_files import read_adapter
+from fedgen.data.archive import read_weights, without_prefix
+from fedgen.data.hub import HubSnapshot, is_planning
+from fedgen.errors import SettingError
+from fedgen.models.pretrained import saved_quantisation
+from fedgen.models.quantised import BYTES_PER_WEIGHT, base_weight, bitsandbytes, marked_layers, quantisable_layers
+from fedgen.settings.sections import ModelSection
+
+
+def model_folder(section: ModelSection) -> str | None:
+    """Return the folder of a pretrained model; None for any other model."""
+    if registry.is_pretrained(section.name):
+        return str(HubSnapshot.of(section.name, section.params["revision"], weights=False).folder)
+    return section.params["folder"] if section.name == "transformers" else None
+
+
+def check_quantisation(section: ModelSection) -> None:
+    """Raise SettingError, before any weight is read, for a quantisation that the model or the settings exclude."""
+    folder = model_folder(section)
+    if folder is None and section.quantisation:
+        raise SettingError(
+            f'model.quantisation = "{section.quantisation}" applies while a Hugging Face model is loaded, and '
+            f"model.name {section.name!r} names none; name its folder, or leave quantisation out and load a custom "
+            "model with transformers.BitsAndBytesConfig"
+        )
+    saved = saved_quantisation(folder) if folder else ""
+    if saved not in ("", "nf4"):
+        raise SettingError(
+            f"model.name {section.name!r} is quantised as {saved}, and fedgen trains only beside NF4 weights of "
+            'bitsandbytes; name the unquantised model, and set model.quantisation = "nf4" and model.trained = "lora"'
+        )
+    if saved and (section.params.get("prompt") or section.init == "xavier"):
+        key = "prompt" if section.params.get("prompt") else "init"
+        raise SettingError(
+            f"model.{key} needs the unquantised weights, and model.name {section.name!r} is quantised; name the "
+            'unquantised model, and set model.quantisation = "nf4"'
+        )
+    if (saved or section.quantisation) and not is_planning():
+        bitsandbytes()
+
+
+def check_start_weights(section: ModelSection, module: nn.Module) -> None:
+    """Raise SettingError if `model.weights` would change a matrix that the model's files have in 4 bits."""
+    if section.weights is None or not (layers := marked_layers(module)):
+        return
+    if read_adapter(section.weights) is not None:
+        changes_matrices = section.trained.name != "lora"
+    else:
+        own = module.state_dict(keep_vars=True)
+        quantised = {id(base_weight(layer)) for layer in layers.values()}
+        loaded = without_prefix(read_weights(section.weights), own)
+        changes_matrices = any(id(own.get(name)) in quantised for name in loaded)
+    if changes_matrices:
+        raise SettingError(
+            f"model.weights = {section.weights!r} would change matrices that model.name {section.name!r} has "
+            'quantised; name an adapter and set model.trained = "lora", or name the unquantised model'
+        )
+
+
+def mark_quantised(section: ModelSection, module: nn.Module) -> None:
+    """Mark the frozen linear layers for `model.quantisation`. Raises SettingError if a quantised one is trained."""
+    if saved := marked_layers(module):
+        if trained := [path for path, layer in saved.items() if base_weight(layer).requires_grad]:
+            raise SettingError(
+                f"model.trained = {section.trained.name!r} would train {trained[0]!r}, which model.name "
+                f'{section.name!r} has quantised to 4 bits; set model.trained = "lora", or name the unquantised model'
+            )
+        return
+    if section.quantisation is None:
+        return
+    setting = f'model.quantisation = "{section.quantisation}"'
+    if experts := [name for name, weight in module.named_parameters() if ".experts." in name and weight.dim() == 3]:
+        raise SettingError(
+            f"{setting}: bitsandbytes cannot quantise fused experts such as {experts[0]!r}, which are most of the "
+            'model; leave quantisation out, and set model.frozen_dtype = "bfloat16"'
+        )
+    frozen = [layer for layer in quantisable_layers(module).values() if not base_weight(layer).requires_grad]
+    if not frozen:
+        raise SettingError(
+            f"{setting}: no linear layer is frozen, and trained weights are always float32; set model.trained, such "
+            'as "lora", or leave quantisation out'
+        )
+    for layer in frozen:
+        layer.bytes_per_weight = BYTES_PER_WEIGHT[True]
