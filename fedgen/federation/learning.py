@@ -365,7 +365,8 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     training = experiment.training
     if training.fit or training.compute_loss or has_own_data(experiment) or is_debugging():
         return "sequential", ""
-    precision = training.precision if training.device == "cpu" else "float32"  # a GPU's autocast has other rules
+    is_tried_elsewhere = training.on_gpu and model.device == HOST  # whose autocast has other rules than a GPU's
+    precision = "float32" if is_tried_elsewhere else training.precision
     if experiment.privacy.per_sample:
         return _per_sample(model, dataset, precision), ""
     if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:

@@ -34,6 +34,13 @@ def test_custom_code_that_autocast_rejects_is_refused_before_the_run():
         Federation(custom(data=BINARY, model={"name": with_sigmoid}, training=BF16 | {"compute_loss": compute_loss}))
 
 
+def test_dp_sgd_is_tried_in_the_precision_of_the_run():
+    layer = nn.TransformerEncoderLayer(4, 2, 4, 0.0, batch_first=True)
+    model = {"name": nn.Sequential(nn.Unflatten(1, (2, 4)), layer, nn.Flatten(), nn.Linear(8, 2))}
+    with pytest.raises(SettingError, match=r"training\.precision"):
+        Federation(custom(model=model, training=BF16, privacy={"unit": "sample", "epsilon": 8.0}))
+
+
 WITH_CUDNN = """
 import torch, fedgen
 from torch import nn
