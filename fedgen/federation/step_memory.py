@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 from fedgen.basics.amounts import human_bytes, human_count
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Samples
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.data.hub import HUGE
 from fedgen.engines.sequential import Sequential
@@ -174,6 +175,7 @@ def _try_passes(federation: Federation) -> PassMemory | None:
             step_bytes = peak_of(module, batch, has_gradients)
             evaluation_bytes = peak_of(module.eval(), TRIED, trains=False) * evaluated // TRIED
     except Exception:  # the model has no single loss, as with a GAN or a custom training loop
+        raise_if_bug()
         return None
     return PassMemory(_frozen_bytes(model), max(0, step_bytes), evaluation_bytes)
 

@@ -17,6 +17,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.clients.evaluate import SampleRange, evaluate_state
 from fedgen.clients.worker import compute_task
+from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import LARGE
@@ -148,6 +149,7 @@ class Scorer:
         except FedgenError:
             raise
         except Exception as error:  # custom modules and metrics may raise anything
+            raise_unless_custom()
             raise FedgenError(format_exception(error)) from error
 
 
