@@ -151,7 +151,7 @@ class ResultCollector:
         if session.pool.remote:
             preferred_nodes = [session.node_of(block) for block in self._blocks]
         max_plan_size = self._limit_plan_size(is_state_on_nodes=all(preferred_nodes))
-        subtree_by_block = {}
+        subtree_by_block: dict[int, Subtree] = {}
         if self._inputs.summed:
             plans = []
             for subtree in groups_of(costs, len(workers), max_plan_size):
