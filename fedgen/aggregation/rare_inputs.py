@@ -56,6 +56,7 @@ class RareInputs(ExcludingWrapper):
 
     A class that the model has not learned looks like a trigger, so excluding all its clients would be permanent. With
     `spare_classes`, the least suspicious of them stays. A client holds a class if it has ever raised its output bias.
+    With `compare_classes`, inputs that all holders of a class share are not rare for them.
 
     The wrapper needs no data. It does not detect untargeted attacks, and it excludes an honest minority whose inputs
     differ as a trigger would.
@@ -74,8 +75,13 @@ class RareInputs(ExcludingWrapper):
     window: Annotated[int, Field(ge=1, description="number of a layer's scores that the moving averages span")] = 10
     layers: Annotated[int, Field(ge=1, description="number of weight tensors that each round examines")] = 3
     spare_classes: Annotated[bool, Field(description="never exclude all clients that hold a class")] = True
+    compare_classes: Annotated[
+        bool, Field(description="accept rare inputs that all other holders of one of the client's classes have too")
+    ] = True
 
-    classification = Classification("robust", free=("threshold", "solo_threshold", "window", "layers", "spare_classes"))
+    classification = Classification(
+        "robust", free=("threshold", "solo_threshold", "window", "layers", "spare_classes", "compare_classes")
+    )
     keeps_weights = True
     prefix = PREFIX
 
@@ -142,8 +148,10 @@ class RareInputs(ExcludingWrapper):
             scores[known], counts[known], classes[known] = memory[SCORES], memory[COUNTS], memory[CLASSES]
         places, seed = torch.searchsorted(clients, senders), context.streams.seed_for("rare_inputs", 0, context.round)
         classes[places] |= biases > 0
+        holds_class = classes[places] if self.compare_classes else None
         for name, flat in zip(parts, layers, strict=True):
-            new = rarities(canonical(flat.unflatten(1, (-1, prod(layout.shapes[name][1:])))), seed)
+            layer = canonical(flat.unflatten(1, (-1, prod(layout.shapes[name][1:]))))
+            new = rarities(layer, seed, holds_class, self.threshold)
             at = places, names.index(name)
             counts[at] += 1
             scores[at] += (new - scores[at]) / counts[at].clamp_max(self.window)

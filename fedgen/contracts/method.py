@@ -468,6 +468,7 @@ class RunInfo:
         robust: Whether the rule is a robust one, which nothing that a client sends may bypass.
         gossip: Whether the run is decentralised.
         noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
+        legacy_pooling: The value of `aggregation.legacy_pooling`.
     """
 
     clients: int
@@ -490,6 +491,7 @@ class RunInfo:
     robust: bool = False
     gossip: bool = False
     noisy_updates: bool = False
+    legacy_pooling: bool = False
 
     @property
     def shows_rows(self) -> bool:

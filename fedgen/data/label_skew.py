@@ -62,13 +62,15 @@ class Domains(Partition):
 
     Client k, of domain k mod D, takes int(p_kc n_c) of the n_c samples of class c of its domain, in the data set's
     order, behind those of the domain's clients before it; p[K, C] = dirichlet([beta] * K, C).T.  What nobody takes
-    stays unused.  Without beta each of the h clients of a domain takes int(n / h) of its samples, one after another.
+    stays unused.  Without beta each of the h clients of a domain takes int(n / h) of its samples at random.  A client
+    that would be empty gets one sample of its domain.
 
     >>> labels, domain = np.arange(60) % 3, np.arange(60) % 2
     >>> [len(shard) for shard in Domains(beta=1.0).split(labels, 2, np.random.default_rng(0), domain)]
     [14, 13]
 
-    Raises SettingError for a data set without domains, or with more domains than clients.
+    Raises SettingError for a data set without domains, or with more domains than clients, or with fewer samples in a
+    domain than it has clients.
     Source: Y. Ma, W. Dai, W. Huang, J. Chen, arXiv 2503.06457 (2025), the partition Office-Home-LDS.
     """
 
@@ -76,6 +78,9 @@ class Domains(Partition):
         float | None, Field(gt=0, description="Dirichlet concentration of the label skew; smaller is more non-IID")
     ] = None
     seed: Seed = None
+    in_file_order: Annotated[
+        bool, Field(description="without beta, deal the samples in the data set's order, as earlier releases did")
+    ] = False
 
     def split(
         self, labels: Labels, clients: int, generator: np.random.Generator, domain: Labels | None = None
@@ -98,13 +103,21 @@ class Domains(Partition):
         classes = 0 if self.beta is None else int(labels.max()) + 1
         shares = None if self.beta is None else generator.dirichlet([self.beta] * clients, classes).T
         for number in range(domains):
-            in_domain = domain == number
             holders = np.arange(number, clients, domains)
+            samples = np.flatnonzero(domain == number)
+            if len(samples) < len(holders):
+                raise SettingError(
+                    f"data.partition 'domains': domain {number} has {len(samples)} training samples for "
+                    f"{len(holders)} clients; lower data.clients or data.validation, or add samples of it"
+                )
             if shares is None:
-                _deal(owner, np.flatnonzero(in_domain), holders, np.full(len(holders), 1 / len(holders)))
-                continue
-            for label in range(classes):
-                _deal(owner, np.flatnonzero(in_domain & (labels == label)), holders, shares[holders, label])
+                # Files are often sorted by class, so consecutive samples would have few classes.
+                order = samples if self.in_file_order else generator.permutation(samples)
+                _deal(owner, order, holders, np.full(len(holders), 1 / len(holders)))
+            else:
+                for label in range(classes):
+                    _deal(owner, samples[labels[samples] == label], holders, shares[holders, label])
+            _fill_empty_holders(owner, samples, holders, generator)
         return [np.flatnonzero(owner == client) for client in range(clients)]
 
     def owned(self, dataset: Dataset, folder: Path) -> Ownership | None:
@@ -115,3 +128,13 @@ def _deal(owner: Labels, samples: Labels, holders: Labels, shares: Shares) -> No
     """Assign int(share * n) consecutive samples to each holder, in owner[s]."""
     counts = (shares * len(samples)).astype(np.int64)
     owner[samples[: counts.sum()]] = np.repeat(holders, counts)
+
+
+def _fill_empty_holders(owner: Labels, samples: Labels, holders: Labels, generator: np.random.Generator) -> None:
+    """Give each empty holder one of its domain's samples, in owner[s]: an unused one, or one of the largest holder."""
+    for holder in np.setdiff1d(holders, owner[samples]):
+        candidates = samples[owner[samples] < 0]
+        if not len(candidates):
+            largest_holder = np.bincount(owner[samples]).argmax()
+            candidates = samples[owner[samples] == largest_holder]
+        owner[generator.choice(candidates)] = holder

@@ -167,6 +167,7 @@ class Components:
             token_format=_token_format(experiment, example_data),
             embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
             robust=_is_robust(experiment),
+            legacy_pooling=experiment.aggregation.legacy_pooling,
             gossip=experiment.federation.mode == "gossip",
             noisy_updates=privacy.release.name != "none" or (privacy.epsilon is not None and not privacy.per_sample),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import reduce
+from typing import Literal
 
 import torch
 from numpy.typing import ArrayLike
@@ -11,6 +12,15 @@ from torch import Tensor
 
 from fedgen.geometry.statistics import Scatter, Statistics
 from fedgen.parameters import Layout
+
+CANDIDATE_PENALTIES = torch.logspace(4, -3, 29, dtype=torch.float64)
+"""The ridge penalties among which "auto" chooses, in units of the mean variance. A tie goes to the largest."""
+
+PARAMETER_COST = 1.4
+"""The cost of a degree of freedom in generalised cross-validation, which chooses too small a penalty with 1."""
+
+EMPTY_CLASS_BIAS = -10.0
+"""The bias of a class without samples in a model, relative to the mean bias of the others."""
 
 
 @dataclass(frozen=True)
@@ -34,10 +44,10 @@ def linear_names(layout: Layout, classes: int, features: int) -> tuple[str, str]
     >>> linear_names(Layout({"1.weight": (10, 64), "1.bias": (10,)}), 10, 64)
     ('1.weight', '1.bias')
     """
-    places = {shape: name for name, shape in layout.shapes.items()}
-    if set(places) != {(classes, features), (classes,)} or len(layout.shapes) != 2:
+    names_by_shape = {shape: name for name, shape in layout.shapes.items()}
+    if set(names_by_shape) != {(classes, features), (classes,)} or len(layout.shapes) != 2:
         return None
-    return places[classes, features], places[classes,]
+    return names_by_shape[classes, features], names_by_shape[classes,]
 
 
 def row_of(head: Head, layout: Layout) -> Tensor:
@@ -46,12 +56,14 @@ def row_of(head: Head, layout: Layout) -> Tensor:
     assert names is not None
     weight = head.weight.clone()
     bias = head.bias.clone()
-    known = bias.isfinite()
-    if bool(known.any()):
-        weight -= weight[known].mean(0)
-        bias -= bias[known].mean()
-    weight[~known] = 0.0
-    bias[~known] = -10.0 if bool(known.any()) else 0.0  # relative to the others' mean
+    has_samples = bias.isfinite()
+    if bool(has_samples.any()):
+        weight -= weight[has_samples].mean(0)
+        bias -= bias[has_samples].mean()
+        bias[~has_samples] = EMPTY_CLASS_BIAS
+    else:
+        bias.zero_()
+    weight[~has_samples] = 0.0
     return layout.flatten(dict(zip(names, (weight, bias), strict=True))).to(layout.dtype)
 
 
@@ -87,13 +99,13 @@ def lda(statistics: Statistics, shrinkage: float = 0.3) -> Head:
     return _mask_empty(Head(directions.mT.contiguous(), bias), statistics)
 
 
-def ridge(statistics: Statistics, penalty: float = 3e-2, balanced: bool = True) -> Head:
+def ridge(statistics: Statistics, penalty: float | Literal["auto"] = "auto", balanced: bool = True) -> Head:
     """Least squares on one-hot targets, with a bias that is not penalised.
 
     S = sum (x - m)(x - m)^T over all samples, m their mean;  B = sum (x - m) onehot(y)^T;  weight^T = (S + l I)^-1 B,
     l = penalty tr(S) / d;  bias_c = p_c - weight_c m, with p_c the share of class c.  Neither the units of x nor their
     origin change the scores.  With `balanced` every class has the same weight, n / (C n_c) a sample; without, every
-    sample has.
+    sample has.  The penalty "auto" is chosen from the statistics, by generalised cross-validation.
 
     >>> from fedgen.geometry.statistics import statistics_of
     >>> x, y = [[0.0, 0.0], [1.0, 1.0], [4.0, 0.0], [5.0, 1.0]], [0, 0, 1, 1]
@@ -103,19 +115,58 @@ def ridge(statistics: Statistics, penalty: float = 3e-2, balanced: bool = True) 
     Source: E. Fani et al., Fed3R, arXiv 2402.01345 (2024), equations 3 and 4; there not balanced, nor centred.
     """
     counts = statistics.counts
-    known = statistics.counts > 0
-    weights = counts.sum() / (known.sum().clamp_min(1) * counts.clamp_min(1)) if balanced else torch.ones_like(counts)
-    weights = weights * known
+    has_samples = counts > 0
     if balanced:
-        pairs = zip(range(statistics.classes), weights.tolist(), strict=True)
-        within = reduce(Scatter.__add__, (statistics.scatter(label).scaled(weight) for label, weight in pairs))
+        sample_weights = counts.sum() / (has_samples.sum().clamp_min(1) * counts.clamp_min(1)) * has_samples
+        class_scatters = (
+            statistics.scatter(label).scaled(weight) for label, weight in enumerate(sample_weights.tolist())
+        )
+        within = reduce(Scatter.__add__, class_scatters)
     else:
+        sample_weights = has_samples.to(counts)
         within = statistics.within()
-    shares = weights * counts
-    total = shares.sum().clamp_min(1)
-    centre = shares @ statistics.means / total
-    means = statistics.means - centre
-    scatter = within + Scatter(shares.sqrt()[:, None] * means)
-    variance = scatter.trace / scatter.size or 1.0  # without samples, the head is zero
-    solved = scatter.solve(penalty * variance, (shares[:, None] * means).mT).mT.contiguous()
-    return _mask_empty(Head(solved, shares / total - solved @ centre), statistics)
+    class_weights = sample_weights * counts
+    total_weight = class_weights.sum().clamp_min(1)
+    centre = class_weights @ statistics.means / total_weight
+    centred_means = statistics.means - centre
+    scatter = within + Scatter(class_weights.sqrt()[:, None] * centred_means)
+    class_sums = (class_weights[:, None] * centred_means).mT
+    mean_variance = scatter.trace / scatter.size or 1.0  # without samples, the head is zero
+    if penalty == "auto":
+        errors = _cross_validate(scatter, class_sums, class_weights, CANDIDATE_PENALTIES.to(counts) * mean_variance)
+        penalty = float(CANDIDATE_PENALTIES[int(errors.argmin())])
+    weight = scatter.solve(penalty * mean_variance, class_sums).mT.contiguous()
+    return _mask_empty(Head(weight, class_weights / total_weight - weight @ centre), statistics)
+
+
+def _cross_validate(scatter: Scatter, class_sums: Tensor, class_weights: Tensor, penalties: Tensor) -> Tensor:
+    """Estimate the error of `ridge` on new samples for each of penalties[p], from S, B[d, C] and the class weights.
+
+    error = residual sum of squares / (1 - `PARAMETER_COST` * degrees of freedom / n)^2
+
+    It needs only the statistics, so it spends no privacy beyond theirs.
+
+    Source: G. H. Golub, M. Heath, G. Wahba, Generalized cross-validation as a method for choosing a good ridge
+    parameter, Technometrics 21 (1979); the cost is that of Y.-J. Kim, C. Gu, J. R. Stat. Soc. B 66 (2004).
+    """
+    if scatter.matrix is None:  # fewer rows than features, which may be too many for a dense matrix
+        _, singular_values, axes = torch.linalg.svd(scatter.rows.nan_to_num(0, 0, 0), full_matrices=False)
+        eigenvalues = singular_values.square() + scatter.isotropic
+    else:
+        eigenvalues, eigenvectors = torch.linalg.eigh(scatter.dense().nan_to_num(0, 0, 0))
+        eigenvalues = eigenvalues.clamp_min(0)
+        axes = eigenvectors.mT
+    penalised = eigenvalues + penalties[:, None]
+    other_axes = scatter.size - len(eigenvalues)  # these have only the isotropic variance, and no part of B
+    degrees_of_freedom = 1 + (eigenvalues / penalised).sum(1)
+    degrees_of_freedom += other_axes * scatter.isotropic / (scatter.isotropic + penalties)
+
+    samples = class_weights.sum().clamp_min(1)
+    total_squares = samples - class_weights.square().sum() / samples
+    signal = (axes @ class_sums).square().sum(1)
+    explained_squares = (signal * (penalised + penalties[:, None]) / penalised.square()).sum(1)
+    residual_squares = total_squares - explained_squares
+    free_share = 1 - PARAMETER_COST * degrees_of_freedom / samples
+    # Rounded or forged statistics can explain more than there is.
+    is_valid = (free_share > 0) & (residual_squares >= 0)
+    return torch.where(is_valid, residual_squares / free_share.square(), torch.inf)

@@ -1,102 +1,130 @@
-"""Pooling the statistics of participants, some of whom may be Byzantine."""
+"""Pools the statistics that participants upload, some of whom may be Byzantine."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import chain
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
+from fedgen.geometry.class_limits import limit_by_class, positive_median, traces_of, variances_of
 from fedgen.geometry.statistics import Scatter, Statistics, pooled
 
 
 @dataclass(frozen=True)
 class Pooled:
-    """The pooled statistics, with each accepted position's means[C, d] (NaN if empty) and each refusal's reason."""
+    """The pooled statistics, and what became of each upload, by its index.
+
+    Attributes:
+        statistics: The pool of the accepted uploads.
+        means: The class means [C, d] of each accepted upload, with NaN for its empty classes.
+        refused: The reason why each other upload was refused.
+        counts: The sample counts [C] of each accepted upload.
+    """
 
     statistics: Statistics
     means: dict[int, Tensor]
     refused: dict[int, str]
+    counts: dict[int, Tensor] = field(default_factory=dict)
 
 
 def plain_pooled(parts: Iterable[Statistics]) -> Pooled:
     """Pool all valid statistics, holding one at a time. Raises ValueError if none is valid."""
-    means: dict[int, Tensor] = {}
     refused: dict[int, str] = {}
-
-    def possible() -> Iterator[Statistics]:
-        for place, part in enumerate(parts):
-            if why := why_invalid(part):
-                refused[place] = why
-            else:
-                means[place] = _means(part)
-                yield part
-
-    left = possible()
-    first = next(left, None)
-    if first is None:
-        raise _none_left(refused)
-    return Pooled(pooled(chain([first], left)), means, refused)
+    return _pool_uploads(_valid_uploads(parts, refused), refused)
 
 
-def _means(statistics: Statistics) -> Tensor:
-    return torch.where((statistics.counts > 0)[:, None], statistics.means, torch.nan)
-
-
-def _none_left(refused: Mapping[int, str]) -> ValueError:
-    return ValueError(f"no participant's statistics can be those of samples: {next(iter(refused.values()), 'none')}")
-
-
-def robust_pooled(parts: Sequence[Statistics], bound: float = 3.0, most: float = 3.0, by_class: bool = False) -> Pooled:
+def robust_pooled(
+    parts: Sequence[Statistics], bound: float = 3.0, most: float = 3.0, by_class: bool = False, legacy: bool = False
+) -> Pooled:
     """Pool the statistics with each participant's weight and embedding norms bounded by the medians.
 
     Invalid statistics (negative counts or variances, infinities) are rejected, and negative eigenvalues, which could
-    cancel others, are removed. A class mean above `bound` times the median norm is clipped to the median, and likewise
-    a variance above bound^2 times the median. Counts are capped at `most` times the median. Each participant counts
-    once in these medians. `by_class` also compares the holders of each class (see `_bounded_by_class`).
-
-    An attacker within these bounds shifts the pool by its bounded share. A median of the means would discard the rare
-    classes that are the reason for pooling. Raises ValueError if no participant is left.
+    cancel others, are removed. Each participant counts once in the medians. An attacker within the bounds shifts the
+    pool by its bounded share. A median of the means would discard the rare classes that are the reason for pooling.
 
     >>> from fedgen.geometry.statistics import statistics_of
     >>> honest = [statistics_of([[1.0, shift], [1.0, -shift]], [0, 0], classes=1) for shift in (0.1, 0.2, 0.3)]
     >>> outlier = statistics_of([[100.0, 100.0]], [0], classes=1)
     >>> robust_pooled([outlier, *honest]).statistics.means.norm() < 1.1
     tensor(True)
+
+    Args:
+        parts: The statistics of each participant.
+        bound: A class mean above this multiple of the median norm is clipped to the median, and likewise a variance
+            above its square times the median.
+        most: A participant's sample count is capped at this multiple of the median.
+        by_class: Whether to compare the holders of each class too (see `limit_by_class`).
+        legacy: Whether to do that by the medians alone, as earlier releases did.
+
+    Raises:
+        ValueError: No participant is left.
     """
-    left, refused = _possible(parts)
-    left = {place: replace(part, scatters=tuple(map(_semidefinite, part.scatters))) for place, part in left.items()}
-    length = _median(torch.tensor([_median(part.means.norm(dim=1)) for part in left.values()], dtype=torch.float64))
-    variance = _median(torch.tensor([_median(_variances(part)) for part in left.values()], dtype=torch.float64))
-    limit = most * _median(torch.stack([part.counts.sum() for part in left.values()]))
-    bounded = {place: _clip_statistics(part, bound, length, variance, limit) for place, part in left.items()}
+    refused: dict[int, str] = {}
+    valid = {
+        index: replace(upload, scatters=tuple(map(_drop_negative_eigenvalues, upload.scatters)))
+        for index, upload in _valid_uploads(parts, refused)
+    }
+    median_norm = _median_of_medians(upload.means.norm(dim=1) for upload in valid.values())
+    median_variance = _median_of_medians(map(variances_of, valid.values()))
+    max_samples = most * positive_median(torch.stack([upload.counts.sum() for upload in valid.values()]))
+    bounded = [_clip_statistics(upload, bound, median_norm, median_variance, max_samples) for upload in valid.values()]
     if by_class:
-        bounded = dict(zip(bounded, _bounded_by_class([*bounded.values()]), strict=True))
-    return Pooled(pooled(bounded.values()), {place: _means(part) for place, part in bounded.items()}, refused)
+        bounded = limit_by_class(bounded, typical_variance=None if legacy else median_variance)
+    return _pool_uploads(zip(valid, bounded, strict=True), refused)
 
 
-def _possible(parts: Sequence[Statistics]) -> tuple[dict[int, Statistics], dict[int, str]]:
-    refused = {place: why for place, each in enumerate(parts) if (why := why_invalid(each))}
-    left = {place: each for place, each in enumerate(parts) if place not in refused}
-    if not left:
-        raise _none_left(refused)
-    return left, refused
+def _valid_uploads(uploads: Iterable[Statistics], refused: dict[int, str]) -> Iterator[tuple[int, Statistics]]:
+    """Yield the valid uploads with their indices, and add the others to `refused`. Raises ValueError if none is."""
+    has_valid_upload = False
+    for index, upload in enumerate(uploads):
+        if reason := why_invalid(upload):
+            refused[index] = reason
+        else:
+            has_valid_upload = True
+            yield index, upload
+    if not has_valid_upload:
+        first_reason = next(iter(refused.values()), "none")
+        raise ValueError(f"no participant's statistics can be those of samples: {first_reason}")
 
 
-def _clip_statistics(statistics: Statistics, bound: float, length: float, variance: float, limit: float) -> Statistics:
-    lengths = statistics.means.norm(dim=1)
-    variances = _variances(statistics)
-    shorter = torch.where(lengths > bound * length, length / lengths, 1.0)
-    smaller = torch.where(variances > bound**2 * variance, variance / variances, 1.0)
-    share = min(1.0, limit / max(float(statistics.counts.sum()), 1.0))
-    pairs = zip(statistics.scatters, smaller.tolist(), strict=True)
-    scatters = tuple(each.scaled(share * factor) for each, factor in pairs)
-    return Statistics(share * statistics.counts, shorter[:, None] * statistics.means, scatters)
+def _pool_uploads(uploads: Iterable[tuple[int, Statistics]], refused: dict[int, str]) -> Pooled:
+    """Merge the uploads one at a time, and remember the means and counts of each."""
+    means: dict[int, Tensor] = {}
+    counts: dict[int, Tensor] = {}
+
+    def record(index: int, upload: Statistics) -> Statistics:
+        means[index] = torch.where((upload.counts > 0)[:, None], upload.means, torch.nan)
+        counts[index] = upload.counts
+        return upload
+
+    statistics = pooled(record(index, upload) for index, upload in uploads)
+    return Pooled(statistics=statistics, means=means, refused=refused, counts=counts)
 
 
-def _semidefinite(scatter: Scatter) -> Scatter:
+def _median_of_medians(values_by_participant: Iterable[Tensor]) -> float:
+    medians = [positive_median(values) for values in values_by_participant]
+    return positive_median(torch.tensor(medians, dtype=torch.float64))
+
+
+def _clip_statistics(
+    statistics: Statistics, bound: float, median_norm: float, median_variance: float, max_samples: float
+) -> Statistics:
+    norms = statistics.means.norm(dim=1)
+    variances = variances_of(statistics)
+    mean_factors = torch.where(norms > bound * median_norm, median_norm / norms, 1.0)
+    variance_factors = torch.where(variances > bound**2 * median_variance, median_variance / variances, 1.0)
+    count_factor = min(1.0, max_samples / max(float(statistics.counts.sum()), 1.0))
+    pairs = zip(statistics.scatters, variance_factors.tolist(), strict=True)
+    return Statistics(
+        counts=count_factor * statistics.counts,
+        means=mean_factors[:, None] * statistics.means,
+        scatters=tuple(scatter.scaled(count_factor * factor) for scatter, factor in pairs),
+    )
+
+
+def _drop_negative_eigenvalues(scatter: Scatter) -> Scatter:
     """Return the scatter without negative eigenvalues. Only then does its trace bound all of its entries."""
     matrix = scatter.matrix
     if matrix is None or not matrix.any():
@@ -104,83 +132,24 @@ def _semidefinite(scatter: Scatter) -> Scatter:
     rounding = 1e-9 * matrix.trace().abs() * torch.eye(len(matrix), dtype=matrix.dtype)
     if not torch.linalg.cholesky_ex(matrix + rounding).info:
         return scatter
-    values, axes = torch.linalg.eigh(matrix.nan_to_num(0, 0, 0))
-    return replace(scatter, matrix=axes * values.clamp_min(0) @ axes.mT)
-
-
-def _bounded_by_class(parts: Sequence[Statistics]) -> list[Statistics]:
-    """Limit each class's count, variance and distance from the median mean to twice the median over its holders.
-
-    This bounds the error by the honest spread in every class in which honest holders have most of the votes. A
-    participant that claims more classes than the median participant gets a smaller vote in each. Otherwise, under label
-    skew, a few attackers would be the majority in all classes at once.
-    """
-    counts, means = torch.stack([part.counts for part in parts]), torch.stack([part.means for part in parts])
-    variances = torch.stack([_variances(part) for part in parts])
-    has_class = counts > 0
-    claimed = has_class.sum(1, keepdim=True).double()
-    votes = (_median(claimed) / claimed.clamp_min(1)).clamp_max(1)
-
-    def factors(values: Tensor, has_class: Tensor) -> Tensor:
-        limit = 2 * _weighted_median(values, votes * has_class)
-        return torch.where(values > limit, limit / values, 1.0)
-
-    centres = torch.stack(
-        [_weighted_median(means[:, c], votes * has_class[:, c, None]) for c in range(has_class.shape[1])]
-    )
-    nearer = factors((means - centres).norm(dim=2), has_class)
-    means = torch.where(has_class[..., None], centres + nearer[..., None] * (means - centres), 0.0)
-    fewer = counts * factors(counts, has_class)
-    before, after = (each.sum(1, keepdim=True) if parts[0].shared else each for each in (counts, fewer))
-    smaller = factors(variances, before > 0) * torch.where(before > 0, after / before, 0.0)
-    return [
-        Statistics(count, mean, tuple(map(Scatter.scaled, part.scatters, factor.tolist())))
-        for part, count, mean, factor in zip(parts, fewer, means, smaller, strict=True)
-    ]
-
-
-def _weighted_median(values: Tensor, votes: Tensor) -> Tensor:
-    """Return the median [m] of each column of values[n, m], weighted by votes[n, m] or [n, 1]; 0 without any vote.
-
-    >>> _weighted_median(torch.tensor([[1.0, 1.0], [3.0, 3.0]]), torch.tensor([[1.0, 1.0], [1.0, 0.5]])).tolist()
-    [2.0, 1.0]
-    """
-    ordered, order = values.sort(0)
-    reached = votes.expand_as(values).gather(0, order).double().cumsum(0)
-    half = reached[-1] / 2
-    ends = [ordered.gather(0, (reached < half * tie).sum(0, keepdim=True))[0] for tie in (1 - 1e-9, 1 + 1e-9)]
-    return torch.where(half > 0, (ends[0] + ends[1]) / 2, 0.0)
-
-
-def _variances(statistics: Statistics) -> Tensor:
-    """Return the mean squared distance from the mean, float64[C], or [1] for a shared scatter."""
-    counts = statistics.counts.sum()[None] if statistics.shared else statistics.counts
-    return _traces(statistics) / counts.clamp_min(1)
-
-
-def _traces(statistics: Statistics) -> Tensor:
-    return torch.tensor([scatter.trace for scatter in statistics.scatters], dtype=torch.float64)
-
-
-def _median(values: Tensor) -> float:
-    """Return the median of the positive values; empty and singleton classes carry no information."""
-    positive = values[values > 0]
-    return float(positive.median()) if len(positive) else 0.0
+    eigenvalues, axes = torch.linalg.eigh(matrix.nan_to_num(0, 0, 0))
+    return replace(scatter, matrix=axes * eigenvalues.clamp_min(0) @ axes.mT)
 
 
 def possible_classes(statistics: Statistics) -> Statistics:
     """Drop the classes with invalid statistics, which a sum with a Byzantine term may have."""
-    traces = _traces(statistics)
-    spread = traces.isfinite() & (traces >= 0)
-    possible = (statistics.counts >= 0) & statistics.means.isfinite().all(1) & spread
-    if statistics.shared and not bool(spread):
-        empty = torch.zeros(0, statistics.features, dtype=torch.float64)
-        statistics = replace(statistics, scatters=(Scatter(empty),))
-    return statistics if bool(possible.all()) else statistics.only(possible)
+    traces = traces_of(statistics)
+    has_valid_scatter = traces.isfinite() & (traces >= 0)
+    is_valid = (statistics.counts >= 0) & statistics.means.isfinite().all(1) & has_valid_scatter
+    if statistics.shared and not bool(has_valid_scatter):
+        no_rows = torch.zeros(0, statistics.features, dtype=torch.float64)
+        statistics = replace(statistics, scatters=(Scatter(no_rows),))
+    return statistics if bool(is_valid.all()) else statistics.only(is_valid)
 
 
 def why_invalid(statistics: Statistics) -> str:
-    traces = _traces(statistics)
+    """Return why no samples can have these statistics, or "" if some can."""
+    traces = traces_of(statistics)
     if not bool(torch.isfinite(statistics.means).all() and torch.isfinite(traces).all()):
         return "statistics are not finite"
     if bool((statistics.counts < 0).any()):

@@ -107,7 +107,9 @@ class Ggeur(GgeurParameters):
             minimum_count=self.minimum_count,
             bound=self.bound if self.pooling == "bounded" or self.run_info.robust else None,
             by_class=self.run_info.robust,
-            needs_rows=self.prototypes > 0,
+            legacy_pooling=self.run_info.legacy_pooling,
+            client_effects=self.client_effects,
+            needs_rows=self.prototypes > 0 or self.client_effects,
             noise=noise,
             repeatable=self.run_info.repeatable_noise,
         )

@@ -15,6 +15,7 @@ from fedgen.basics.idle import NoEffect
 from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
+from fedgen.geometry.effects import MAX_CLASSES, MAX_MEAN_VALUES
 from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
 from fedgen.machine.generator import own_global_generators
@@ -57,6 +58,10 @@ class GgeurParameters(MethodWrapper):
     prototypes: Annotated[
         int, Field(ge=0, description="samples generated around each class prototype of another participant")
     ] = 0
+    client_effects: Annotated[
+        bool,
+        Field(description="remove each client's domain from the pooled class means; the server sees its own means"),
+    ] = False
     minimum_count: Annotated[
         int,
         Field(
@@ -87,7 +92,10 @@ class GgeurParameters(MethodWrapper):
         Literal["none", "ridge", "lda", "nearest_mean"],
         Field(description="closed-form head from which training starts; any but none needs a linear model"),
     ] = "ridge"
-    penalty: Annotated[float, Field(gt=0, description="ridge: penalty, in units of the mean variance")] = 0.03
+    penalty: Annotated[
+        Literal["auto"] | Annotated[float, Field(gt=0)],
+        Field(description="ridge: penalty, in units of the mean variance; auto: by generalised cross-validation"),
+    ] = "auto"
     balanced: Annotated[bool, Field(description="ridge: give all classes equal weight, whatever their sizes")] = True
     sharpness: Annotated[float, Field(gt=0, description="ridge: scale of the logits at the start of training")] = 30.0
     shrinkage: Annotated[float, Field(ge=0, description="lda: covariance shrinkage, in units of the mean variance")] = (
@@ -117,6 +125,7 @@ class GgeurParameters(MethodWrapper):
                 f"training.wrappers 'ggeur': target has {len(self.target)} numbers for {classes} classes; "
                 "give one number, or one for every class"
             )
+        self._check_client_effects()
         self._check_privacy()
         if self.start != "none" and linear_names(self.layout, classes, self.features) is None:
             raise SettingError(
@@ -178,6 +187,24 @@ class GgeurParameters(MethodWrapper):
                 "start = 'none'"
             )
         return notes
+
+    def _check_client_effects(self) -> None:
+        if not self.client_effects:
+            return
+        setting = "training.wrappers 'ggeur': client_effects"
+        reason = "needs each client's class means"
+        if self.epsilon is not None:
+            raise SettingError(f"{setting} {reason}, and epsilon covers only their sums; leave one of them out")
+        if self.run_info.min_clients_per_sum:
+            raise SettingError(f'{setting} {reason}, which privacy.sums = "secure" hides; leave one of them out')
+        clients = self.run_info.clients
+        classes = self.run_info.targets.classes
+        if classes > MAX_CLASSES or clients * classes * self.features > MAX_MEAN_VALUES:
+            raise SettingError(
+                f"{setting} handles up to {MAX_CLASSES:,} classes and {MAX_MEAN_VALUES:,} values of class means, and "
+                f"{clients:,} clients have {classes:,} classes of {self.features:,} features; lower data.clients, use "
+                "smaller embeddings, or leave it out"
+            )
 
     def _check_privacy(self) -> None:
         if self.epsilon is None:

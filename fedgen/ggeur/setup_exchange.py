@@ -12,6 +12,7 @@ from torch import Tensor
 from fedgen.basics.duplicates import is_distinct
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Samples
 from fedgen.errors import FedgenError
+from fedgen.geometry.effects import remove_client_effects
 from fedgen.geometry.pooling import plain_pooled, possible_classes, robust_pooled
 from fedgen.geometry.statistics import Statistics, statistics_of
 from fedgen.geometry.uploads import Upload
@@ -47,6 +48,8 @@ class StatisticsExchange:
     noise: NoisySums | None
     repeatable: bool = False
     by_class: bool = False
+    legacy_pooling: bool = False
+    client_effects: bool = False
     phase: str = PHASE
     setting: str = "training.wrappers 'ggeur'"
 
@@ -100,11 +103,14 @@ class StatisticsExchange:
             if self.bound is None:
                 trusted = plain_pooled(parts)
             else:
-                trusted = robust_pooled([*parts], self.bound, self.bound, self.by_class)
+                trusted = robust_pooled([*parts], self.bound, self.bound, self.by_class, self.legacy_pooling)
         except ValueError as error:
             raise FedgenError(f"{self.setting}: {error}") from error
-        means = torch.stack(list(trusted.means.values())).float()
-        return StatisticsPool(trusted.statistics, inbox.clients[list(trusted.means)], means)
+        means = torch.stack(list(trusted.means.values()))
+        statistics = trusted.statistics
+        if self.client_effects:
+            statistics = remove_client_effects(statistics, torch.stack(list(trusted.counts.values())), means)
+        return StatisticsPool(statistics, inbox.clients[list(trusted.means)], means.float())
 
 
 def describe_withheld(run_info: RunInfo, minimum_count: int) -> str:

@@ -177,7 +177,7 @@ OF_SIMULATIONS: Mapping[str, PolicyRow] = {
     **_part("dataset", "tokenised", f"{TEXTS} length text label reading text_pair", SIMULATION, tokenizer=TOKENIZER),
     **_parts("partition", "iid"),
     **_parts("partition", "", SIMULATION, classes="per_client", quantiles="per_client", shards="per_client",
-             dirichlet="alpha minimum", client_dirichlet="alpha", few="per_class", domains="beta seed",
+             dirichlet="alpha minimum", client_dirichlet="alpha", few="per_class", domains="beta seed in_file_order",
              label_skew="beta seed", quantity="law alpha minimum", file="path reading", natural="by reading",
              indices="lists"),
     **_parts("feature_skew", "none"),
@@ -286,7 +286,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings("byzantine", attack=PolicyRow(kind="attack")),
     **_settings(
         "aggregation",
-        "f weights scope norm_limit statistics_limit slice",
+        "f weights scope norm_limit statistics_limit slice legacy_pooling",
         rule=PolicyRow(kind="rule"),
         wrappers=PolicyRow(kind="rule_wrapper"),
     ),
@@ -354,7 +354,7 @@ TABLE: Mapping[str, PolicyRow] = {
         "wrapper",
         "ggeur",
         "mode target prototypes minimum_count upload precision rank pooling bound start penalty balanced sharpness "
-        "shrinkage normalise delta",
+        "shrinkage normalise delta client_effects",
         PolicyRow(
             local=never("the weight of an update would reveal the label counts; leave it out"),
             guarantee=never('the weight of an update reveals label counts; set aggregation.weights = "equal"'),

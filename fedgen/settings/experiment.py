@@ -90,6 +90,8 @@ LATER: Mapping[str, tuple[object, ...]] = {
     "aggregation.unlearning_samples": (0,),
     "aggregation.unlearning_lr": (0.05,),
     "aggregation.legacy_arguments": (False,),
+    "aggregation.legacy_pooling": (False,),
+    "data.partition.in_file_order": (False,),
     "gossip.hops": (1,),
     "gossip.signatures": (None,),
     "training.method.commutative": (None,),
@@ -188,16 +190,18 @@ LATER_OF_RULES = {
     ("auto", "version", 1),
     ("foolsgold", "columns", 1_000_000),
     ("foolsgold", "history", False),
+    ("ggeur", "client_effects", False),
     ("history", "group", 2),
     ("history", "earlier_form", True),
     ("history", "tolerance", 1.5),
+    ("rare_inputs", "compare_classes", False),
     ("variance_correction", "norms_by_name", False),
     ("variance_correction", "norms_by_name", True),
     ("voices", "radius", 1.0),
     ("voices", "rescale", False),
     ("voices", "spare_aligned", False),
 }
-"""The same as (name, parameter, value) for rules and their wrappers, among which a key may have several meanings."""
+"""The same as (name, parameter, value) for rules and wrappers, among which a key may have several meanings."""
 
 
 def cohort_size(data: DataSection, federation: FederationSection, buffered: bool = True) -> int:
@@ -434,7 +438,8 @@ class Experiment(SettingsInUse, Section):
             decisive["data"]["split_seed"] = None
         if ":" in self.model.loss_name:  # which gets the raw outputs, whatever they mean
             decisive["model"].pop("output_kind")
-        for part in (decisive["aggregation"]["rule"], *decisive["aggregation"]["wrappers"]):
+        wrappers = [*decisive["aggregation"]["wrappers"], *decisive["training"]["wrappers"]]
+        for part in (decisive["aggregation"]["rule"], *wrappers):
             for name, key, value in LATER_OF_RULES:
                 if part["name"] == name and part.get(key, ABSENT) == value:
                     del part[key]

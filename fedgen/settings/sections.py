@@ -643,6 +643,10 @@ class AggregationSection(Section):
         False,
         description="call rules and attacks that are functions as earlier versions did; set for their stored runs",
     )
+    legacy_pooling: bool = Field(
+        False,
+        description="limit the class statistics of GGEUR and FedSyn by medians alone, as earlier versions did",
+    )
 
 
 class ByzantineSection(Section):

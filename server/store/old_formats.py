@@ -144,6 +144,23 @@ def _searched_in_full(resolved: Contents) -> bool:
     return is_searching and bool(get(resolved, "byzantine.attack.optimize"))
 
 
+def _has_defence(resolved: Contents) -> bool:
+    wrappers = get(resolved, "aggregation.wrappers", ())
+    is_mean = get(resolved, "aggregation.rule.name", "mean") == "mean"
+    return not is_mean or any(wrapper.get("name") not in MERGES for wrapper in wrappers)
+
+
+def _pooled_robustly(resolved: Contents) -> bool:
+    """Return whether a robust rule may have limited the class statistics of GGEUR, a subclass of it, or a GAN."""
+    has_ggeur = any(get(wrapper, "pooling") for wrapper in get(resolved, "training.wrappers", ()))
+    is_generative = get(resolved, "training.method.classifiers") is not None
+    return _has_defence(resolved) and (has_ggeur or is_generative)
+
+
+def _dealt_domains(resolved: Contents) -> bool:
+    return get(resolved, "data.partition.name") == "domains" and get(resolved, "data.partition.beta") is None
+
+
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
 
@@ -171,13 +188,9 @@ EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
         lambda resolved: bool(get(resolved, "training.compute_loss")) or ":" in get(resolved, "model.loss", ""),
     ),
     "training.skip_unused": (False, lambda resolved: ":" in get(resolved, "training.optimizer.name", "")),
-    "aggregation.scope": (
-        "update",
-        lambda resolved: (
-            get(resolved, "aggregation.rule.name", "mean") != "mean"
-            or any(each.get("name") not in MERGES for each in get(resolved, "aggregation.wrappers", ()))
-        ),
-    ),
+    "aggregation.scope": ("update", _has_defence),
+    "aggregation.legacy_pooling": (True, _pooled_robustly),
+    "data.partition.in_file_order": (True, _dealt_domains),
     "aggregation.legacy_arguments": (
         True,
         lambda resolved: any(
@@ -221,9 +234,18 @@ def earlier_behaviour(resolved: Contents) -> dict[str, object]:
     earlier = {
         key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)
     }
+    earlier |= _earlier_ggeur(get(resolved, "training.wrappers", []))
     wrappers = get(resolved, "aggregation.wrappers", [])
     as_begun = [_earlier_correction(each, resolved) for each in wrappers]
-    return earlier | ({} if as_begun == wrappers else {"aggregation.wrappers": as_begun}) | _earlier_history(as_begun)
+    return (
+        earlier | ({} if as_begun == wrappers else {"aggregation.wrappers": as_begun}) | _earlier_exclusions(as_begun)
+    )
+
+
+def _earlier_ggeur(wrappers: Sequence[Any]) -> dict[str, object]:
+    """Return the setting of the method's wrappers, if it has a `ggeur` that lacks later parameters."""
+    completed = [{"client_effects": False, **each} if get(each, "name") == "ggeur" else each for each in wrappers]
+    return {} if completed == list(wrappers) else {"training.wrappers": completed}
 
 
 def _earlier_correction(wrapper: Any, resolved: Contents) -> Any:
@@ -235,20 +257,23 @@ def _earlier_correction(wrapper: Any, resolved: Contents) -> Any:
 
 
 def study_base(settings: Contents) -> Table:
-    """Migrate the common settings of a study, by dotted key: its rule and `history` keep their earlier form."""
+    """Migrate the common settings of a study, by dotted key: its rule and its wrappers keep their earlier form."""
     of_rules: dict[str, Table] = {
         "auto": {"aggregation.rule.version": 1},
         "foolsgold": {"aggregation.rule.history": False},
     }
     earlier = of_rules.get(settings.get("aggregation.rule.name", ""), {})
-    return {**earlier, **settings, **_earlier_history(settings.get("aggregation.wrappers", []))}
+    return {**earlier, **settings, **_earlier_exclusions(settings.get("aggregation.wrappers", []))}
 
 
-def _earlier_history(wrappers: Sequence[Any]) -> dict[str, object]:
-    """Return the setting of the rule's wrappers, if it has a `history` that lacks later parameters."""
-    earlier = {"group": 2, "tolerance": 1.5, "earlier_form": True}
+def _earlier_exclusions(wrappers: Sequence[Any]) -> dict[str, object]:
+    """Return the setting of the rule's wrappers, if it has an excluding one that lacks later parameters."""
+    earlier: dict[str, Table] = {
+        "history": {"group": 2, "tolerance": 1.5, "earlier_form": True},
+        "rare_inputs": {"compare_classes": False},
+    }
     stored = list(map(_component, wrappers))
-    as_begun = [{**earlier, **each} if get(each, "name") == "history" else each for each in stored]
+    as_begun = [{**earlier[name], **each} if (name := get(each, "name")) in earlier else each for each in stored]
     return {} if as_begun == stored else {"aggregation.wrappers": as_begun}
 
 

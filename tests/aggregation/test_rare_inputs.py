@@ -1,5 +1,7 @@
 """The wrapper `rare_inputs` excludes clients that train on a trigger, and spares those with skewed labels."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from torch import nn
@@ -107,8 +109,21 @@ def test_exclusions_beyond_f_leave_the_inner_rule_enough_updates():
 
 def test_the_only_clients_of_a_class_are_not_all_excluded():
     steps = updates(labels=lambda client: (3, 3) if client < 2 else (client % 3, (client + 1) % 3))
-    assert excluded(aggregate(steps, RareInputs(inner=Mean(), spare_classes=False))) == [0, 1]
-    assert len(excluded(aggregate(steps))) == 1
+    rule = RareInputs(inner=Mean(), compare_classes=False)
+    assert excluded(aggregate(steps, replace(rule, spare_classes=False))) == [0, 1]
+    assert len(excluded(aggregate(steps, rule))) == 1
+
+
+@pytest.mark.parametrize("attackers", [[], [4, 7]])
+def test_inputs_that_all_holders_of_a_class_share_are_not_rare(attackers):
+    steps = updates(attackers, labels=lambda client: (3, 3) if client < 3 else (client % 3, (client + 1) % 3))
+    assert excluded(aggregate(steps)) == attackers
+    assert len(excluded(aggregate(steps, RareInputs(inner=Mean(), compare_classes=False)))) > len(attackers)
+
+
+def test_a_rare_class_does_not_excuse_an_attacker_who_holds_it():
+    steps = updates([0, 7], labels=lambda client: (3, 3) if client < 4 else (client % 3, (client + 1) % 3))
+    assert excluded(aggregate(steps)) == [0, 7]
 
 
 @pytest.mark.parametrize("factor", [0.0, 1e-30, 1e30])

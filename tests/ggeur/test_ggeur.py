@@ -139,7 +139,9 @@ def test_one_factorisation_a_class_and_federation(
     ggeur: dict[str, Any], mode: str, tmp_path: Path, factorised: list[str]
 ) -> None:
     """In a whole run.  The axes of a low-rank upload are those of other matrices: a participant's own, once a class."""
-    chosen = experiment({"minimum_count": 1, **ggeur, "mode": mode}, federation={"rounds": 2, "cohort": 4})
+    chosen = experiment(
+        {"minimum_count": 1, "penalty": 0.03, **ggeur, "mode": mode}, federation={"rounds": 2, "cohort": 4}
+    )
     assert run(chosen, tmp_path / "run").state == "completed"
     own = Federation(chosen).data_distribution.counts
     axes = int((own > 1).sum()) if ggeur.get("upload") == "low_rank" else 0
@@ -154,7 +156,7 @@ def test_one_factorisation_a_class_and_federation(
 def test_peers_share_that_factorisation(mode: str, clock: str, tmp_path: Path, factorised: list[str]) -> None:
     tables = {"federation": {"mode": "gossip", "rounds": 2}, "gossip": {"topology": "ring", "clock": clock}}
     run(experiment({"minimum_count": 1, "mode": mode}, **tables), tmp_path / "run")
-    assert len(factorised) == 10
+    assert len(factorised) == 10 + 1  # the last one chooses the ridge penalty
 
 
 def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
@@ -269,6 +271,32 @@ def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Pa
     result = run(chosen, tmp_path / "run")
     assert result.state == "completed"
     assert "Nothing was generated: no class reached minimum_count" in (result.folder / "report.html").read_text()
+
+
+@pytest.mark.parametrize("tables", [{}, {"aggregation": {"rule": "median"}}], ids=["mean", "median"])
+def test_client_effects_correct_the_pooled_means(tables: dict[str, Any]) -> None:
+    data = {"feature_skew": "rotation"}
+    plain, corrected = (
+        state_after_setup(Federation(experiment({"client_effects": is_on}, data=data, **tables)))
+        for is_on in (False, True)
+    )
+    assert torch.equal(plain[COUNTS], corrected[COUNTS])
+    assert 0.05 < (plain[MEANS] - corrected[MEANS]).norm() / plain[MEANS].norm() < 1
+
+
+@pytest.mark.parametrize(
+    ("ggeur", "tables", "named"),
+    [({"epsilon": 8.0, "clip": 10.0}, {}, "epsilon"), ({}, {"privacy": {"sums": "secure"}}, "privacy.sums")],
+)
+def test_client_effects_are_refused_where_only_sums_may_be_seen(ggeur: Any, tables: Any, named: str) -> None:
+    with pytest.raises(SettingError, match=f"client_effects.*{named}"):
+        check_federation(experiment({"client_effects": True, **ggeur}, **tables))
+
+
+def test_client_effects_are_refused_beyond_their_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedgen.ggeur.parameters.MAX_MEAN_VALUES", 8 * 10 * 64 - 1)
+    with pytest.raises(SettingError, match=r"client_effects.*8 clients.*data\.clients"):
+        Federation(experiment({"client_effects": True}))
 
 
 def test_noise_on_sums_is_refused_in_gossip() -> None:
@@ -488,7 +516,14 @@ def test_the_setup_exchange_has_a_reference_of_zeros(registered: Callable[..., A
 def test_the_tiny_benchmark_prints_a_table(data_dir: Path) -> None:
     done = forked.module("benchmarks.ggeur", ["--tiny", "office.1"], ROOT)
     assert done.returncode == 0, done.stderr
-    assert "| published GGEUR |" in done.stdout
+    assert "| reimplemented GGEUR |" in done.stdout
+
+
+@pytest.mark.slow
+def test_the_tiny_benchmark_of_domains_prints_a_table() -> None:
+    done = forked.module("benchmarks.ggeur_domains", ["--tiny"], ROOT)
+    assert done.returncode == 0, done.stderr
+    assert "| centralised, same samples |" in done.stdout
 
 
 def test_many_clients_are_not_all_generated_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

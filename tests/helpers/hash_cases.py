@@ -275,6 +275,7 @@ GGEUR = {
     "ggeur, trimmed mean": case(
         ggeur(), rule("trimmed_mean"), attacked("ipm"), federation={"server_optimizer": "adam"}
     ),
+    "ggeur, client effects": case(ggeur(client_effects=True, start="ridge"), model={"name": "logistic"}, in_ci=""),
     "ggeur, own encoder": case(ggeur(), data={"encoder": "dcgan:plain_encoder"}, in_ci=""),
     "ggeur in gossip": case(ggeur(mode="code", minimum_count=1), RING),
     "ggeur in ticks": case(ggeur(minimum_count=1), RING, gossip={"clock": "events"}),

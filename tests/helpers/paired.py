@@ -121,7 +121,7 @@ UNPAIRED_KEYS = {
     "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
     "delay inbox age_decay",
     "faults": "churn_rounds newcomers",
-    "aggregation": "weights scope norm_limit statistics_limit slice unlearning_lr legacy_arguments",
+    "aggregation": "weights scope norm_limit statistics_limit slice unlearning_lr legacy_arguments legacy_pooling",
     "privacy": "delta clip epsilon_budget",
     "byzantine": "start stop every",
 }

@@ -203,7 +203,7 @@ def compare_ggeur(device, folder, monkeypatch):
     torch.manual_seed(0)
     encoder = image_encoder()
     clients, test = batches((1, 4, 4))
-    wrappers = [{"name": "ggeur", "target": 10, "minimum_count": 1, "sharpness": 3.0}]
+    wrappers = [{"name": "ggeur", "target": 10, "minimum_count": 1, "sharpness": 3.0, "penalty": 0.03}]
     tables = {
         "data": {"encoder": encoder},
         "model": {"name": nn.Linear(5, CLASSES)},

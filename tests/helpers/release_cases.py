@@ -89,7 +89,7 @@ CASES = {
     "ggeur": case(
         data={"partition": {"name": "label_skew", "beta": 0.1}},
         model={"name": "logistic"},
-        training={"wrappers": [{"name": "ggeur", "target": 30}]},
+        training={"wrappers": [{"name": "ggeur", "target": 30, "penalty": 0.03}]},
     ),
     "fedsyn": case(GAN, training={"method": {"name": "fedsyn", **BRIEF_EVALUATION}}),
     "servergen": case(GAN, training={"method": {"name": "servergen", **BRIEF_EVALUATION}}),
