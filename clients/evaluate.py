@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from math import ceil
 
 import torch
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples
 from fedgen.clients.cohort import BlockClients
+from fedgen.contracts import Block
 from fedgen.contracts.method import EvalData
 from fedgen.contracts.old_parts import values_of
 from fedgen.errors import SettingError
@@ -28,6 +30,10 @@ from fedgen.training.schedules import Constant
 
 DECODED_NUMBERS = 1 << 25
 """The count of numbers of lazy samples that evaluation holds as float32 at a time."""
+
+TRIGGERED_SAMPLES = 1 << 15
+MIN_TRIGGERED_SAMPLES = 256
+"""The number of triggered samples that the clients' own models score together, and the least that each one scores."""
 
 
 @dataclass(frozen=True)
@@ -142,27 +148,67 @@ def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTa
 class Measuring:
     """The state at the start of `round`: the server's {name: [...]}, or all gossip peers' {name: [N, ...]}.
 
-    With `validates`, clients are also scored on their validation samples.
+    With `validates`, clients are also scored on their validation samples. With `rates_attack`, their models are also
+    scored on the common samples with the attack's trigger.
     """
 
     round: int
     state: Tensors
     validates: bool = False
+    rates_attack: bool = False
+
+
+@dataclass(frozen=True)
+class ClientModel:
+    """The state with which one client is evaluated, and the tensors of its module that stay with it."""
+
+    state: Tensors
+    local_tensors: Tensors
 
 
 def measure_clients(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensors:
-    """Return {metric: float64[n]} for clients that hold out samples, with NaN where one has none of that split."""
+    """Return {metric: float64[n]} for a block of clients, with NaN where one has no samples of that split."""
     x, y, counts = federation.held_out_by(block_clients.clients)
     if block_clients.state is not None:
         measuring = replace(measuring, state=measuring.state | block_clients.state)
     if not (measuring.validates or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):
         return _by_clients(federation, _of_consecutive_clients(federation, measuring.state, x, y, counts), y, counts)
-    states = _own_states(federation, measuring, block_clients)
-    metrics = _one_by_one(federation, states, zip(x.split(counts), y.split(counts), strict=True))
+    models = _client_models(federation, measuring, block_clients)
+    metrics = _one_by_one(federation, models, zip(x.split(counts), y.split(counts), strict=True))
     if measuring.validates:
-        validation = _one_by_one(federation, states, map(federation.validation_of, block_clients.clients.tolist()))
+        validation = _one_by_one(federation, models, map(federation.validation_of, block_clients.clients.tolist()))
         metrics |= {str(MetricName(name, "validation")): value for name, value in validation.items()}
+    if measuring.rates_attack:
+        metrics |= _rate_attack(federation, measuring.state, models)
     return metrics
+
+
+def triggered_sets(federation: Federation) -> list[int]:
+    """Return the numbers of the evaluation sets on which the accuracy is the attack's success rate."""
+    success = {"accuracy": federation.attack.success_metric}
+    return [number for number, evaluation in enumerate(federation.evaluations) if evaluation.only == success]
+
+
+def _rate_attack(federation: Federation, state: Tensors, models: list[ClientModel]) -> Tensors:
+    """Return {success metric: float64[n]} of the clients' models. With many clients, it uses a part of each set."""
+    samples_per_client = max(MIN_TRIGGERED_SAMPLES, TRIGGERED_SAMPLES // federation.run_info.clients)
+    rates: Tensors = {}
+    for number in triggered_sets(federation):
+        evaluation = federation.evaluation_for(number, state["model"])
+        selection = torch.arange(0, len(evaluation.y), ceil(len(evaluation.y) / samples_per_client))
+        hits = torch.zeros(len(models), dtype=torch.float64)
+        for batch in selection.to(evaluation.y.device).split(MIN_TRIGGERED_SAMPLES):
+            x = evaluation.x[batch]
+            y = evaluation.y[batch]
+            hits += on_host(torch.stack([_score(federation, model, x, y)["accuracy"].sum() for model in models]))
+        rates[evaluation.report_name("accuracy")] = hits / len(selection)
+    return rates
+
+
+def _score(federation: Federation, model: ClientModel, x: Tensor, y: Tensor) -> Tensors:
+    """Return {metric: float64[s, ...]} of one client's model."""
+    with federation.learner.model.using_local_tensors(model.local_tensors):
+        return values_of(federation.method, model.state, x, y)
 
 
 def _by_clients(federation: Federation, per_sample: Tensors, y: Tensor, counts: list[int]) -> Tensors:
@@ -199,33 +245,36 @@ def needs_state(federation: Federation) -> bool:
 
 def has_own_models(federation: Federation) -> bool:
     """Whether clients have different models, so that no forward pass serves all."""
-    return federation.experiment.federation.mode == "gossip" or needs_state(federation)
+    is_gossip = federation.experiment.federation.mode == "gossip"
+    return is_gossip or needs_state(federation) or bool(federation.learner.model.local_statistics)
 
 
-def _own_states(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> list[Tensors]:
-    """Return the state with which each client is evaluated."""
-    gossip = federation.experiment.federation.mode == "gossip"
-    return [
-        {**(state_of(federation, measuring.state, place) if gossip else measuring.state), "model": model}
-        for place, model in zip(
-            _places(block_clients).tolist(), _models(federation, measuring, block_clients), strict=True
-        )
-    ]
+def _client_models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> list[ClientModel]:
+    """Return the model with which each client is evaluated."""
+    is_gossip = federation.experiment.federation.mode == "gossip"
+    block = _personalise(federation, measuring, block_clients)
+    local_tensors = federation.learner.trainer.buffers_of(block) if federation.learner.model.local_statistics else {}
+    models = []
+    for index, peer in enumerate(_places(block_clients).tolist()):
+        state = state_of(federation, measuring.state, peer) if is_gossip else measuring.state
+        of_client = {name: values[index] for name, values in local_tensors.items()}
+        models.append(ClientModel(state={**state, "model": block.start[index]}, local_tensors=of_client))
+    return models
 
 
-def _one_by_one(federation: Federation, states: list[Tensors], samples: Iterable[tuple[Tensor, Tensor]]) -> Tensors:
-    """Return {metric: float64[n]} of each client's state on its samples (x, y), or NaN if it has none."""
+def _one_by_one(federation: Federation, models: list[ClientModel], samples: Iterable[tuple[Tensor, Tensor]]) -> Tensors:
+    """Return {metric: float64[n]} of each client's model on its samples (x, y), or NaN if it has none."""
     parts, targets, places = [], [], []
-    for place, (state, (x, y)) in enumerate(zip(states, samples, strict=True)):
+    for place, (model, (x, y)) in enumerate(zip(models, samples, strict=True)):
         if len(y):
-            parts.append(values_of(federation.method, state, x, y))
+            parts.append(_score(federation, model, x, y))
             targets.append(y)
             places.append(place)
     if not parts:
         return {}
     per_sample = {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
     metrics = _by_clients(federation, per_sample, torch.cat(targets), [*map(len, targets)])
-    blank = torch.full((len(states),), torch.nan, dtype=torch.float64)
+    blank = torch.full((len(models),), torch.nan, dtype=torch.float64)
     return {name: blank.index_copy(0, torch.tensor(places), value) for name, value in metrics.items()}
 
 
@@ -234,8 +283,8 @@ def _places(block_clients: BlockClients) -> Tensor:
     return block_clients.clients if block_clients.state is None else torch.arange(len(block_clients.clients))
 
 
-def _models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensor:
-    """Return the models [n, d] that clients use, after `training.personalise` or any fine-tuning steps."""
+def _personalise(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Block:
+    """Return a block whose start is the clients' own models, after `training.personalise` or any fine-tuning steps."""
     method, personalise = federation.method, federation.personalise
     model = measuring.state["model"]
     start = model if model.dim() == 1 else canonical(rows_at(model, _places(block_clients)))
@@ -247,14 +296,16 @@ def _models(federation: Federation, measuring: Measuring, block_clients: BlockCl
     broadcast = method.broadcast(measuring.state, measuring.round)
     steps = federation.experiment.federation.finetune_steps
     if not (steps or personalise) or broadcast.phase != "train":
-        return models
+        return replace(block, start=models)
     # The schedule is of the federation's rounds, and may have come to a rate of 0.
     trainer = replace(federation.learner.trainer, keep_optimizer=False, schedule=Constant())
     with federation.seeded("method", "finetune", block):
         block = method.prepare_samples(broadcast, replace(block, start=models))
         if personalise:
-            return personalise(trainer, block).rows
-        return replace(trainer, epochs=None, steps=steps).train(block).rows
+            trained = personalise(trainer, block)
+        else:
+            trained = replace(trainer, epochs=None, steps=steps).train(block)
+    return replace(block, start=trained.rows, client_state=block.client_state | trained.client_state)
 
 
 def _by_client(measure: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:

@@ -40,6 +40,8 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
     success = federation.attack.success_metric
     for name in metrics.keys() & {success, f"validation_{success}"}:
         metrics[name] = True  # an accuracy, but on the attack's labels
+        if needs_state(federation) or federation.experiment.training.fit or federation.experiment.model.local_tensors:
+            metrics[str(MetricName.of(name).over("client"))] = True
     if federation.has_local_tests:
         metrics |= {
             str(MetricName(measure, statistic=statistic)): declared[measure]

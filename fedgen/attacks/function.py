@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from torch import Tensor, nn
 
 from fedgen.attacks.base import BaseAttack, Distort, wide
+from fedgen.attacks.function_backdoor import build_backdoor_class, is_backdoor_function
 from fedgen.basics.once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.custom.callables import (
@@ -103,5 +104,7 @@ class FixedRows:
 
 
 def attack_of(member: Any) -> Any:
-    """Adapt a class whose objects are only callable, such as one of ByzFL. Return anything else unchanged."""
+    """Adapt a backdoor function, or a class whose objects are only callable. Return anything else unchanged."""
+    if is_backdoor_function(member):
+        return build_backdoor_class(member)
     return adapt_class(FunctionAttack, member, "corrupt")

@@ -102,6 +102,8 @@ class Dataset:
         given_labels: See `Targets.given`.
         raw_test: A few test samples of a user's data set, if it was read for their own module.
         validation_client: int64[validation], each given validation sample's owner, or -1, if they came by client.
+        declared_classes: The names that the data set declares, if a `target_transform` has made `classes` differ.
+            `sha256` covers these, so that runs from before the names followed the transform still know their data.
     """
 
     name: str
@@ -134,6 +136,7 @@ class Dataset:
     given_labels: GivenLabels | None = None
     raw_test: RawTest | None = None
     validation_client: Tensor | None = None
+    declared_classes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):
@@ -251,7 +254,7 @@ class Dataset:
         return str(measured_on(self.x, [key], lambda: {"sha256": np.array(self._digest(_hash_inputs))})["sha256"])
 
     def _digest(self, hashed: Callable[[Tensor], Iterator[Array]]) -> str:
-        digest = hashlib.sha256(repr((self.classes, self.input_shape)).encode())
+        digest = hashlib.sha256(repr((self.declared_classes or self.classes, self.input_shape)).encode())
         if self.kind != "classes":
             digest.update(repr((self.kind, tuple(self.y.shape[1:]))).encode())
         for tensor in (self.x, self.y, self.test_x, self.test_y):

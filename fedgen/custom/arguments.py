@@ -225,4 +225,5 @@ def _usage(convention: Convention) -> str:
         return usage
     noun = convention.key.rpartition(".")[2]
     arguments = ", ".join([*convention.leading, *(["f"] if convention.f_is_second else [])])
-    return f"called as {noun}({arguments}), and may take {', '.join(convention.optional)}"
+    backdoor = ", or as backdoor(x, y)" if noun == "attack" else ""
+    return f"called as {noun}({arguments}), and may take {', '.join(convention.optional)}{backdoor}"

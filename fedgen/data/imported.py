@@ -43,6 +43,7 @@ from fedgen.data.splits import (
     with_clients_of_lists,
     with_indexed_sets,
 )
+from fedgen.data.target_transforms import follow_target_transforms
 from fedgen.data.targets import imported_targets, owners, owners_as_read
 from fedgen.data.unlabelled import with_one_class
 from fedgen.errors import SettingError
@@ -314,6 +315,11 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
     classes = targets.names
     if targets.kind == "classes" and known and all(name.isdecimal() and int(name) < len(known) for name in classes):
         classes = tuple(known[int(name)] for name in classes)
+    declared_classes: tuple[str, ...] = ()
+    if classes != targets.names and (followed := follow_target_transforms(splits, known, targets.names)):
+        declared_classes = classes
+        classes = followed.names
+        of_classes += followed.remarks
     raw_test = None
     if receiver:
         numbers = RawTest.spread(test_x)
@@ -340,6 +346,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         given_y=targets.given_y if call.rules.infers_task_from_targets else None,
         given_labels=targets.given_labels,
         raw_test=raw_test,
+        declared_classes=declared_classes,
     )
 
 

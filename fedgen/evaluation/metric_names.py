@@ -46,6 +46,9 @@ def baselines_of(name: str) -> dict[str, str]:
     return {words: f"baseline_{source}_{name.removeprefix('tstr_')}" for source, words in BASELINES.items()}
 
 
+SUCCESS_METRICS = ("backdoor_rate", "label_flip_rate")
+"""The success rates of attacks. Clients' own models are scored on common samples for these, not on local ones."""
+
 Split = Literal["test", "validation", "train"]
 
 Statistic = Literal[
@@ -115,12 +118,12 @@ class MetricName:
     @property
     def of_clients(self) -> bool:
         """Whether it is measured on the clients' local test sets."""
-        return self.statistic.startswith("client")
+        return self.statistic.startswith("client") and self.measure not in SUCCESS_METRICS
 
     @property
     def is_share(self) -> bool:
         """Whether it is a fraction that is shown in per cent."""
-        shares = ("accuracy", "backdoor_rate", "label_flip_rate", "exact_match")
+        shares = ("accuracy", *SUCCESS_METRICS, "exact_match")
         return self.statistic != "client_judged" and self.measure.lower().endswith(shares)
 
     @property

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 
 from torch import nn
 
+from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.engines.reach import parameters_named_by
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import fit_of
-from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers
+from fedgen.models.changing import unsaved_buffers
 from fedgen.models.custom_task import TaskModel
-from fedgen.models.functional import spectral_vectors
 from fedgen.models.saved import SavedModel
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.settings.sections import ModelSection
@@ -25,6 +26,7 @@ NAMED = 3
 def module_notes(federation: Federation) -> list[str]:
     of_trials = [_aggregated_note, _teacher_note, _kept_note, _attribute_note, _outside_note, _decay_note]
     checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note, _statistics_note]
+    checks += [_trained_local_note, _boost_note]
     checks = checks if is_debugging() else of_trials + checks
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
@@ -71,8 +73,7 @@ def _kept_note(federation: Federation) -> str:
     model = federation.learner.model
     if not model.policy.is_checked:
         return ""
-    vectors = spectral_vectors(model.skeleton)
-    names = [name for name in model.kept if name not in vectors and not name.endswith(BATCH_COUNTER)]
+    names = model.local_statistics
     if not names:
         return ""
     named = model.policy.local_names(model.skeleton)
@@ -84,8 +85,36 @@ def _kept_note(federation: Federation) -> str:
     else:
         why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
     return (
-        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; evaluation and the saved "
-        "model have their initial values"
+        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; the metrics that begin "
+        "with client_ use each client's values, but other metrics and the saved model have their initial values"
+    )
+
+
+def _trained_local_note(federation: Federation) -> str:
+    """Name the trained parameters that a pattern of `model.local_tensors` matches in vain."""
+    model = federation.learner.model
+    patterns = model.policy.local
+    names = [name for name in model.parameters.shapes if any(fnmatchcase(name, pattern) for pattern in patterns)]
+    if not names or federation.method.personal:
+        return ""
+    return (
+        f"model.local_tensors also matches {_listed(names)}, but trained parameters are still aggregated; to keep "
+        'whole layers with the client, set training.method = "fedbn" or "fedrep"'
+    )
+
+
+def _boost_note(federation: Federation) -> str:
+    """Say that model replacement does not replace running statistics."""
+    section = federation.experiment.byzantine
+    boost = section.attack.params.get("boost")
+    is_backdoor = isinstance(federation.attack, registry.declared_class("attack", "backdoor"))
+    is_boosted = is_backdoor and isinstance(boost, int | float) and boost > 1
+    if not (section.clients and is_boosted and federation.learner.model.layout.statistics):
+        return ""
+    return (
+        f"byzantine.attack.boost = {boost} scales only trained parameters, and leaves running statistics such as "
+        "BatchNorm's honest; the global model then has the attackers' weights with mostly honest statistics, which "
+        "costs accuracy, so the attack may look easier to detect than it is"
     )
 
 

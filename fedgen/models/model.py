@@ -24,7 +24,7 @@ from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_
 from fedgen.models.features import trace_last_layer
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
-from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, takes
+from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.in_parts import measured_in_parts, samples_at_once
 from fedgen.models.last_layer import FindLastLayer, made_last
@@ -388,6 +388,24 @@ class Model:
         """The initial values in replica 0 of the tensors that stay with the client."""
         return {name: tensor_of(self.module, name).detach().clone() for name in self.kept}
 
+    @lazy_property
+    def local_statistics(self) -> list[str]:
+        """The names of the tensors that stay with the client, and with which its model is evaluated."""
+        if not (self.kept and self.policy.is_checked):
+            return []
+        vectors = spectral_vectors(self.skeleton)
+        return [name for name in self.kept if name not in vectors and not name.endswith(BATCH_COUNTER)]
+
+    @contextmanager
+    def using_local_tensors(self, tensors: Tensors) -> Iterator[None]:
+        """Evaluate with one client's values of the `local_statistics`, in place of the initial ones."""
+        initial = self.first_kept
+        vars(self)["first_kept"] = initial | {name: tensors[name] for name in self.local_statistics}
+        try:
+            yield
+        finally:
+            vars(self)["first_kept"] = initial
+
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
         """Initialise row[d] for this experiment and replica, by torch or Xavier's scheme, optionally into `out`."""
         seed = streams.seed_for("initial_model", replica)
@@ -499,7 +517,10 @@ class Model:
 
     def evaluate(self, rows: Tensor, x: Tensor, y: Tensor) -> Tensors:
         """Return the metrics and loss {name: float64[..., s, ...]} of rows[..., d] for each sample x[s, ...], y[s]."""
-        model = replace(self) if self.remembers else self  # with a module that remembers nothing yet
+        model = self
+        if self.remembers:
+            model = replace(self)  # with a module that remembers nothing yet
+            vars(model)["first_kept"] = self.first_kept
         with torch.no_grad(), own_generator(), evaluating(model.module):
             x = self.arrange(x)
             by_model = list(model._measure_rows(rows.reshape(-1, self.layout.size), x, y))

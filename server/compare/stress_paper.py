@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from pathlib import Path
 
-from fedgen.evaluation.metric_names import MetricName, Split
+from fedgen.evaluation.metric_names import SUCCESS_METRICS, MetricName, Split
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import MAX_LINES, curve_lines
 from fedgen.server.compare.formats import COLUMN, GAP, LETTER, latex
@@ -25,13 +25,12 @@ from fedgen.server.words import is_share, metric_label
 Runs = Mapping[tuple[str, str], Sequence[Run]]
 """The runs of all seeds for each (column of the matrix, attack)."""
 
-SUCCESS_METRICS = ("backdoor_rate", "label_flip_rate")
-
 
 def success_metric(runs: Sequence[Run], split: Split) -> str:
-    """Return the name of the metric that has the success rate of these runs' attack."""
-    names = [str(MetricName.of(name).on(split)) for name in SUCCESS_METRICS]
-    return next((name for name in names if any(name in run.metrics for run in runs)), names[0])
+    """Return the name of the metric that has the success rate of these runs' attack, on their own models if any."""
+    of_global_model = [MetricName(name, split) for name in SUCCESS_METRICS]
+    names = [*(str(name.over("client")) for name in of_global_model), *map(str, of_global_model)]
+    return next((name for name in names if any(name in run.metrics for run in runs)), str(of_global_model[0]))
 
 
 def write_for_paper(result: StressResult, runs: Runs) -> None:

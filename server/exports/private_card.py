@@ -51,7 +51,7 @@ def public_metrics(metrics: Mapping[str, Any], splits: tuple[str, ...]) -> Table
     """Return the metrics that were measured on these splits as a whole, which must belong to no client."""
 
     def is_public(name: MetricName) -> bool:
-        return name.split in splits and not name.of_clients and not name.measure.startswith("own_")
+        return name.split in splits and not name.statistic.startswith("client") and not name.measure.startswith("own_")
 
     return {name: value for name, value in metrics.items() if is_public(MetricName.of(name))}
 

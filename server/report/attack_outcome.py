@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import fmean
 
 from fedgen.server.report.run_record import RunFolder
@@ -14,7 +15,7 @@ LASTING = 0.5
 def durability_sentence(run: RunFolder) -> str:
     """Say how long a backdoor outlasted `byzantine.stop`. Return "" without one, or without later evaluations."""
     stop = finite(run.setting("byzantine", "stop"))
-    points = run.points.get("backdoor_rate", [])
+    points = _success_rates(run)
     if stop is None or not points or not points[0][0] <= stop < points[-1][0]:
         return ""
     if obstacle := _why_durability_is_unknown(run, stop):
@@ -36,9 +37,14 @@ def durability_sentence(run: RunFolder) -> str:
     )
 
 
+def _success_rates(run: RunFolder) -> Sequence[tuple[int, float]]:
+    """Return the backdoor's success by round, on the clients' own models if they have any."""
+    return run.points.get("client_backdoor_rate") or run.points.get("backdoor_rate", [])
+
+
 def _why_durability_is_unknown(run: RunFolder, stop: float) -> str:
     start = finite(run.setting("byzantine", "start")) or 0
-    before = [rate for round, rate in run.points["backdoor_rate"] if round < start]
+    before = [rate for round, rate in _success_rates(run) if round < start]
     if before and before[-1] >= LASTING:
         return f"the trigger's success was {100 * before[-1]:.1f} % even before the attack"
     later = [record.skipped for record in run.records if record.round > stop]

@@ -161,7 +161,7 @@ OF_CLIENTS: Mapping[Statistic, str] = {
 }
 """Statistic of the clients -> the name of its curve."""
 
-OF_PEERS: Mapping[Statistic, str] = {"p10": "10th percentile", "worst": "worst peer"}
+OF_PEERS: Mapping[Statistic, str] = {"p10": "10th percentile", "worst": "worst peer", "client": "clients' own models"}
 
 
 def _variance_figures(run: RunFolder) -> Iterator[Chart]:

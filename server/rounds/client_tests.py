@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockClients
-from fedgen.clients.evaluate import Measuring, has_own_models, measure_clients, needs_state
+from fedgen.clients.evaluate import Measuring, has_own_models, measure_clients, needs_state, triggered_sets
 from fedgen.evaluation.measure import BLOCK, is_mean
 from fedgen.evaluation.metric_names import ALL_CLIENTS, PERSONALISED, MetricName, Split, Statistic, in_words
 from fedgen.exhibits import Curve, Curves
@@ -33,18 +33,27 @@ def evaluate_clients(
 ) -> Metrics:
     """Evaluate the uncommitted state on each local test set, log the values, and summarise the honest clients.
 
-    Personalised models are evaluated on their clients' validation samples too.
+    Personalised models are evaluated on their clients' validation samples too, and on those with a trigger.
     """
     federation, round = session.federation, session.run_state.round
     assigned = HAS_PERSONAL in session.run_state.clients.names or any(HAS_PERSONAL in each.state for each in kept)
     is_personalised = assigned or needs_state(federation)
     validates = is_personalised and federation.validates_clients
+    is_personalised = is_personalised or bool(federation.experiment.model.local_tensors)
+    rates_attack = is_personalised and not federation.run_info.cross_silo and bool(triggered_sets(federation))
     counts: dict[Split, Tensor] = {"test": session.held_out}
     if validates:
         counts["validation"] = torch.tensor([*map(len, federation.client_validation)])
-    blocks = _blocks(federation, torch.stack([*counts.values()]).sum(0), assigned or has_own_models(federation))
-    values = evaluate_blocks(session, state, kept, blocks, validates) if blocks else {}
+    if rates_attack:
+        blocks = list(federation.cohort(0, everyone=True))
+    else:
+        blocks = _blocks(federation, torch.stack([*counts.values()]).sum(0), assigned or has_own_models(federation))
+    values = evaluate_blocks(session, state, kept, blocks, validates, rates_attack) if blocks else {}
     metrics: Metrics = {}
+    for number in triggered_sets(federation) if rates_attack else ():
+        name = federation.evaluations[number].report_name("accuracy")
+        honest_rates = values.pop(name)[honest(federation, torch.arange(federation.run_info.clients), round)]
+        metrics[str(MetricName.of(name).over("client"))] = float(honest_rates.mean()) if len(honest_rates) else None
     for split, sizes in counts.items():
         measured = sizes.nonzero().flatten()
         if not len(measured):
@@ -74,11 +83,17 @@ def _log(session: Session, measured: Tensor, sound: Tensor, values: Tensors) -> 
 
 
 def evaluate_blocks(
-    session: Session, state: Tensors, kept: Sequence[PendingState], blocks: list[Tensor], validates: bool = False
+    session: Session,
+    state: Tensors,
+    kept: Sequence[PendingState],
+    blocks: list[Tensor],
+    validates: bool = False,
+    rates_attack: bool = False,
 ) -> Tensors:
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
-    names = None if needs_state(federation) else (PERSONAL, HAS_PERSONAL)
+    needs_all_state = needs_state(federation) or federation.learner.model.local_statistics
+    names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)
 
     def members(clients: Tensor) -> BlockClients:
         return BlockClients(clients, state_after(session, clients, kept, names), session.own_state(state, clients))
@@ -86,7 +101,8 @@ def evaluate_blocks(
     items = Placed.of_blocks(blocks, members, [*map(session.node_of, blocks)] if session.pool.remote else ())
     round = session.run_state.round
     values: Tensors = {}
-    results = session.evaluated(measure_clients, items, Measuring(round + 1, session.shared_state(state), validates))
+    measuring = Measuring(round + 1, session.shared_state(state), validates=validates, rates_attack=rates_attack)
+    results = session.evaluated(measure_clients, items, measuring)
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
             blank = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)

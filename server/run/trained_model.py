@@ -98,12 +98,22 @@ class StoredModels:
 
     def own_model(self, client: str | int) -> Tensors:
         """Return {name: tensor} of a client's own model, given its name or number."""
-        return self.components.to_state_dict(self._own_row(client))
+        tensors = self.components.to_state_dict(self._own_row(client))
+        learner = self.components.learner
+        if not learner.model.local_statistics:
+            return tensors
+        local_tensors = learner.trainer.buffers_of(self._block_of(client))
+        return tensors | {name: values[0] for name, values in local_tensors.items() if name in tensors}
 
     def _own_row(self, client: str | int) -> Tensor:
+        return self.components.method.personalised_models(self._block_of(client))[0]
+
+    def _block_of(self, client: str | int) -> Block:
+        """Return a block with the stored state of one client. Raises SettingError unless it has a model of its own."""
         components, run_state = self.components, self.run_state
         gossip = components.experiment.federation.mode == "gossip"
-        if not (gossip or components.method.personal or HAS_PERSONAL in run_state.clients.names):
+        is_personal = components.method.personal or HAS_PERSONAL in run_state.clients.names
+        if not (gossip or is_personal or components.learner.model.local_statistics):
             raise SettingError(
                 f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
                 "one model; leave the client out"
@@ -117,8 +127,7 @@ class StoredModels:
         samples = Samples.of(self.example_data.x[:1, None], self.example_data.y[:1, None])
         kept = run_state.clients.take(chosen)
         of_server = {} if gossip else state
-        block = Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
-        return components.method.personalised_models(block)[0]
+        return Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
 
 
 def client_number(folder: Path, client: str, names: Sequence[str], clients: int) -> int:

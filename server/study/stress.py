@@ -212,6 +212,7 @@ def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
     if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
         changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
     changes["aggregation.legacy_arguments"] = False  # these are new runs
+    changes["aggregation.legacy_pooling"] = False
     return with_overrides(tables_from(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)
 
 
@@ -312,6 +313,8 @@ def _result(
     baselines = {name: undefended.pop(name) for name in (ATTACK_FREE, HONEST_ONLY)}
     # A run of the undefended mean may fail under an attack; that does not fail the test.
     needed = [run for (rule, attack), of_case in runs.items() if rule or attack in baselines for run in of_case]
+    if MetricName.of(success_metric([clean], request.split)).statistic == "client":
+        conditions += " Success rates are those of the honest clients' own models."
     coverage = ""
     if cases.schedule is not None:
         fullest = sorted(runs, key=lambda case: (not case[0], case[1] == NO_ATTACK))  # with a rule and an attack first

@@ -11,6 +11,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.attacks.backdoor import Backdoor
+from fedgen.attacks.function_backdoor import FunctionBackdoor
 from fedgen.attacks.label_flip import LabelFlip
 from fedgen.basics.json_types import Table
 from fedgen.data.hub import planning
@@ -230,7 +231,8 @@ def _has_own_goal(table: Table, experiment: Experiment) -> bool:
     """Return whether an attack has a success rate that the attack-free baseline does not measure."""
     if _is_backdoor(table["name"]):
         return bool(_other_trigger(table, experiment))
-    return issubclass(registry.declared_class("attack", table["name"]), LabelFlip) and table.get("source") is not None
+    attack = registry.declared_class("attack", table["name"])
+    return issubclass(attack, FunctionBackdoor) or (issubclass(attack, LabelFlip) and table.get("source") is not None)
 
 
 def _is_backdoor(attack: str) -> bool:

@@ -1,0 +1,70 @@
+"""Attack rates and client scores are those of the models that clients use."""
+
+from statistics import fmean
+
+import pytest
+import torch
+from torch import nn
+
+from fedgen.federation import Federation
+from fedgen.federation.notes import notes
+from fedgen.server.words import leading_metric
+
+FLIP = {"name": "label_flip", "source": 1, "target": 7}
+
+
+def normalised_network():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10))
+
+
+LOCAL_STATISTICS = {"name": normalised_network, "local_tensors": ["*running_*"]}
+
+
+def accuracy(model, x, y):
+    return float((model.eval()(x).argmax(1) == y).double().mean())
+
+
+@pytest.mark.parametrize(
+    ("tables", "attack", "metric"),
+    [
+        ({"training": {"method": "ditto"}, "data": {"client_test": 0.2}}, "backdoor", "backdoor_rate"),
+        ({"training": {"method": "fedrep"}, "model": {"name": "mlp"}}, FLIP, "label_flip_rate"),
+        ({"model": LOCAL_STATISTICS}, "backdoor", "backdoor_rate"),
+    ],
+)
+def test_the_attack_is_rated_on_the_honest_clients_own_models(tables, attack, metric, tiny, run_in):
+    experiment = tiny(byzantine={"clients": [0], "attack": attack}, federation={"cohort": 1.0}, **tables)
+    result = run_in(experiment)
+    federation = Federation(experiment)
+    x, y = federation.attack.triggered(federation.dataset.test_x, federation.dataset.test_y)
+    expected = fmean(accuracy(result.model(client=client), x, y) for client in range(1, experiment.data.clients))
+    assert result.metrics[f"client_{metric}"] == pytest.approx(expected)
+    assert leading_metric(result.metrics).endswith("accuracy")
+
+
+def test_a_global_model_has_only_its_own_rate(tiny, run_in):
+    result = run_in(tiny(data={"client_test": 0.2}, byzantine={"clients": [0], "attack": "backdoor"}))
+    assert "client_backdoor_rate" not in result.metrics
+
+
+def test_clients_are_scored_with_their_local_statistics(tiny, run_in):
+    experiment = tiny(model=LOCAL_STATISTICS, data={"client_test": 0.3}, federation={"cohort": 1.0})
+    result = run_in(experiment)
+    federation = Federation(experiment)
+    models = [result.model(client=client) for client in range(experiment.data.clients)]
+    scores = [accuracy(model, *federation.held_out_by(torch.tensor([index]))[:2]) for index, model in enumerate(models)]
+    assert not torch.equal(models[0][2].running_mean, models[1][2].running_mean)
+    assert result.metrics["client_accuracy"] == pytest.approx(fmean(scores))
+    assert leading_metric(result.metrics) == "client_accuracy"
+
+
+def test_a_note_names_the_trained_parameters_that_a_local_pattern_matches(tiny):
+    federation = Federation(tiny(model={"name": normalised_network, "local_tensors": ["2.*"]}))
+    assert any("'2.weight'" in note and "fedbn" in note for note in notes(federation))
+
+
+@pytest.mark.parametrize(("model", "boost"), [(normalised_network, 5.0), (normalised_network, 1.0), ("mlp", 5.0)])
+def test_a_note_says_that_a_boost_leaves_running_statistics_honest(model, boost, tiny):
+    experiment = tiny(model={"name": model}, byzantine={"clients": 1, "attack": {"name": "backdoor", "boost": boost}})
+    has_note = any("boost" in note and "statistics" in note for note in notes(Federation(experiment)))
+    assert has_note == (model is normalised_network and boost > 1)
