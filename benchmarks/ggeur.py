@@ -2,11 +2,11 @@
 
 python -m benchmarks.ggeur [--tiny] [SEED ...] [TABLE ...]
 
-Tables: office.1, office.5 and banking (which head), uploads, attacks, privacy.
+Tables: office.1, office.5 and banking (which head), baselines, uploads, attacks, privacy.
 
 Numbers are of the test set in the final round, for the cases of benchmarks/ggeur_cases.py, with settings chosen as in
-benchmarks/ggeur_heads.py. "published": the best round on the test set with the procedure of the public implementation
-(benchmarks/published_ggeur.py).
+benchmarks/ggeur_heads.py. "reimplemented": the best round on the test set with the procedure of the public
+implementation (benchmarks/published_ggeur.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from statistics import mean
 from typing import Any
 
 from benchmarks.ggeur_cases import BANKING, CLOSED, OFFICE_1, OFFICE_5, Row
-from benchmarks.ggeur_heads import heads_table
+from benchmarks.ggeur_heads import baseline_table, heads_table
 from benchmarks.harness import header, spread, table
 from fedgen.geometry.uploads import LowRank, PackedUpload, SumsUpload, dense_bytes, size_bytes
 
@@ -28,6 +28,8 @@ UPLOADS: dict[str, tuple[Row, Any]] = {
     "rank 8, float16": ({"upload": "low_rank", "rank": 8, "precision": "float16"}, LowRank(10, 512, 8)),
     "second moment, float16": ({"upload": "second_moment", "precision": "float16"}, PackedUpload(10, 512, shared=True)),
 }
+FIXED_PENALTY: Row = {"penalty": 0.03}
+"""All uploads get the same penalty, so that only their statistics differ."""
 
 
 def uploads_table(seeds: tuple[int, ...], tiny: bool) -> str:
@@ -36,11 +38,11 @@ def uploads_table(seeds: tuple[int, ...], tiny: bool) -> str:
         cells = []
         for case in (OFFICE_1, OFFICE_5):
             for more in (CLOSED, {}):
-                finals = (case.accuracies(seed, {**ggeur, **more})[-1] for seed in seeds)
+                finals = (case.accuracies(seed, {**ggeur, **FIXED_PENALTY, **more})[-1] for seed in seeds)
                 cells.append(f"{mean(finals):.1f}")
         times = dense_bytes(10, 512) / size_bytes(upload)
         rows.append([name, f"{size_bytes(upload) / 1e6:.2f}", f"{times:.0f}", *cells])
-    columns = ("ridge, beta .1", "default, beta .1", "ridge, beta .5", "default, beta .5")
+    columns = ("ridge, beta .1", "with rounds, beta .1", "ridge, beta .5", "with rounds, beta .5")
     return table(("Office LDS, 10 classes, d = 512", "MB a client", "times smaller than dense float64", *columns), rows)
 
 
@@ -50,7 +52,7 @@ def attacks_table(seeds: tuple[int, ...], tiny: bool) -> str:
     for name, (ggeur, _) in list(UPLOADS.items())[: 1 if tiny else None]:
         cells = []
         for pooling in ("plain", "bounded"):
-            chosen = {**ggeur, **CLOSED, "pooling": pooling}
+            chosen = {**ggeur, **FIXED_PENALTY, **CLOSED, "pooling": pooling}
             cells.append(mean(OFFICE_1.accuracies(seed, chosen)[-1] for seed in seeds))
             attacks = [{"attack": {"name": "scaling", "scale": 100.0}, "clients": [client]} for client in range(4)]
             attacked = [OFFICE_1.accuracies(seed, chosen, byzantine=attack)[-1] for seed in seeds for attack in attacks]
@@ -80,6 +82,7 @@ TABLES = {
     "office.1": partial(heads_table, OFFICE_1),
     "office.5": partial(heads_table, OFFICE_5),
     "banking": partial(heads_table, BANKING),
+    "baselines": partial(baseline_table, (OFFICE_1, OFFICE_5)),
     "uploads": uploads_table,
     "attacks": attacks_table,
     "privacy": privacy_table,

@@ -35,9 +35,13 @@ class Case:
     targets: tuple[int, ...]
 
     def experiment(self, seed: int, ggeur: Row | None, validation: bool = False, **tables: Any) -> Experiment:
-        """The experiment; ggeur: settings of the wrapper, and `rounds` and `lr`; None: no wrapper."""
+        """The experiment; ggeur: settings of the wrapper, and `rounds` and `lr`; None: no wrapper.
+
+        With the key `optimizer`, it has no wrapper either, and may have `epochs` and `weights`.
+        """
         settings = {"minimum_count": 1, **(ggeur or {})}
         rounds, lr = settings.pop("rounds", 20 if self.office else 15), settings.pop("lr", 0.001)
+        is_fedavg = ggeur is None or "optimizer" in settings
         return Experiment(
             experiment={"seed": seed},
             data={
@@ -50,12 +54,13 @@ class Case:
             },
             model={"name": "logistic"},
             training={
-                "optimizer": {"name": "adam", "lr": lr},
+                "optimizer": {"name": settings.get("optimizer", "adam"), "lr": lr},
                 "batch_size": 16 if self.office else 64,
-                "epochs": 1 if self.office else 3,
-                "wrappers": [] if ggeur is None else [{"name": "ggeur", **settings}],
+                "epochs": settings.get("epochs", 1 if self.office else 3),
+                "wrappers": [] if is_fedavg else [{"name": "ggeur", **settings}],
             },
             federation={"rounds": rounds, "cohort": 1.0},
+            aggregation={"weights": settings["weights"]} if "weights" in settings else {},
             runtime={"backend": "serial", "checkpoint_every": 1_000},
             tracking={"report": False},
             **tables,

@@ -24,14 +24,19 @@ import torch
 
 from benchmarks import published_ggeur as published
 from benchmarks.ggeur_cases import CLOSED, Case, Row
-from benchmarks.harness import table
+from benchmarks.harness import spread, table
 from fedgen.federation import Federation
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.statistics import Statistics, pooled, statistics_of
 
-CHOSEN = ("penalty", "shrinkage", "target", "lr")
+CHOSEN = ("penalty", "shrinkage", "target", "optimizer", "lr", "weights")
 PENALTIES = (0.003, 0.01, 0.03, 0.1)
 SHRINKAGES = (0.03, 0.1, 0.3, 1.0)
+FEDAVG_SETTINGS: list[Row | None] = [
+    {"optimizer": optimizer, "lr": lr, "epochs": 3, "weights": weights}
+    for optimizer, lr in (("adam", 0.01), ("sgd", 0.3), ("sgd", 1.0))
+    for weights in ("samples", "equal")
+]
 SLOW = 0.0001
 """A tenth of the learning rate, which changes the initial head less."""
 
@@ -74,7 +79,8 @@ def search(case: Case, tiny: bool) -> dict[str, Found]:
     if case.office:
         published_way["prototypes"] = case.published_target
     candidates: dict[str, list[Row | None]] = {
-        "FedAvg": [None],
+        "FedAvg, not tuned": [None],
+        "FedAvg, tuned": FEDAVG_SETTINGS[: 1 if tiny else None],
         "paper's mode": [{**published_way, "mode": "paper"}],
         "code mode": [{**published_way, "mode": "code"}],
         "centred": [{"start": "none", "target": target} for target in targets],
@@ -83,6 +89,7 @@ def search(case: Case, tiny: bool) -> dict[str, Found]:
         "ridge, every sample alike": [{"balanced": False, "penalty": each, **CLOSED} for each in penalties],
         "ridge, every class alike": [{"penalty": each, **CLOSED} for each in penalties],
         "the defaults": [{}],
+        "the defaults with penalty 0.03": [{"penalty": 0.03}],
     }
     found = {name: best_of(case, rows, seeds) for name, rows in candidates.items()}
     for name in ("LDA", "ridge, every class alike"):
@@ -104,7 +111,7 @@ def heads_table(case: Case, seeds: Sequence[int], tiny: bool) -> str:
     """All rows with their chosen settings and test accuracies; the chosen row is bold."""
     rows = [
         [name, "", "", f"{mean(as_published(case, seed, generated) for seed in seeds):.1f}", ""]
-        for name, generated in {"published FedAvg": False, "published GGEUR": True}.items()
+        for name, generated in {"reimplemented FedAvg": False, "reimplemented GGEUR": True}.items()
     ]
     found = search(case, tiny)
     picked = pick(found)
@@ -115,14 +122,25 @@ def heads_table(case: Case, seeds: Sequence[int], tiny: bool) -> str:
     return table((case.name, "chosen", "validation", "test", "test, minimum_count 8"), rows)
 
 
+def baseline_table(cases: Sequence[Case], seeds: Sequence[int], tiny: bool) -> str:
+    """Two rows of `heads_table` alone: FedAvg, tuned on four validation seeds, and the defaults."""
+    rows = []
+    for case in cases:
+        fedavg = best_of(case, FEDAVG_SETTINGS[: 1 if tiny else None], case.validation_seeds[: 1 if tiny else 4])
+        columns: list[Row | None] = [fedavg.settings, {}, {"minimum_count": 8}]
+        cells = [spread([case.accuracies(seed, settings)[-1] for seed in seeds]) for settings in columns]
+        rows.append([case.name, _chosen(fedavg.settings), *cells])
+    return table(("case", "FedAvg's setting", "FedAvg, tuned", "the defaults", "with minimum_count 8"), rows)
+
+
 def _chosen(settings: Row | None) -> str:
     shown = {name: value for name, value in (settings or {}).items() if name in CHOSEN}
-    return ", ".join(f"{name} {value:g}" for name, value in shown.items())
+    return ", ".join(f"{name} {value}" for name, value in shown.items())
 
 
 def _tested(case: Case, settings: Row | None, seeds: Sequence[int], minimum: int) -> str:
     """Mean test accuracy in the final round; minimum_count applies only with GGEUR."""
-    if settings is None and minimum > 1:
+    if (settings is None or "optimizer" in settings) and minimum > 1:
         return ""
     chosen = None if settings is None else {**settings, "minimum_count": minimum}
     test = mean(case.accuracies(seed, chosen)[-1] for seed in seeds)

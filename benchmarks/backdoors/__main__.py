@@ -2,8 +2,9 @@
 
 python -m benchmarks.backdoors [--tiny] [SEED ...] [PART ...]
 
-Parts: rules, attacks, adaptive, settings, cost, unlearning. FEDGEN_DATA_DIR must hold mnist/mnist.npz and
-cifar10_jpeg/{train,test}/CLASS/*.jpg. Finished runs are listed in runs/backdoors, and are reused.
+Parts: rules, attacks, adaptive, settings, cost, unlearning, few_classes, protection. Only the last two have the
+filter's `compare_classes`. FEDGEN_DATA_DIR must hold mnist/mnist.npz and cifar10_jpeg/{train,test}/CLASS/*.jpg.
+Finished runs are listed in runs/backdoors, and are reused.
 """
 
 from __future__ import annotations
@@ -18,19 +19,27 @@ from benchmarks.harness import Part, run_benchmark, table
 from fedgen import registry
 
 
-def rule(name: str, *wrappers: str, f: int = 3) -> Tables:
+def rule(name: str, f: int = 3) -> Tables:
     """Return a defence. `auto` chooses its own f, and the mean has none."""
     bound = {} if name in ("mean", "auto") else {"f": f}
-    return {"aggregation": {"rule": name, **({"wrappers": list(wrappers)} if wrappers else {}), **bound}}
+    return {"aggregation": {"rule": name, **bound}}
+
+
+def filtered(name: str, compare_classes: bool = False) -> Tables:
+    """Return a rule behind `rare_inputs`."""
+    wrapper = {"name": "rare_inputs", "compare_classes": compare_classes}
+    return merged(rule(name), {"aggregation": {"wrappers": [wrapper]}})
 
 
 def attack(name: str, **parameters: Any) -> Tables:
     return {"byzantine": {"attack": {"name": name, **parameters}}}
 
 
-MEAN, AUTO, FILTERED = rule("mean"), rule("auto"), rule("auto", "rare_inputs")
+MEAN, AUTO, FILTERED = rule("mean"), rule("auto"), filtered("auto")
+COMPARING = filtered("auto", compare_classes=True)
 NO_ATTACKERS: Tables = {"byzantine": {"clients": 0}}
 TWO_CLASSES: Tables = {"data": {"partition": "classes"}}
+TWO_SHARDS: Tables = {"data": {"clients": 20, "partition": "shards"}}
 SAMPLING: Tables = {"data": {"clients": 50}, "federation": {"cohort": 15}, "byzantine": {"clients": 10}}
 GOSSIP: Tables = {
     "federation": {"mode": "gossip", "cohort": None},
@@ -85,7 +94,7 @@ def rules(seeds: list[int], tiny: bool) -> str:
     """Every rule with a server against the square, with the MLP. Accuracy (success: mean / worst seed) in %."""
     cells = Cells(seeds, tiny)
     defences = {f"`{name}`": rule(name) for name in registry.places("rule") if name != "monna"}
-    defences |= {f"`{name}` behind `rare_inputs`": rule(name, "rare_inputs") for name in ("mean", "meamed", "auto")}
+    defences |= {f"`{name}` behind `rare_inputs`": filtered(name) for name in ("mean", "meamed", "auto")}
     baseline, rows = cells.mean("accuracy", MLP, MEAN, NO_ATTACKERS), {}
     for name, defence in cells.of(defences).items():
         cost = baseline - cells.mean("accuracy", MLP, defence, NO_ATTACKERS)
@@ -111,9 +120,9 @@ def adaptive(seeds: list[int], tiny: bool) -> str:
     cells = Cells(seeds, tiny)
     columns = {
         "MLP, `auto`": (MLP, AUTO),
-        "filter and mean": (MLP, rule("mean", "rare_inputs")),
+        "filter and mean": (MLP, filtered("mean")),
         "filter and `auto`": (MLP, FILTERED),
-        "filter and `meamed`": (MLP, rule("meamed", "rare_inputs")),
+        "filter and `meamed`": (MLP, filtered("meamed")),
         "CNN, filter and `auto`": (CNN, FILTERED),
     }
     clean = {"optimised trigger, no attackers": merged(ADAPTIVE["optimised trigger"], NO_ATTACKERS)}
@@ -183,7 +192,38 @@ def unlearning(seeds: list[int], tiny: bool) -> str:
     return table(("attack", "`auto` and unlearning", "with the filter too"), rows)
 
 
-PARTS: dict[str, Part] = {part.__name__: part for part in (rules, attacks, adaptive, settings, cost, unlearning)}
+def few_classes(seeds: list[int], tiny: bool) -> str:
+    """The MLP with few classes per client. Points lost without attackers (mean / worst seed), then under the square."""
+    cells = Cells(seeds, tiny)
+    chosen = {
+        "15 clients, two classes": merged(MLP, TWO_CLASSES),
+        "20 clients, two shards": merged(MLP, TWO_SHARDS),
+        "the same, boxes": merged(MLP, TWO_SHARDS, {"data": {"dataset": "boxes-14"}}),
+    }
+    rows = []
+    for name, setting in cells.of(chosen).items():
+        unfiltered = [run["accuracy"] for run in cells.runs(setting, NO_ATTACKERS, AUTO)]
+        costs = []
+        for defence in (FILTERED, COMPARING):
+            runs = cells.runs(setting, NO_ATTACKERS, defence)
+            losses = [before - run["accuracy"] for before, run in zip(unfiltered, runs, strict=True)]
+            costs.append(f"{mean(losses):.1f} / {max(losses):.1f}")
+        outcomes = [cells.outcome(setting, defence) for defence in (FILTERED, COMPARING)]
+        rows.append((name, f"{mean(unfiltered):.1f}", *costs, *outcomes))
+    return table(("setting", "`auto`", "cost, not comparing", "comparing", "square, not comparing", "comparing"), rows)
+
+
+def protection(seeds: list[int], tiny: bool) -> str:
+    """The MLP behind the filter with `compare_classes`. Accuracy (success: mean / worst seed) in %."""
+    cells = Cells(seeds, tiny)
+    chosen = BACKDOORS | {name: ADAPTIVE[name] for name in ("`diluted_backdoor`", "`neuron_backdoor`")}
+    rows = [(name, cells.outcome(MLP, COMPARING, backdoor)) for name, backdoor in cells.of(chosen).items()]
+    return table(("attack", "filter and `auto`"), rows)
+
+
+PARTS: dict[str, Part] = {
+    part.__name__: part for part in (rules, attacks, adaptive, settings, cost, unlearning, few_classes, protection)
+}
 
 if __name__ == "__main__":
     run_benchmark("backdoors", ("torch", "numpy"), PARTS, PARTS, seeds=3)

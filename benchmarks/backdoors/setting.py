@@ -45,6 +45,9 @@ TRANSFORMER: Tables = {
     "training": {"optimizer": {"lr": 0.3}},
 }
 
+BOX_SIZES = ((28, 20), (28, 10), (28, 24), (28, 14), (28, 24), (14, 28), (28, 22), (10, 28), (20, 28), (18, 28))
+"""The largest height and width of each class in the data set "boxes"."""
+
 
 def small_cnn() -> nn.Module:
     """Two convolutions of stride 2 and a hidden layer, for colour images of 16 x 16 pixels."""
@@ -68,6 +71,23 @@ def _mnist() -> Iterator[tuple[np.ndarray, np.ndarray]]:
             yield file[f"x_{part}"][chosen, ..., None], file[f"y_{part}"][chosen]
 
 
+def _boxes() -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield digits on grey, noisy boxes, whose shape depends on the class, so that classes cover different pixels."""
+    random = np.random.default_rng(0)
+    for digits, labels in _mnist():
+        boxed = np.zeros_like(digits)
+        for index, (digit, label) in enumerate(zip(digits, labels, strict=True)):
+            height, width = np.array(BOX_SIZES[label]) - random.integers(0, 4, 2)
+            top = (28 - height) // 2
+            left = (28 - width) // 2
+            rows = np.linspace(3, 24, height).round().astype(int)
+            columns = np.linspace(3, 24, width).round().astype(int)
+            background = random.uniform(40, 160) + random.normal(0, 25, (height, width, 1))
+            box = background + 0.4 * digit[rows][:, columns]
+            boxed[index, top : top + height, left : left + width] = box.clip(0, 255)
+        yield boxed, labels
+
+
 def _cifar() -> Iterator[tuple[np.ndarray, np.ndarray]]:
     return (read(folder(False) / part, count) for part, count in (("train", 800), ("test", 200)))
 
@@ -79,16 +99,16 @@ def _noise(side: int, channels: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
 
 @cache
 def images(name: str, tiny: bool) -> dict[str, str]:
-    """Return the data set "mnist-SIDE" or "cifar-SIDE": a subset whose images are averaged down to that side."""
+    """Return "mnist-SIDE", "boxes-SIDE" or "cifar-SIDE": a subset whose images are averaged down to that side."""
     path = (Path(SCRATCH.name) if tiny else HOME) / f"{name}.npz"
     if not path.exists():
         source, side = name.split("-")[0], int(name.split("-")[1])
         arrays: dict[str, Any] = {}
-        reader, channels = (_mnist, 1) if source == "mnist" else (_cifar, 3)
+        reader, channels = {"mnist": (_mnist, 1), "boxes": (_boxes, 1), "cifar": (_cifar, 3)}[source]
         for part, (x, y) in zip(("train", "test"), _noise(side, channels) if tiny else reader(), strict=True):
             step = x.shape[1] // side
             small = x.reshape(len(x), side, step, side, step, -1).mean((2, 4)).round().astype(np.uint8)
-            arrays |= {f"x_{part}": small[..., 0] if source == "mnist" else small, f"y_{part}": y}
+            arrays |= {f"x_{part}": small[..., 0] if channels == 1 else small, f"y_{part}": y}
         path.parent.mkdir(parents=True, exist_ok=True)
         np.savez(path, **arrays)
     return {"name": "images", "path": str(path)}
