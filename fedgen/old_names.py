@@ -141,6 +141,7 @@ _MEMBERS = {
         "law": "label_distribution",
         "of_data": "with_scaling",
     },
+    "Ggeur": {"augmentations": "augment_clients", "augmented": "augment_block", "head": "fit_head"},
     "Layout": {"measured": "statistics_slice"},
     "LocalRows": {"slabs": "chunks"},
     "Measure": {"takes": "target_types"},

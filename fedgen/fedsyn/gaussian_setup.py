@@ -58,7 +58,7 @@ class GaussianSetup:
             distinct = is_distinct(x, y)  # duplicates would allow more axes, and pull the mean towards one image
             return x[distinct].flatten(1), y[distinct]
 
-        rows = self.exchange.rows(read_distinct_samples, block)
+        rows = self.exchange.encode_rows(read_distinct_samples, block)
         return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
 
     def pool_statistics(self, inbox: Inbox) -> Tensors:

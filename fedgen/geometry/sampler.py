@@ -21,11 +21,13 @@ from fedgen.parameters import canonical
 
 Centre = Literal["sample", "mean"]
 
-DRAWN_TOGETHER = 1_024
+NOISE_BATCH_SIZE = 1_024
 """The number of samples whose noise is in memory at a time."""
 
-COLUMNS = 128
+BLOCK_COLUMNS = 128
 """The features generated together on a CPU, so that the zero part of a triangular root is skipped."""
+
+MAX_CACHE_BYTES = 1 << 30
 
 
 @dataclass(frozen=True)
@@ -79,26 +81,33 @@ def augment(
     x = x.float()
     y = y.to(x.device)
     geometry = Geometry(*(tensor.to(x.device) for tensor in vars(geometry).values()))
-    counts = torch.bincount(y, minlength=classes).tolist()
-    fill = to_draw(counts, geometry, target, centre)
-    around = prototypes.to(x.device) if prototypes is not None and per_prototype else x.new_empty(0, classes, features)
-    known = on_host(~around[..., 0].isnan() & (geometry.counts > 0))
-    total = len(y) + sum(fill) + int(known.sum()) * per_prototype
-    out_x, out_y = x.new_empty(total, features), x.new_empty(total, dtype=torch.int64)
-    out_x[: len(y)], out_y[: len(y)] = x, y
-    seeds = np.random.SeedSequence(seed).generate_state(classes * (len(around) + 1), np.uint64)
+    class_counts = torch.bincount(y, minlength=classes).tolist()
+    missing_counts = to_draw(class_counts, geometry, target, centre)
+    if prototypes is None or not per_prototype:
+        prototypes = x.new_empty(0, classes, features)
+    prototypes = prototypes.to(x.device)
+    has_prototype = on_host(~prototypes[..., 0].isnan() & (geometry.counts > 0))
+
+    total = len(y) + sum(missing_counts) + int(has_prototype.sum()) * per_prototype
+    all_x = x.new_empty(total, features)
+    all_y = x.new_empty(total, dtype=torch.int64)
+    all_x[: len(y)] = x
+    all_y[: len(y)] = y
+    # Each class has one random stream for its missing samples, and one for each domain's prototype.
+    seeds = np.random.SeedSequence(seed).generate_state(classes * (1 + len(prototypes)), np.uint64).reshape(classes, -1)
     end = len(y)
     for label in range(classes):
-        own = geometry.means[label, None] if centre == "mean" else x[y == label]
-        centres = [(own, fill[label]), *((each[None], per_prototype) for each in around[:, label])]
-        wanted = [True, *known[:, label].tolist()]
-        for place, (points, number) in enumerate(centres):
-            if wanted[place] and number:
-                generator = Noise(int(seeds[label * len(centres) + place] >> np.uint64(1)), x.device)
-                draw(out_x[end : end + number], points, *geometry.root(label), generator)
-                out_y[end : end + number] = label
-                end += number
-    return AugmentedSet(out_x, out_y, len(y))
+        class_centres = geometry.means[label, None] if centre == "mean" else x[y == label]
+        batches = [(class_centres, missing_counts[label])]
+        for prototype, is_given in zip(prototypes[:, label], has_prototype[:, label].tolist(), strict=True):
+            batches.append((prototype[None], per_prototype if is_given else 0))
+        for (centres, count), batch_seed in zip(batches, seeds[label], strict=True):
+            if count:
+                generator = Noise(int(batch_seed >> np.uint64(1)), x.device)
+                draw(all_x[end : end + count], centres, *geometry.root(label), generator)
+                all_y[end : end + count] = label
+                end += count
+    return AugmentedSet(x=all_x, y=all_y, real=len(y))
 
 
 @with_old_names
@@ -107,71 +116,72 @@ def to_draw(counts: Sequence[int], geometry: Geometry, target: int | Sequence[in
     targets = [target] * len(counts) if isinstance(target, int) else list(target)
     if len(targets) != len(counts):
         raise ValueError(f"target: {len(targets)} numbers for {len(counts)} classes; give one, or one for every class")
-    known = (geometry.counts > 0).tolist()
-    return [
-        max(0, want - have) if knows and (have or centre == "mean") else 0
-        for want, have, knows in zip(targets, counts, known, strict=True)
-    ]
+    missing_counts = []
+    for class_target, count, is_pooled in zip(targets, counts, (geometry.counts > 0).tolist(), strict=True):
+        has_centre = count > 0 or centre == "mean"
+        missing_counts.append(max(0, class_target - count) if is_pooled and has_centre else 0)
+    return missing_counts
 
 
 def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator: Noise) -> None:
     """Write centres[h mod k] + noise of covariance root^T root + remainder^2 I into each row h of out[m, d]."""
     out.copy_(centres[torch.arange(len(out), device=out.device) % len(centres)])
-    root = root[: _last_row(root)]
-    parts = [(slice(None), root)]
+    root = _trim_zero_rows(root)
+    root_blocks = [(slice(None), root)]
     if out.device == HOST:
-        blocks = [slice(first, first + COLUMNS) for first in range(0, out.shape[1], COLUMNS)]
-        parts = [(columns, canonical(root[: _last_row(root[:, columns]), columns])) for columns in blocks]
-    for first in range(0, len(out), DRAWN_TOGETHER):
-        rows = out[first : first + DRAWN_TOGETHER]
+        column_blocks = [slice(start, start + BLOCK_COLUMNS) for start in range(0, out.shape[1], BLOCK_COLUMNS)]
+        root_blocks = [(columns, canonical(_trim_zero_rows(root[:, columns]))) for columns in column_blocks]
+    for start in range(0, len(out), NOISE_BATCH_SIZE):
+        rows = out[start : start + NOISE_BATCH_SIZE]
         noise = generator.normal(len(rows), len(root))
-        for columns, part in parts:
-            rows[:, columns] += noise[:, : len(part)] @ part
+        for columns, root_block in root_blocks:
+            rows[:, columns] += noise[:, : len(root_block)] @ root_block
         if remainder:
             rows += remainder * generator.normal(*rows.shape)
 
 
-def _last_row(root: Tensor) -> int:
-    """Count the rows up to the last non-zero one."""
-    used = root.any(1).nonzero()
-    return int(used[-1]) + 1 if len(used) else 0
-
-
-MOST_BYTES = 1 << 30
+def _trim_zero_rows(root: Tensor) -> Tensor:
+    """Return the rows up to the last non-zero one."""
+    nonzero_rows = root.any(1).nonzero()
+    return root[: int(nonzero_rows[-1]) + 1] if len(nonzero_rows) else root[:0]
 
 
 @dataclass(frozen=True)
-class _Made:
+class _CacheEntry:
     sources: Sequence[Tensor]
-    places: Tensor
-    result: AugmentedSet
+    sample_indices: Tensor
+    samples: AugmentedSet
 
-    def still_holds(self, sources: Sequence[Tensor], places: Tensor) -> bool:
+    def matches(self, sources: Sequence[Tensor], sample_indices: Tensor) -> bool:
         """Return whether the inputs are the same objects, which suffices as nothing is changed in place."""
-        if len(sources) != len(self.sources) or not torch.equal(places, self.places):
+        if len(sources) != len(self.sources) or not torch.equal(sample_indices, self.sample_indices):
             return False
-        return all(one is other for one, other in zip(sources, self.sources, strict=True))
+        return all(source is cached for source, cached in zip(sources, self.sources, strict=True))
 
 
 @dataclass(frozen=True)
 class Recall:
-    """A cache of each client's last augmentation, which evicts the oldest beyond a gigabyte."""
+    """A cache of each client's last augmentation, which evicts the oldest beyond `MAX_CACHE_BYTES`."""
 
-    _made: OrderedDict[int, _Made] = field(default_factory=OrderedDict)
+    _entries: OrderedDict[int, _CacheEntry] = field(default_factory=OrderedDict)
 
     def get(
         self, client: int, sources: Sequence[Tensor], places: Tensor, make: Callable[[], AugmentedSet]
     ) -> AugmentedSet:
-        """Return the cached result for these source tensors and positions, or call `make`."""
-        known = self._made.get(client)
-        if known is not None and known.still_holds(sources, places):
-            return known.result
-        result = make()
-        self._made[client] = _Made(tuple(sources), places.clone(), result)
-        self._made.move_to_end(client)
-        while len(self._made) > 1 and sum(each.result.x.nbytes for each in self._made.values()) > MOST_BYTES:
-            self._made.popitem(last=False)
-        return result
+        """Return the cached result for these source tensors and the sample indices `places`, or call `make`."""
+        entry = self._entries.get(client)
+        if entry is not None and entry.matches(sources, places):
+            return entry.samples
+        samples = make()
+        self._entries[client] = _CacheEntry(sources=tuple(sources), sample_indices=places.clone(), samples=samples)
+        self._entries.move_to_end(client)
+        while len(self._entries) > 1 and self._size_bytes > MAX_CACHE_BYTES:
+            self._entries.popitem(last=False)
+        return samples
+
+    @property
+    def _size_bytes(self) -> int:
+        return sum(entry.samples.x.nbytes for entry in self._entries.values())
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

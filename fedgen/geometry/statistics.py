@@ -1,9 +1,12 @@
-"""Statistics of classes that merge exactly: counts, means and scatters, in float64."""
+"""Statistics of classes that merge exactly: counts, means and scatters, in float64.
+
+The scatter of a class is the sum of the outer products of its centred samples: its covariance times its count.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 
 import torch
@@ -35,9 +38,9 @@ class Scatter:
         """Convert to the dense form if that is no larger than the rows."""
         if self.matrix is None and len(self.rows) < self.size:
             return self
-        return Scatter(self.rows[:0], self._whole(), self.isotropic)
+        return Scatter(self.rows[:0], self._without_isotropic(), self.isotropic)
 
-    def _whole(self) -> Tensor:
+    def _without_isotropic(self) -> Tensor:
         if self.matrix is None:
             outer: Tensor = self.rows.mT @ self.rows
             return outer
@@ -49,9 +52,9 @@ class Scatter:
 
     def dense(self) -> Tensor:
         """Return S as float64[d, d]."""
-        whole = self._whole()
-        whole.diagonal().add_(self.isotropic)
-        return whole
+        matrix = self._without_isotropic()
+        matrix.diagonal().add_(self.isotropic)
+        return matrix
 
     @property
     def trace(self) -> float:
@@ -141,20 +144,25 @@ def statistics_of(x: ArrayLike | Tensor, y: ArrayLike | Tensor, classes: int) ->
     """
     x, y = checked_samples(x, y, classes)
     features = x.shape[1]
-    counts, means, scatters = [], [], []
+    counts = []
+    means = []
+    scatters = []
     for label in range(classes):
         samples = x[y == label].double()
         mean = samples.mean(0) if len(samples) else samples.new_zeros(features)
         counts.append(float(len(samples)))
         means.append(mean)
-        # One sample lies on its mean: there is no row to keep.
-        scatters.append(Scatter((samples - mean)[: len(samples) if len(samples) > 1 else 0]).folded())
+        deviations = samples - mean
+        if len(samples) == 1:  # it lies on its mean, so there is no row to keep
+            deviations = deviations[:0]
+        scatters.append(Scatter(deviations).folded())
     return Statistics(torch.tensor(counts, dtype=torch.float64, device=x.device), torch.stack(means), tuple(scatters))
 
 
 def checked_samples(x: ArrayLike | Tensor, y: ArrayLike | Tensor, classes: int) -> tuple[Tensor, Tensor]:
     """Convert x[s, d] and y[s] to tensors. Raises ValueError for wrong shapes or labels."""
-    x, y = torch.as_tensor(x), torch.as_tensor(y)
+    x = torch.as_tensor(x)
+    y = torch.as_tensor(y)
     if x.dim() != 2 or tuple(y.shape) != (len(x),):
         raise ValueError(
             f"x {tuple(x.shape)} and y {tuple(y.shape)}: expected embeddings [samples, features] and a label each"
@@ -173,22 +181,25 @@ def merge(one: Statistics, other: Statistics) -> Statistics:
     variances, 1979; the same pooled covariance as equation 4 of Y. Ma et al., arXiv 2503.06457 (2025).
     """
     counts = one.counts + other.counts
-    share = other.counts / counts.clamp_min(1)
-    apart = other.means - one.means
-    means = torch.where((one.counts > 0)[:, None], one.means + share[:, None] * apart, other.means)
-    between = (one.counts * share).sqrt()[:, None] * apart
-    rows = [between[between.any(1)]] if one.shared else [row[None][: int(row.any())] for row in between]
-    triples = zip(one.scatters, other.scatters, rows, strict=True)
-    scatters = tuple(a + Scatter(torch.cat([b.rows, own]), b.matrix, b.isotropic) for a, b, own in triples)
-    return Statistics(counts, means, scatters)
+    other_shares = other.counts / counts.clamp_min(1)
+    mean_differences = other.means - one.means
+    means = torch.where((one.counts > 0)[:, None], one.means + other_shares[:, None] * mean_differences, other.means)
+    # The last term of S is one further row for each class. Rows of zeros are left out.
+    between_rows = (one.counts * other_shares).sqrt()[:, None] * mean_differences
+    rows_by_scatter = [between_rows] if one.shared else between_rows.split(1)
+    scatters = []
+    for scatter, other_scatter, rows in zip(one.scatters, other.scatters, rows_by_scatter, strict=True):
+        all_rows = torch.cat([other_scatter.rows, rows[rows.any(1)]])
+        scatters.append(scatter + replace(other_scatter, rows=all_rows))
+    return Statistics(counts, means, tuple(scatters))
 
 
 def pooled(parts: Iterable[Statistics]) -> Statistics:
     """Merge the statistics in order. Raises ValueError if there are none."""
-    left = iter(parts)
-    first = next(left, None)
-    if first is None:
+    remaining = iter(parts)
+    initial = next(remaining, None)
+    if initial is None:
         raise ValueError(
             "no statistics were given; expected those of at least one participant, who may hold no samples"
         )
-    return reduce(merge, left, first)
+    return reduce(merge, remaining, initial)

@@ -1,4 +1,7 @@
-"""The report items of GGEUR: counts, distances, covariance similarities and samples."""
+"""The report items of GGEUR, which compare the clients' samples before and after augmentation.
+
+The shape of a class is its covariance. `fedgen.geometry.changes` computes the numbers that are shown.
+"""
 
 from __future__ import annotations
 
@@ -15,39 +18,53 @@ from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, T
 from fedgen.geometry.changes import Changes
 
 SECTION = "Generated samples"
-MOST_CLIENTS = 100
+MAX_REPORTED_CLIENTS = 100
 """The maximum number of clients whose samples are generated for the report."""
-MOST_TABLE_CLASSES, MOST_COLOURS = 20, 10
+
+MAX_TABLE_CLASSES = 20
+MAX_NAMED_CLIENTS = 20
+PLOT_COLOURS = 10
 
 
 @dataclass(frozen=True)
-class Uploads:
-    """A summary of the setup exchange: bytes per client, the dense float64 size, exclusions, (epsilon, delta)."""
+class UploadSummary:
+    """What the report says about the setup exchange.
+
+    Attributes:
+        clients: The number of clients.
+        size_bytes: The size of one client's upload.
+        dense_bytes: The size that it would have with whole covariances in float64.
+        left_out: The clients whose statistics are not in the pool.
+        privacy: The (epsilon, delta) of the pool, if it has noise.
+        has_repeatable_noise: Whether that noise comes from the seed, and so protects nothing.
+    """
 
     clients: int
     size_bytes: int
     dense_bytes: int
     left_out: Sequence[int]
     privacy: tuple[float, float] | None
-    simulated: bool = False
+    has_repeatable_noise: bool = False
 
 
-def exhibits_of(changes: Changes, uploads: Uploads, context: ReportContext) -> list[ReportItem]:
+def build_report_items(changes: Changes, uploads: UploadSummary, context: ReportContext) -> list[ReportItem]:
+    """Return the items of the report's section on generated samples, in their order."""
     return [
-        Text("augmentation-words", "Generated samples", _sentence(changes, uploads, context), section=SECTION),
-        _counts(changes, context),
-        _distances(changes),
-        *_shapes(changes, context),
-        _samples(changes, context),
-        _table(changes, context),
+        Text("augmentation-words", "Generated samples", _summarise(changes, uploads, context), section=SECTION),
+        _plot_counts(changes, context),
+        _plot_distances(changes),
+        *_plot_shapes(changes, context),
+        _plot_samples(changes, context),
+        _tabulate_clients(changes, context),
     ]
 
 
-def _counts(changes: Changes, context: ReportContext) -> Heatmap:
+def _plot_counts(changes: Changes, context: ReportContext) -> Heatmap:
+    counts_before, counts_after = changes.counts
     return Heatmap(
         "augmentation",
         "Samples of every class at every client, before and after",
-        {name: counts.mT.double().numpy() for name, counts in zip(("before", "after"), changes.counts, strict=True)},
+        {"before": counts_before.mT.double().numpy(), "after": counts_after.mT.double().numpy()},
         x_label="client",
         y_label="class",
         row_names=context.dataset.classes,
@@ -56,17 +73,16 @@ def _counts(changes: Changes, context: ReportContext) -> Heatmap:
     )
 
 
-def _distances(changes: Changes) -> Curves:
-    pairs = {"labels": changes.label_distance, "embeddings": changes.embedding_distance}
+def _plot_distances(changes: Changes) -> Curves:
     clients = torch.arange(changes.counts.shape[1]).double().numpy()
+    curves = []
+    for name, (before, after) in {"labels": changes.label_distance, "embeddings": changes.embedding_distance}.items():
+        curves.append(Curve(name, clients, before.numpy(), dotted=True))
+        curves.append(Curve(name, clients, after.numpy()))
     return Curves(
         "augmentation-distance",
         "Distance of the clients from the pooled data (dotted: before)",
-        tuple(
-            Curve(name, clients, distances.numpy(), dotted)
-            for name, pair in pairs.items()
-            for distances, dotted in zip(pair, (True, False), strict=True)
-        ),
+        tuple(curves),
         x_label="client",
         y_label="distance from everybody's",
         steps=True,
@@ -74,39 +90,49 @@ def _distances(changes: Changes) -> Curves:
     )
 
 
-def _shapes(changes: Changes, context: ReportContext) -> list[ReportItem]:
+def _plot_shapes(changes: Changes, context: ReportContext) -> list[ReportItem]:
     """Plot the similarity of the covariances, if two clients or domains have enough samples of one class."""
     if not isfinite(changes.same):
         return []
-    names = context.dataset.domains[: len(changes.similarity)]
-    other = f", those of different classes by {changes.different:.2f}" if isfinite(changes.different) else ""
-    where = "in different domains" if names else "at different clients"
-    plot = Heatmap(
+    domain_names = context.dataset.domains[: len(changes.similarity)]
+    if domain_names:
+        title = "Similarity of the class covariances in two domains"
+        sentence = "Shapes of one class in different domains"
+        axis_label = ""
+    else:
+        title = "Similarity of the class covariances at two clients"
+        sentence = "Shapes of one class at different clients"
+        axis_label = "client"
+    sentence += f" agree by {changes.same:.2f} on average"
+    if isfinite(changes.different):
+        sentence += f", those of different classes by {changes.different:.2f}"
+    heatmap = Heatmap(
         "augmentation-shapes",
-        f"Similarity of the class covariances {'in two domains' if names else 'at two clients'}",
+        title,
         {"": changes.similarity.numpy()},
-        x_label="" if names else "client",
-        y_label="" if names else "client",
-        row_names=names,
-        column_names=names,
+        x_label=axis_label,
+        y_label=axis_label,
+        row_names=domain_names,
+        column_names=domain_names,
         most=1.0,
         written=True,
         section=SECTION,
     )
-    words = f"Shapes of one class {where} agree by {changes.same:.2f} on average{other} (1: equal axes)."
-    return [plot, Text("augmentation-shapes-words", "Shapes", words, section=SECTION)]
+    return [heatmap, Text("augmentation-shapes-words", "Shapes", f"{sentence} (1: equal axes).", section=SECTION)]
 
 
-def _samples(changes: Changes, context: ReportContext) -> Points:
-    classes = context.dataset.classes
-    repeated = " (ten colours in turn)" if len(classes) > MOST_COLOURS else ""
-    kinds = {"real": ~changes.generated, "generated": changes.generated}
+def _plot_samples(changes: Changes, context: ReportContext) -> Points:
+    class_names = context.dataset.classes
+    title = "Real and generated samples of the first clients, coloured by class"
+    if len(class_names) > PLOT_COLOURS:
+        title += " (ten colours in turn)"
+    masks = {"real": ~changes.generated, "generated": changes.generated}
     return Points(
         "augmentation-samples",
-        f"Real and generated samples of the first clients, coloured by class{repeated}",
-        {name: changes.points[chosen].numpy() for name, chosen in kinds.items()},
-        {name: changes.labels[chosen].numpy() for name, chosen in kinds.items()},
-        names=classes,
+        title,
+        {panel: changes.points[mask].numpy() for panel, mask in masks.items()},
+        {panel: changes.labels[mask].numpy() for panel, mask in masks.items()},
+        names=class_names,
         groups="class",
         x_label="first axis",
         y_label="second axis",
@@ -114,65 +140,78 @@ def _samples(changes: Changes, context: ReportContext) -> Points:
     )
 
 
-def _table(changes: Changes, context: ReportContext) -> Table:
+def _tabulate_clients(changes: Changes, context: ReportContext) -> Table:
     """Tabulate the sample counts before and after, per class if there are few."""
-    before, after = changes.counts
-    shown = range(before.shape[1]) if before.shape[1] <= MOST_TABLE_CLASSES else range(0)
-    names = [context.dataset.classes[label] for label in shown]
+    counts_before, counts_after = changes.counts
+    clients, classes = counts_before.shape
+    shown_labels = range(classes if classes <= MAX_TABLE_CLASSES else 0)
     rows = []
-    for client in range(len(before)):
-        amounts = [_arrow(before[client].sum(), after[client].sum())]
-        amounts += [_arrow(before[client, label], after[client, label]) for label in shown]
-        pairs = changes.label_distance[:, client].tolist(), changes.embedding_distance[:, client].tolist()
-        distances = [f"{earlier:.2f} → {later:.2f}" for earlier, later in pairs]
-        rows.append((str(client), *amounts, *distances))
-    member = context.members[:-1]
+    for client in range(clients):
+        cells = [str(client), _format_counts(counts_before[client].sum(), counts_after[client].sum())]
+        cells += [_format_counts(counts_before[client, label], counts_after[client, label]) for label in shown_labels]
+        for distances in (changes.label_distance, changes.embedding_distance):
+            before, after = distances[:, client].tolist()
+            cells.append(f"{before:.2f} → {after:.2f}")
+        rows.append(tuple(cells))
+    class_names = [context.dataset.classes[label] for label in shown_labels]
+    member = context.members.removesuffix("s")
     return Table(
         "augmentation-table",
         f"Samples and distances, {member} by {member}",
-        ("client", "all", *names, "label distance", "embedding distance"),
+        ("client", "all", *class_names, "label distance", "embedding distance"),
         tuple(rows),
         folded=True,
         section=SECTION,
     )
 
 
-def _arrow(before: Tensor, after: Tensor) -> str:
+def _format_counts(before: Tensor, after: Tensor) -> str:
     return f"{int(before):,} → {int(after):,}"
 
 
-def _sentence(changes: Changes, uploads: Uploads, context: ReportContext) -> str:
-    before, after = changes.counts.sum((1, 2)).tolist()
-    times = uploads.dense_bytes / max(uploads.size_bytes, 1)
-    size = human_bytes(uploads.size_bytes)
-    shown = changes.counts.shape[1]
-    some = f"Of the first {shown} of {human_count(uploads.clients)} clients, " if shown < uploads.clients else ""
-    flooded = f"The statistics of every peer, {size}, were passed on from neighbour to neighbour until all had them"
-    sent = f"Every client sent {size} of statistics once" if context.members == "clients" else flooded
-    labels = changes.label_distance.mean(1).tolist()
-    embeddings = changes.embedding_distance.mean(1).tolist()
-    sentence = (
-        f"{some}{human_count(before)} samples became {human_count(after)}. {sent}, {times:.3g} times less than counts, "
-        "means and whole covariances in float64. Half the sum of the differences between the class shares of a client "
-        f"and of all went from {labels[0]:.2f} to {labels[1]:.2f} on average, the distance of its mean embedding from "
-        f"everybody's from {embeddings[0]:.2f} to {embeddings[1]:.2f} standard deviations."
-    )
-    if before == after:
-        sentence += (
-            " Nothing was generated: no class reached minimum_count at any client, or target asks for no more than is "
+def _summarise(changes: Changes, uploads: UploadSummary, context: ReportContext) -> str:
+    """Describe in sentences what was sent and generated, and how near it brought the clients to the pooled data."""
+    samples_before, samples_after = changes.counts.sum((1, 2)).tolist()
+    reported_clients = changes.counts.shape[1]
+    growth = f"{human_count(samples_before)} samples became {human_count(samples_after)}."
+    if reported_clients < uploads.clients:
+        growth = f"Of the first {reported_clients} of {human_count(uploads.clients)} clients, {growth}"
+    sentences = [growth, _describe_upload(uploads, context), _describe_distances(changes)]
+    if samples_before == samples_after:
+        sentences.append(
+            "Nothing was generated: no class reached minimum_count at any client, or target asks for no more than is "
             "there."
         )
     if uploads.privacy is not None:
         epsilon, delta = uploads.privacy
-        private = f" The pooled statistics are ({epsilon:g}, {delta:g})-differentially private for every sample"
-        sentence += private + (
-            ' in simulation only: with privacy.noise = "repeatable" anyone who knows the seed can remove the noise.'
-            if uploads.simulated
-            else "."
-        )
+        guarantee = f"The pooled statistics are ({epsilon:g}, {delta:g})-differentially private for every sample"
+        if uploads.has_repeatable_noise:
+            guarantee += (
+                ' in simulation only: with privacy.noise = "repeatable" anyone who knows the seed can remove the noise'
+            )
+        sentences.append(f"{guarantee}.")
     if uploads.left_out:
-        listed = ", ".join(map(str, uploads.left_out[:20]))
-        sentence += (
-            f" The statistics of {format_count(len(uploads.left_out), 'client')} were left out of the pool: {listed}."
-        )
-    return sentence
+        client_count = format_count(len(uploads.left_out), "client")
+        client_numbers = ", ".join(map(str, uploads.left_out[:MAX_NAMED_CLIENTS]))
+        sentences.append(f"The statistics of {client_count} were left out of the pool: {client_numbers}.")
+    return " ".join(sentences)
+
+
+def _describe_upload(uploads: UploadSummary, context: ReportContext) -> str:
+    size = human_bytes(uploads.size_bytes)
+    if context.members == "clients":
+        upload = f"Every client sent {size} of statistics once"
+    else:
+        upload = f"The statistics of every peer, {size}, were passed on from neighbour to neighbour until all had them"
+    compression = uploads.dense_bytes / max(uploads.size_bytes, 1)
+    return f"{upload}, {compression:.3g} times less than counts, means and whole covariances in float64."
+
+
+def _describe_distances(changes: Changes) -> str:
+    labels_before, labels_after = changes.label_distance.mean(1).tolist()
+    embeddings_before, embeddings_after = changes.embedding_distance.mean(1).tolist()
+    return (
+        "Half the sum of the differences between the class shares of a client and of all went from "
+        f"{labels_before:.2f} to {labels_after:.2f} on average, the distance of its mean embedding from everybody's "
+        f"from {embeddings_before:.2f} to {embeddings_after:.2f} standard deviations."
+    )

@@ -1,10 +1,15 @@
-"""GGEUR: participants augment their embeddings with samples from the pooled class covariances."""
+"""GGEUR: participants augment their embeddings with samples from the pooled class covariances.
+
+The geometry is what the server derives from the pooled statistics, and sends to every participant: the count and mean
+of each class, and a root of its covariance. A prototype is the class mean of one participant.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,28 +24,42 @@ from fedgen.geometry.sampler import AugmentedSet, Centre, Recall, augment
 from fedgen.geometry.shapes import Geometry, Scale, geometry_of
 from fedgen.geometry.statistics import Statistics
 from fedgen.geometry.uploads import SumsUpload, Upload, dense_bytes, size_bytes, upload_of
-from fedgen.ggeur.exhibits import MOST_CLIENTS, Uploads, exhibits_of
+from fedgen.ggeur.exhibits import MAX_REPORTED_CLIENTS, UploadSummary, build_report_items
 from fedgen.ggeur.parameters import GgeurParameters
-from fedgen.ggeur.setup_exchange import PHASE, StatisticsExchange, places_of
+from fedgen.ggeur.setup_exchange import PHASE, StatisticsExchange, StatisticsPool, sample_indices_of
 from fedgen.machine.device import on_host
+from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.privacy.accountant import compose_epsilon
 from fedgen.privacy.fixed_point import STEP
 from fedgen.privacy.noise import NoisySums
 from fedgen.registry import register
 
-COUNTS, MEANS, ROOTS = "ggeur.counts", "ggeur.means", "ggeur.roots"
-REMAINDERS, PROTOTYPES, TRUSTED = "ggeur.remainders", "ggeur.prototypes", "ggeur.trusted"
+# The keys of the state, for N clients, C classes and d features.
+COUNTS = "ggeur.counts"  # [C], the pooled sample counts
+MEANS = "ggeur.means"  # [C, d], the pooled means
+ROOTS = "ggeur.roots"  # [C or 1, r, d], the roots of the covariances
+REMAINDERS = "ggeur.remainders"  # [C or 1], the standard deviation outside these roots
+PROTOTYPES = "ggeur.prototypes"  # [N, C, d], with NaN where a client sent no mean
+TRUSTED = "ggeur.trusted"  # [N], 1 for each client whose statistics are in the pool
 
-MODES: dict[str, tuple[Centre, Scale]] = {
-    "centred": ("mean", "standard_deviation"),
-    "code": ("sample", "standard_deviation"),
-    "paper": ("sample", "eigenvalue"),
+
+class SamplingMode(NamedTuple):
+    """The centre of new samples, and how the eigenvalues of the covariance scale them."""
+
+    centre: Centre
+    scale: Scale
+
+
+MODES = {
+    "centred": SamplingMode(centre="mean", scale="standard_deviation"),
+    "code": SamplingMode(centre="sample", scale="standard_deviation"),
+    "paper": SamplingMode(centre="sample", scale="eigenvalue"),
 }
-"""mode -> the centre of new samples, and how the eigenvalues of the covariance scale them."""
 
 
 @register("wrapper", "ggeur")
+@with_old_members
 @dataclass(frozen=True, kw_only=True)
 class Ggeur(GgeurParameters):
     """Pools the statistics of all embeddings once, then trains on real and generated ones (GGEUR).
@@ -55,6 +74,9 @@ class Ggeur(GgeurParameters):
     domain. The inner method trains on the result, under any rule, server optimiser and attack; an attack
     acts on the row of statistics too, which a robust rule therefore pools with `robust_pooled`.  Inputs are
     flattened: give it embeddings.
+
+    `client_effects`, which is fedgen's own, removes the clients' domains from the pooled means. It is meant for a
+    closed-form head without rounds.
 
     With `epsilon` participants add Gaussian noise to their sums, so that the pool is (epsilon, delta)-differentially
     private for every sample; classes that few hold are then sent too.  The noise is the system's own, unless
@@ -88,164 +110,222 @@ class Ggeur(GgeurParameters):
 
     @lazy_property
     def encoding(self) -> Upload:
-        rank = min(self.rank, self.features)
-        return upload_of(
-            self.upload, self.run_info.targets.classes, self.features, getattr(torch, self.precision), rank
-        )
+        """The format in which participants upload their statistics."""
+        dtype = getattr(torch, self.precision)
+        return upload_of(self.upload, self.run_info.targets.classes, self.features, dtype, self._effective_rank)
+
+    @property
+    def _effective_rank(self) -> int:
+        return min(self.rank, self.features)
 
     @lazy_property
     def exchange(self) -> StatisticsExchange:
-        noise = None
-        if self.epsilon is not None and self.clip is not None and isinstance(self.encoding, SumsUpload):
-            run_info = self.run_info
-            finest = STEP if run_info.min_clients_per_sum else 0.0
-            budget = self.epsilon, self.delta, self.clip
-            noise = NoisySums(self.encoding, *budget, run_info.noise_shares, run_info.shows_rows, finest)
+        """The setup exchange, with the pooling and the noise that the settings ask for."""
+        is_bounded = self.pooling == "bounded" or self.run_info.robust
         return StatisticsExchange(
             encoding=self.encoding,
             classes=self.run_info.targets.classes,
             minimum_count=self.minimum_count,
-            bound=self.bound if self.pooling == "bounded" or self.run_info.robust else None,
+            bound=self.bound if is_bounded else None,
             by_class=self.run_info.robust,
             legacy_pooling=self.run_info.legacy_pooling,
             client_effects=self.client_effects,
             needs_rows=self.prototypes > 0 or self.client_effects,
-            noise=noise,
+            noise=self._build_noise(),
             repeatable=self.run_info.repeatable_noise,
         )
 
+    def _build_noise(self) -> NoisySums | None:
+        if self.epsilon is None or self.clip is None or not isinstance(self.encoding, SumsUpload):
+            return None
+        is_securely_summed = bool(self.run_info.min_clients_per_sum)
+        return NoisySums(
+            sums=self.encoding,
+            epsilon=self.epsilon,
+            delta=self.delta,
+            clip=self.clip,
+            participants=self.run_info.noise_shares,
+            full_noise_each=self.run_info.shows_rows,
+            finest=STEP if is_securely_summed else 0.0,
+        )
+
     @property
-    def _geometry(self) -> tuple[str, ...]:
-        """The names of the state tensors that participants need."""
-        return (COUNTS, MEANS, ROOTS, REMAINDERS, *([PROTOTYPES] if self.prototypes else []))
+    def _geometry_keys(self) -> list[str]:
+        """The keys of the state tensors that participants need."""
+        keys = [COUNTS, MEANS, ROOTS, REMAINDERS]
+        if self.prototypes:
+            keys.append(PROTOTYPES)
+        return keys
 
     @property
     def common(self) -> frozenset[str]:
-        return super().common | {*self._geometry, TRUSTED}
+        return super().common | {*self._geometry_keys, TRUSTED}
 
     def initial_state(self, replica: int) -> Tensors:
         classes = self.run_info.targets.classes
-        features = self.features
-        blocks = 1 if self.upload == "second_moment" else classes
-        rows = min(self.rank, features) if self.upload == "low_rank" else features
-        state = {
+        covariances = 1 if self.upload == "second_moment" else classes
+        root_rows = self._effective_rank if self.upload == "low_rank" else self.features
+        geometry = {
             COUNTS: torch.zeros(classes),
-            MEANS: torch.zeros(classes, features),
-            ROOTS: torch.zeros(blocks, rows, features),
-            REMAINDERS: torch.zeros(blocks),
+            MEANS: torch.zeros(classes, self.features),
+            ROOTS: torch.zeros(covariances, root_rows, self.features),
+            REMAINDERS: torch.zeros(covariances),
             TRUSTED: torch.zeros(self.run_info.clients),
         }
         if self.prototypes:
-            state[PROTOTYPES] = torch.full((self.run_info.clients, classes, features), torch.nan)
-        inner = self.inner.initial_state(replica)
-        return {**inner, **{name: value.to(inner["model"].device) for name, value in state.items()}}
+            geometry[PROTOTYPES] = torch.full((self.run_info.clients, classes, self.features), torch.nan)
+        inner_state = self.inner.initial_state(replica)
+        device = inner_state["model"].device
+        return inner_state | {key: tensor.to(device) for key, tensor in geometry.items()}
+
+    def _is_statistics_round(self, round: int) -> bool:
+        """Return whether this is GGEUR's exchange, which precedes any setup exchanges of the inner method."""
+        return round == -self.setup_rounds
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        if round == -self.setup_rounds:
+        if self._is_statistics_round(round):
             return self.exchange.broadcast(state["model"])
-        inner = self.inner.broadcast(state, round)
+        inner_broadcast = self.inner.broadcast(state, round)
         if round < 0:
-            return inner
-        geometry = {name: state[name] for name in self._geometry}
+            return inner_broadcast
+        geometry = {key: state[key] for key in self._geometry_keys}
         return replace(
-            inner, tensors={**inner.tensors, **geometry}, static_tensors=inner.static_tensors | geometry.keys()
+            inner_broadcast,
+            tensors={**inner_broadcast.tensors, **geometry},
+            static_tensors=inner_broadcast.static_tensors | geometry.keys(),
         )
 
     # The participant's half.
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         if broadcast.phase == PHASE:
-
-            def samples(places: Tensor) -> tuple[Tensor, Tensor]:
-                x, y = block.samples.take(places)
-                return self._flat_embeddings(x), y
-
-            rows = self.exchange.rows(samples, block)
-            return Update(rows.to(block.start.device), torch.ones(len(rows), dtype=torch.float64))
+            rows = self.exchange.encode_rows(partial(self._read_embeddings, block.samples), block)
+            equal_weights = torch.ones(len(rows), dtype=torch.float64)
+            return Update(rows.to(block.start.device), equal_weights)
         if broadcast.phase == "train":
-            block = self.augmented(broadcast.tensors, block)
+            block = self.augment_block(broadcast.tensors, block)
         return self.inner.client_update(broadcast, block)
 
     def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
-        return self.inner.prepare_samples(broadcast, self.augmented(broadcast.tensors, block))
+        return self.inner.prepare_samples(broadcast, self.augment_block(broadcast.tensors, block))
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        return super().local_steps(self._with_generated(counts), planned)
+        return super().local_steps(self._add_generated_counts(counts), planned)
 
     def update_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        return self.inner.update_steps(self._with_generated(counts), planned)
+        return self.inner.update_steps(self._add_generated_counts(counts), planned)
 
-    def _with_generated(self, counts: Tensor) -> Tensor:
-        """Add the generated samples, assuming that the server accepts the statistics of all participants."""
-        if (class_counts := self.run_info.class_counts) is not None:
-            sent = (class_counts >= (1 if self.epsilon else self.minimum_count)).long()
-            has_centre = sent.any(0) & ((class_counts > 0) | (self.mode == "centred"))
-            lacking = (torch.tensor(self.target) - class_counts).clamp_min(0) * has_centre
-            counts = counts + (lacking + self.prototypes * (sent.sum(0) - sent)).sum(1)
-        return counts
+    def _add_generated_counts(self, real_counts: Tensor) -> Tensor:
+        """Return each client's number of samples after augmentation, if the server accepts all statistics."""
+        class_counts = self.run_info.class_counts
+        if class_counts is None:
+            return real_counts
+        minimum_count = 1 if self.epsilon else self.minimum_count
+        sends_class = (class_counts >= minimum_count).long()
+        has_centre = (class_counts > 0) | (self.mode == "centred")
+        can_generate = sends_class.any(0) & has_centre
+        missing_samples = (torch.tensor(self.target) - class_counts).clamp_min(0) * can_generate
+        other_prototypes = sends_class.sum(0) - sends_class
+        return real_counts + (missing_samples + self.prototypes * other_prototypes).sum(1)
 
-    def augmented(self, tensors: Tensors, block: Block) -> Block:
-        """Return the block with generated samples after the real ones."""
-        parts = self.augmentations(tensors, block)
-        x = pad_sequence([part.x.view(-1, *self.run_info.input_shape) for part in parts], batch_first=True)
-        y = pad_sequence([part.y for part in parts], batch_first=True)
-        samples = Samples.of(x, y)
-        return replace(block, samples=samples, counts=torch.tensor([len(part.y) for part in parts]))
+    def augment_block(self, tensors: Tensors, block: Block) -> Block:
+        """Return the block with generated samples after the real ones.
 
-    def augmentations(self, tensors: Tensors, block: Block) -> list[AugmentedSet]:
-        """Return the real and generated samples of each client, drawn on the block's device."""
+        Args:
+            tensors: The tensors of a broadcast, which include the geometry.
+            block: The clients with their real samples.
+        """
+        client_sets = self.augment_clients(tensors, block)
+        inputs = [samples.x.view(-1, *self.run_info.input_shape) for samples in client_sets]
+        labels = [samples.y for samples in client_sets]
+        padded_samples = Samples.of(pad_sequence(inputs, batch_first=True), pad_sequence(labels, batch_first=True))
+        return replace(block, samples=padded_samples, counts=torch.tensor([len(y) for y in labels]))
+
+    def augment_clients(self, tensors: Tensors, block: Block) -> list[AugmentedSet]:
+        """Return the real and generated samples of each client, drawn on the block's device.
+
+        They are the same in every round, so they come from a cache while its sources are unchanged.
+
+        Args:
+            tensors: The tensors of a broadcast, which include the geometry.
+            block: The clients with their real samples.
+        """
         samples = block.samples
-        geometry = [value for name, value in tensors.items() if name.startswith("ggeur.")]
-        tensors = {name: tensors[name].to(block.start.device) for name in self._geometry}
-        parts = []
-        for client, places in zip(block.clients.tolist(), places_of(block), strict=True):
-            make = partial(self._augment, client, samples, places, tensors)
-            parts.append(self.recall.get(client, (samples.pool_x, samples.pool_y, *geometry), places, make))
-        return parts
+        cache_sources = [samples.pool_x, samples.pool_y]
+        cache_sources += [tensor for key, tensor in tensors.items() if key.startswith("ggeur.")]
+        geometry = {key: tensors[key].to(block.start.device) for key in self._geometry_keys}
+        client_sets = []
+        for client, sample_indices in zip(block.clients.tolist(), sample_indices_of(block), strict=True):
+            generate = partial(self._augment, client, samples, sample_indices, geometry)
+            client_sets.append(self.recall.get(client, cache_sources, sample_indices, generate))
+        return client_sets
 
-    def _augment(self, client: int, samples: Samples, places: Tensor, tensors: Tensors) -> AugmentedSet:
-        x, y = samples.take(places)
-        others = tensors[PROTOTYPES][torch.arange(self.run_info.clients) != client] if self.prototypes else None
-        x = self._flat_embeddings(x)
-        # How many samples a client lacks reveals how many it has: under a target epsilon all get the same number more.
-        real_count = len(y) if self.run_info.private else 0
-        generated = augment(
-            x[real_count:],
-            y[real_count:],
-            Geometry(tensors[COUNTS], tensors[MEANS], tensors[ROOTS], tensors[REMAINDERS]),
+    def _augment(self, client: int, samples: Samples, sample_indices: Tensor, geometry: Tensors) -> AugmentedSet:
+        """Return one client's real samples, followed by those that it generates."""
+        x, y = self._read_embeddings(samples, sample_indices)
+        if not self.run_info.private:
+            return self._fill_classes(client, x, y, geometry)
+        # The number that a client lacks reveals how many it has, so under a target epsilon all generate as many.
+        generated = self._fill_classes(client, x[:0], y[:0], geometry)
+        return AugmentedSet(x=torch.cat([x.float(), generated.x]), y=torch.cat([y, generated.y]), real=len(y))
+
+    def _fill_classes(self, client: int, x: Tensor, y: Tensor, geometry: Tensors) -> AugmentedSet:
+        """Bring each class of x[s, d], y[s] to its target, and add the samples around other clients' prototypes."""
+        other_prototypes = None
+        if self.prototypes:
+            other_prototypes = geometry[PROTOTYPES][torch.arange(self.run_info.clients) != client]
+        samples = augment(
+            x,
+            y,
+            Geometry(
+                counts=geometry[COUNTS], means=geometry[MEANS], roots=geometry[ROOTS], remainders=geometry[REMAINDERS]
+            ),
             target=self.target,
-            centre=MODES[self.mode][0],
-            prototypes=others,
+            centre=MODES[self.mode].centre,
+            prototypes=other_prototypes,
             per_prototype=self.prototypes,
             seed=self.run_info.streams.seed_for("ggeur", client),
         )
-        self._clip(generated.x[generated.real :])
-        if not real_count:
-            return generated
-        return AugmentedSet(torch.cat([x.float(), generated.x]), torch.cat([y, generated.y]), real_count)
+        if self.normalise:
+            _normalise_in_place(samples.x[samples.real :])
+        return samples
 
-    def _flat_embeddings(self, x: Tensor) -> Tensor:
+    def _read_embeddings(self, samples: Samples, sample_indices: Tensor) -> tuple[Tensor, Tensor]:
+        x, y = samples.take(sample_indices)
+        return self._flatten_embeddings(x), y
+
+    def _flatten_embeddings(self, x: Tensor) -> Tensor:
         """Copy embeddings to [s, d], normalised if `normalise` is set."""
-        return self._clip(x.flatten(1).clone())
-
-    def _clip(self, x: Tensor) -> Tensor:
-        return x.div_(x.norm(dim=1, keepdim=True).clamp_min(1e-12)) if self.normalise else x
+        embeddings = x.flatten(1).clone()
+        if self.normalise:
+            _normalise_in_place(embeddings)
+        return embeddings
 
     # The server's half.
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        if round != -self.setup_rounds:
+        if not self._is_statistics_round(round):
             return self.inner.server_update(state, inbox, round)
         pool = self.exchange.pool(inbox)
-        rows = state[ROOTS].shape[-2]
+        changes = self._compute_geometry(pool, state)
+        if self.start != "none":
+            changes["model"] = row_of(self.fit_head(pool.statistics), self.layout)
+        device = state["model"].device
+        # In gossip, the state has a model for each peer, and all of them start from the head.
+        return state | {key: tensor.to(device).expand_as(state[key]).contiguous() for key, tensor in changes.items()}
+
+    def _compute_geometry(self, pool: StatisticsPool, state: Tensors) -> Tensors:
+        """Return GGEUR's tensors of the state, in the shapes that `state` has for them."""
+        root_rows = state[ROOTS].shape[-2]
+        is_exact = self.precision == "float64" and self.exchange.noise is None
         geometry = geometry_of(
             pool.statistics,
-            MODES[self.mode][1],
-            rank=rows if self.upload == "low_rank" else None,
-            size=rows,
-            definite=self.precision == "float64" and self.exchange.noise is None,
+            MODES[self.mode].scale,
+            rank=root_rows if self.upload == "low_rank" else None,
+            size=root_rows,
+            definite=is_exact,
         )
-        new = {
+        tensors = {
             COUNTS: geometry.counts,
             MEANS: geometry.means,
             ROOTS: geometry.roots,
@@ -253,11 +333,23 @@ class Ggeur(GgeurParameters):
             TRUSTED: torch.zeros(self.run_info.clients).index_fill(0, pool.clients, 1.0),
         }
         if self.prototypes:
-            new[PROTOTYPES] = torch.full(state[PROTOTYPES].shape, torch.nan).index_copy(0, pool.clients, pool.means)
-        if self.start != "none":
-            new["model"] = row_of(self.head(pool.statistics), self.layout)
-        device = state["model"].device
-        return {**state, **{name: value.to(device).expand_as(state[name]).contiguous() for name, value in new.items()}}
+            tensors[PROTOTYPES] = torch.full(state[PROTOTYPES].shape, torch.nan).index_copy(0, pool.clients, pool.means)
+        return tensors
+
+    def fit_head(self, statistics: Statistics) -> Head:
+        """Compute the closed-form head that `start` names, with a ridge that outweighs the privacy noise.
+
+        Args:
+            statistics: The pooled statistics.
+        """
+        if self.exchange.noise is not None:
+            statistics = statistics.with_ridge(2 * self.exchange.noise.spectral_norm)
+        if self.start == "lda":
+            return lda(statistics, self.shrinkage)
+        if self.start == "nearest_mean":
+            return nearest_mean(statistics)
+        # Ridge scores lie between about 0 and 1, which as logits would be almost uniform.
+        return ridge(statistics, self.penalty, self.balanced).scaled(self.sharpness)
 
     def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
         noise = self.exchange.noise
@@ -267,51 +359,54 @@ class Ggeur(GgeurParameters):
 
     def planned(self, round: int) -> tuple[PrivacyCost, ...]:
         noise = self.exchange.noise
-        if round != -self.setup_rounds or noise is None:
+        if not self._is_statistics_round(round) or noise is None:
             return self.inner.planned(round)
         return noise.spent(noise.participants)
 
-    def head(self, statistics: Statistics) -> Head:
-        """Compute the closed-form head that `start` names, with a ridge that outweighs the privacy noise."""
-        if self.exchange.noise is not None:
-            statistics = statistics.with_ridge(2 * self.exchange.noise.spectral_norm)
-        if self.start == "lda":
-            return lda(statistics, self.shrinkage)
-        if self.start == "nearest_mean":
-            return nearest_mean(statistics)
-        # Ridge scores lie around 0 .. 1, which as logits would be almost uniform.
-        return ridge(statistics, self.penalty, self.balanced).scaled(self.sharpness)
+    # Evaluation and the report.
+
+    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
+        if self.normalise:
+            x = self._flatten_embeddings(x).view_as(x)
+        return self.inner.evaluate(state, x, y)
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Add the augmentation's report items once, after the setup exchange."""
-        inner = super().exhibits(state, context)
+        inner_items = super().exhibits(state, context)
         if context.round != -1:
-            return inner
+            return inner_items
+        changes = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
+        return [*inner_items, *build_report_items(changes, self._summarise_uploads(state), context)]
+
+    def _summarise_uploads(self, state: Tensors) -> UploadSummary:
         privacy = None
-        if self.exchange.noise is not None:  # fewer participants add less noise
-            privacy = compose_epsilon(self.exchange.noise.spent(int(state[TRUSTED].sum())), self.delta), self.delta
-        uploads = Uploads(
+        if self.exchange.noise is not None:
+            contributors = int(state[TRUSTED].sum())  # fewer participants add less noise
+            epsilon = compose_epsilon(self.exchange.noise.spent(contributors), self.delta)
+            privacy = (epsilon, self.delta)
+        return UploadSummary(
             clients=self.run_info.clients,
             size_bytes=size_bytes(self.encoding),
             dense_bytes=dense_bytes(self.run_info.targets.classes, self.features),
             left_out=(state[TRUSTED] == 0).nonzero().flatten().tolist(),
             privacy=privacy,
-            simulated=self.run_info.repeatable_noise,
+            has_repeatable_noise=self.run_info.repeatable_noise,
         )
-        changes = changes_of(self._before_and_after(state, context), self.run_info.targets.classes)
-        return [*inner, *exhibits_of(changes, uploads, context)]
 
-    def _before_and_after(self, state: Tensors, context: ReportContext) -> Iterator[tuple[AugmentedSet, Tensor | None]]:
+    def _augment_reported_clients(
+        self, state: Tensors, context: ReportContext
+    ) -> Iterator[tuple[AugmentedSet, Tensor | None]]:
         """Yield the samples of the first clients, with the domains of the real ones."""
         tensors = self.broadcast(state, 0).tensors
-        domain = context.dataset.domain
-        for client in range(min(self.run_info.clients, MOST_CLIENTS)):
+        domains = context.dataset.domain
+        for client in range(min(self.run_info.clients, MAX_REPORTED_CLIENTS)):
             block = context.block(torch.tensor([client]))
-            (places,) = places_of(block)
-            (augmented,) = self.augmentations(tensors, block)
-            yield augmented.on_host(), None if domain is None else domain[on_host(places)]
+            (sample_indices,) = sample_indices_of(block)
+            (samples,) = self.augment_clients(tensors, block)
+            real_domains = None if domains is None else domains[on_host(sample_indices)]
+            yield samples.on_host(), real_domains
 
-    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        if self.normalise:
-            x = self._flat_embeddings(x).view_as(x)
-        return self.inner.evaluate(state, x, y)
+
+def _normalise_in_place(embeddings: Tensor) -> None:
+    """Scale each row of embeddings[s, d] to unit L2 norm."""
+    embeddings.div_(embeddings.norm(dim=1, keepdim=True).clamp_min(1e-12))

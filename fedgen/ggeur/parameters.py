@@ -23,12 +23,15 @@ from fedgen.methods.wrapper import MethodWrapper
 from fedgen.settings.idle import unless, without
 from fedgen.training.learner import Learner
 
-Number = Annotated[int, Field(ge=0)]
+SampleCount = Annotated[int, Field(ge=0)]
 
-TRIED = 100
-"""The number of random samples on which a model is compared with a linear one. Two may differ, by rounding."""
+LINEARITY_SAMPLES = 100
+TOLERATED_MISMATCHES = 2
+"""The number of random samples on which a model is compared with a linear one, and how many may differ by rounding."""
 
-AS_ENCODER = "to work on the embeddings of frozen layers, pass these as data.encoder, and only the head as the model"
+ENCODER_ADVICE = (
+    "to work on the embeddings of frozen layers, pass these as data.encoder, and only the head as the model"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +55,7 @@ class GgeurParameters(MethodWrapper):
         ),
     ] = "centred"
     target: Annotated[
-        Number | Annotated[tuple[Number, ...], Field(strict=False)],
+        SampleCount | Annotated[tuple[SampleCount, ...], Field(strict=False)],
         Field(description="number of samples per class after augmentation, or a list with one number per class"),
     ] = 100
     prototypes: Annotated[
@@ -131,7 +134,7 @@ class GgeurParameters(MethodWrapper):
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} gives all weights of a linear model of "
                 f"{self.features} features, and the model trains others; set model.name = 'logistic' and "
-                f"model.trained = 'all', or start = 'none'; {AS_ENCODER}"
+                f"model.trained = 'all', or start = 'none'; {ENCODER_ADVICE}"
             )
 
     def check_new_run(self) -> None:
@@ -139,54 +142,69 @@ class GgeurParameters(MethodWrapper):
         if self.start != "none" and self._has_frozen_layers and not self._is_linear():
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} fits the head to the model's inputs, and frozen "
-                f"layers change them; {AS_ENCODER}"
+                f"layers change them; {ENCODER_ADVICE}"
             )
 
     @property
     def _has_frozen_layers(self) -> bool:
-        parameters = self.learner.model.skeleton.parameters() if self.learner else ()
-        return not all(parameter.requires_grad for parameter in parameters)
+        if self.learner is None:
+            return False
+        return not all(parameter.requires_grad for parameter in self.learner.model.skeleton.parameters())
 
     @skipped_when_debugging(None)
     def _is_linear(self) -> bool | None:
         """Return whether the model predicts the classes that its head alone would; None if that cannot be tried."""
         classes = self.run_info.targets.classes
-        names = linear_names(self.layout, classes, self.features)
-        if names is None or self.learner is None:
+        tensor_names = linear_names(self.layout, classes, self.features)
+        if tensor_names is None or self.learner is None:
             return None
+        weight_name, bias_name = tensor_names
         generator = torch.Generator().manual_seed(0)
-        x = torch.randn(TRIED, *self.run_info.input_shape, generator=generator)
+        x = torch.randn(LINEARITY_SAMPLES, *self.run_info.input_shape, generator=generator)
         weight = torch.randn(classes, self.features, generator=generator) / self.features**0.5
         bias = torch.randn(classes, generator=generator) / 10
-        expected = (x.flatten(1) @ weight.T + bias).argmax(1)
+        linear_predictions = (x.flatten(1) @ weight.T + bias).argmax(1)
         device = self.learner.model.device
-        head = {names[0]: weight.to(device), names[1]: bias.to(device)}
+        head = {weight_name: weight.to(device), bias_name: bias.to(device)}
         try:
             with torch.no_grad(), own_global_generators():
                 outputs = torch.func.functional_call(self.learner.model.fresh().eval(), head, (x.to(device),))
-            return int((outputs.argmax(1).cpu() != expected).sum()) <= 2
+            mismatches = int((outputs.argmax(1).cpu() != linear_predictions).sum())
         except Exception:  # a custom module may need other inputs
             return None
+        return mismatches <= TOLERATED_MISMATCHES
 
     def notes(self) -> Sequence[str]:
-        """Add the classes that every participant withholds. Under noise, none is withheld."""
-        withheld = "" if self.epsilon is not None else describe_withheld(self.run_info, self.minimum_count)
-        head = "" if self.start == "none" else ", and the closed-form head never predicts them"
-        note = (
-            f"training.wrappers 'ggeur': {withheld}; they are withheld, so no samples of them are generated{head}; "
+        new_notes = [self._note_withheld_classes(), self._note_nonlinear_model()]
+        return [*super().notes(), *filter(None, new_notes)]
+
+    def _note_withheld_classes(self) -> str:
+        """Name the classes that every participant withholds. Under noise, none is withheld."""
+        if self.epsilon is not None:
+            return ""
+        withheld = describe_withheld(self.run_info, self.minimum_count)
+        if not withheld:
+            return ""
+        consequence = "no samples of them are generated"
+        if self.start != "none":
+            consequence += ", and the closed-form head never predicts them"
+        return (
+            f"training.wrappers 'ggeur': {withheld}; they are withheld, so {consequence}; "
             "lower minimum_count, which reveals more of single samples, or data.clients"
         )
-        notes = [*super().notes(), *([note] if withheld else [])]
+
+    def _note_nonlinear_model(self) -> str:
+        """Say if the model has layers before its head, whose outputs GGEUR does not see."""
         is_linear = self._is_linear()
         if self._has_frozen_layers and not (is_linear or self.run_info.embedded):
-            notes.append(f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {AS_ENCODER}")
-        elif self.start != "none" and is_linear is False:
-            notes.append(
+            return f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {ENCODER_ADVICE}"
+        if self.start != "none" and is_linear is False:
+            return (
                 f"training.wrappers 'ggeur': start = {self.start!r} fits a linear model to the samples, and the model "
                 "has other layers that change its predictions; pass those before the head as data.encoder, or set "
                 "start = 'none'"
             )
-        return notes
+        return ""
 
     def _check_client_effects(self) -> None:
         if not self.client_effects:
@@ -209,8 +227,8 @@ class GgeurParameters(MethodWrapper):
     def _check_privacy(self) -> None:
         if self.epsilon is None:
             return
-        whole = self.precision == "float64" and self.upload != "low_rank"
-        if self.clip is None or not whole or self.pooling != "plain" or self.prototypes:
+        uploads_sums = self.precision == "float64" and self.upload != "low_rank"
+        if self.clip is None or not uploads_sums or self.pooling != "plain" or self.prototypes:
             raise SettingError(
                 f"training.wrappers 'ggeur': epsilon = {self.epsilon} covers only sums of clipped samples; set clip, "
                 'and leave upload "packed" or "second_moment", precision "float64", pooling "plain", prototypes 0'
@@ -218,4 +236,5 @@ class GgeurParameters(MethodWrapper):
 
     @property
     def features(self) -> int:
+        """The length of a flattened embedding."""
         return prod(self.run_info.input_shape)

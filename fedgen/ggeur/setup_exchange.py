@@ -1,19 +1,22 @@
-"""The setup exchange of GGEUR: the statistics that a participant sends, and how the server pools them."""
+"""The setup exchange of GGEUR: the statistics that a participant sends, and how the server pools them.
+
+The exchange takes place once, before round 0. A row is one participant's encoded statistics.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal
 
 import torch
 from torch import Tensor
 
 from fedgen.basics.duplicates import is_distinct
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Samples
+from fedgen.contracts.exchange import Reduce
 from fedgen.errors import FedgenError
 from fedgen.geometry.effects import remove_client_effects
-from fedgen.geometry.pooling import plain_pooled, possible_classes, robust_pooled
+from fedgen.geometry.pooling import Pooled, plain_pooled, possible_classes, robust_pooled
 from fedgen.geometry.statistics import Statistics, statistics_of
 from fedgen.geometry.uploads import Upload
 from fedgen.machine.cores import on_all_cores
@@ -22,10 +25,19 @@ from fedgen.privacy.noise import NoisySums
 
 PHASE = "ggeur.statistics"
 
+MAX_NAMED_CLASSES = 10
+"""The number of withheld classes that a note names."""
+
 
 @dataclass(frozen=True)
 class StatisticsPool:
-    """The pooled statistics, their k contributors, and each one's means[k, C, d] (NaN for withheld classes)."""
+    """The result of the exchange.
+
+    Attributes:
+        statistics: The pooled statistics.
+        clients: int64[k], the participants whose statistics were accepted.
+        means: [k, C, d], their class means, with NaN for withheld classes. It is empty if only a sum was received.
+    """
 
     statistics: Statistics
     clients: Tensor
@@ -34,10 +46,21 @@ class StatisticsPool:
 
 @dataclass(frozen=True)
 class StatisticsExchange:
-    """The upload and pooling of class statistics. `setting` names the option that asks for it, in errors.
+    """The upload and pooling of class statistics.
 
-    `bound` and `by_class` select `robust_pooled`. `needs_rows` means that the individual rows are needed. `noise`
-    makes the sum private, and comes from the seeded streams if `repeatable`.
+    Attributes:
+        encoding: The format of a row.
+        classes: The number of classes.
+        minimum_count: The number of distinct samples below which a participant withholds a class.
+        bound: The bound of `robust_pooled`, or None for plain pooling.
+        needs_rows: Whether the server needs each participant's row, and not only the pool.
+        noise: The mechanism that makes the sum of the rows private, if any.
+        repeatable: Whether that noise comes from the seeded streams.
+        by_class: Whether robust pooling also compares the holders of each class.
+        legacy_pooling: Whether it does so as earlier releases did.
+        client_effects: Whether to remove the clients' effects from the pool.
+        phase: The name of the exchange in broadcasts.
+        setting: The setting that asks for the exchange, for error messages.
     """
 
     encoding: Upload
@@ -54,82 +77,110 @@ class StatisticsExchange:
     setting: str = "training.wrappers 'ggeur'"
 
     @property
-    def summed(self) -> bool:
-        """Whether only the pool is needed, so that rows may be summed in transit."""
+    def needs_only_sum(self) -> bool:
+        """Whether rows may be summed in transit."""
         return self.encoding.additive and self.bound is None and not self.needs_rows
 
     def broadcast(self, model: Tensor) -> Broadcast:
-        reduce: Literal["sum", "gather"] = "sum" if self.summed else "gather"
+        """Ask every participant for its row."""
+        reduce: Reduce = "sum" if self.needs_only_sum else "gather"
         screened = self.bound is not None
         return Broadcast(model, self.encoding.layout, phase=self.phase, reduce=reduce, everyone=True, screened=screened)
 
-    def rows(self, samples: Callable[[Tensor], tuple[Tensor, Tensor]], block: Block) -> Tensor:
-        """Encode the rows [n, size] of a block. `samples` returns x[s, d] and y[s] for one client's positions."""
+    # The participant's half.
 
-        def encode_client(places: Tensor) -> Tensor:
-            return self.encoding.encode(self.statistics(*samples(places)))
+    def encode_rows(self, read_samples: Callable[[Tensor], tuple[Tensor, Tensor]], block: Block) -> Tensor:
+        """Encode the rows [n, size] of a block. `read_samples` returns x[s, d] and y[s] for one client's indices."""
 
-        rows = block.start.new_empty(len(block.clients), self.encoding.layout.size, dtype=self.encoding.layout.dtype)
-        places = places_of(block)
-        parts = on_all_cores(encode_client, places) if rows.device == HOST else map(encode_client, places)
-        for row, own in zip(rows, parts, strict=True):
-            row.copy_(own)
+        def encode_client(sample_indices: Tensor) -> Tensor:
+            x, y = read_samples(sample_indices)
+            return self.encoding.encode(self.compute_statistics(x, y))
+
+        layout = self.encoding.layout
+        rows = block.start.new_empty(len(block.clients), layout.size, dtype=layout.dtype)
+        indices_by_client = sample_indices_of(block)
+        if rows.device == HOST:
+            encoded_rows = on_all_cores(encode_client, indices_by_client)
+        else:
+            encoded_rows = map(encode_client, indices_by_client)
+        for row, encoded_row in zip(rows, encoded_rows, strict=True):
+            row.copy_(encoded_row)
         if self.noise is None:
             return rows
-        normal = block.normal("ggeur.privacy", rows.shape[1]) if self.repeatable else None
-        return self.noise.with_noise(rows, normal)
+        seeded_noise = block.normal("ggeur.privacy", layout.size) if self.repeatable else None
+        return self.noise.with_noise(rows, seeded_noise)
 
-    def statistics(self, x: Tensor, y: Tensor) -> Statistics:
+    def compute_statistics(self, x: Tensor, y: Tensor) -> Statistics:
         """Compute a client's statistics. Small classes are withheld, but not under noise, as that leaks counts.
 
         Duplicates count once towards `minimum_count`: the mean of many copies of a sample is that sample.
         """
         if self.noise is not None:
             return statistics_of(self.noise.clip_samples(x), y, self.classes)
-        whole = statistics_of(x, y, self.classes)
-        distinct = torch.zeros_like(whole.counts).index_add(0, y, is_distinct(x, y).double())
-        return whole.only(distinct >= self.minimum_count)
+        statistics = statistics_of(x, y, self.classes)
+        distinct_counts = torch.zeros_like(statistics.counts).index_add(0, y, is_distinct(x, y).double())
+        return statistics.only(distinct_counts >= self.minimum_count)
+
+    # The server's half.
 
     def pool(self, inbox: Inbox) -> StatisticsPool:
         """Pool the received statistics. Raises FedgenError if no participant is accepted."""
-        if self.summed:
-            pooled = self.encoding.decode(on_host(inbox.aggregate))
-            # Drop invalid classes or, with noise, those whose count is below one.
-            pooled = possible_classes(pooled) if self.noise is None else pooled.only(pooled.counts >= 1)
-            return StatisticsPool(pooled, inbox.clients, torch.empty(0))
+        if self.needs_only_sum:
+            statistics = self._decode_sum(on_host(inbox.aggregate))
+            return StatisticsPool(statistics=statistics, clients=inbox.clients, means=torch.empty(0))
         assert inbox.updates is not None
-        parts = map(self.encoding.decode, on_host(inbox.updates.collect()))
+        accepted = self._pool_rows(on_host(inbox.updates.collect()))
+        statistics = accepted.statistics
+        means = torch.stack(list(accepted.means.values()))
+        if self.client_effects:
+            counts = torch.stack(list(accepted.counts.values()))
+            statistics = remove_client_effects(statistics, counts, means)
+        return StatisticsPool(statistics=statistics, clients=inbox.clients[list(accepted.means)], means=means.float())
+
+    def _decode_sum(self, summed_row: Tensor) -> Statistics:
+        """Decode the sum of the rows, without invalid classes or, under noise, those whose count is below one."""
+        statistics = self.encoding.decode(summed_row)
+        if self.noise is None:
+            return possible_classes(statistics)
+        return statistics.only(statistics.counts >= 1)
+
+    def _pool_rows(self, rows: Tensor) -> Pooled:
+        uploads = map(self.encoding.decode, rows)
         try:
             if self.bound is None:
-                trusted = plain_pooled(parts)
-            else:
-                trusted = robust_pooled([*parts], self.bound, self.bound, self.by_class, self.legacy_pooling)
+                return plain_pooled(uploads)
+            return robust_pooled(
+                list(uploads), bound=self.bound, most=self.bound, by_class=self.by_class, legacy=self.legacy_pooling
+            )
         except ValueError as error:
             raise FedgenError(f"{self.setting}: {error}") from error
-        means = torch.stack(list(trusted.means.values()))
-        statistics = trusted.statistics
-        if self.client_effects:
-            statistics = remove_client_effects(statistics, torch.stack(list(trusted.counts.values())), means)
-        return StatisticsPool(statistics, inbox.clients[list(trusted.means)], means.float())
 
 
 def describe_withheld(run_info: RunInfo, minimum_count: int) -> str:
     """Name the classes that have samples, but too few at every client; "" if there is none or counts are unknown."""
-    counts, names = run_info.class_counts, run_info.targets.names
-    withheld = [] if counts is None else ((counts < minimum_count).all(0) & counts.any(0)).nonzero().flatten().tolist()
-    if not withheld:
+    counts = run_info.class_counts
+    if counts is None:
         return ""
-    listed = ", ".join(repr(names[label]) for label in withheld[:10]) + (", ..." if len(withheld) > 10 else "")
+    is_withheld = (counts < minimum_count).all(0) & counts.any(0)
+    withheld_labels = is_withheld.nonzero().flatten().tolist()
+    if not withheld_labels:
+        return ""
+    class_names = run_info.targets.names
+    names = [repr(class_names[label]) for label in withheld_labels[:MAX_NAMED_CLASSES]]
+    if len(withheld_labels) > MAX_NAMED_CLASSES:
+        names.append("...")
     return (
         f"no client has the {minimum_count} samples that it needs to share the statistics of a class, for "
-        f"{len(withheld)} of {len(names)} classes ({listed})"
+        f"{len(withheld_labels)} of {len(class_names)} classes ({', '.join(names)})"
     )
 
 
-def take_to_host(samples: Samples, places: Tensor) -> tuple[Tensor, Tensor]:
-    x, y = samples.take(places)
+def take_to_host(samples: Samples, sample_indices: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the samples x and y at these indices, on the CPU."""
+    x, y = samples.take(sample_indices)
     return on_host(x), on_host(y)
 
 
-def places_of(block: Block) -> list[Tensor]:
-    return [places[:count] for places, count in zip(block.samples.index, block.counts.tolist(), strict=True)]
+def sample_indices_of(block: Block) -> list[Tensor]:
+    """Return the indices of each client's samples, without padding."""
+    return [indices[:count] for indices, count in zip(block.samples.index, block.counts.tolist(), strict=True)]

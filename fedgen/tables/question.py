@@ -22,7 +22,7 @@ from fedgen.contracts.table import TableQuery
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError, suggest
 from fedgen.exhibits import ReportItem, Table
-from fedgen.ggeur.setup_exchange import places_of, take_to_host
+from fedgen.ggeur.setup_exchange import sample_indices_of, take_to_host
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise
 from fedgen.parameters import Array, Layout, Tensors
@@ -330,7 +330,7 @@ class Question(TableQuery, Method):
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         rows = torch.from_numpy(
-            np.stack([self._sums(*take_to_host(block.samples, places)) for places in places_of(block)])
+            np.stack([self._sums(*take_to_host(block.samples, places)) for places in sample_indices_of(block)])
         )
         if self.private:
             normal = normal_of(self.run_info, "question", block.round, block.clients, rows.shape[1])

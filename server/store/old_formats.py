@@ -384,7 +384,7 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
 
     from fedgen.contracts import ReportContext
     from fedgen.geometry.changes import Changes
-    from fedgen.ggeur.exhibits import Uploads, exhibits_of
+    from fedgen.ggeur.exhibits import UploadSummary, build_report_items
 
     arrays = {
         name: torch.from_numpy(np.array(record[name], np.float64))
@@ -398,7 +398,7 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
         generated=torch.tensor(record["generated"]),
         **arrays,
     )
-    sent = Uploads(*(record[name] for name in ("clients", "upload_bytes", "dense_bytes", "left_out", "privacy")))
+    sent = UploadSummary(*(record[name] for name in ("clients", "upload_bytes", "dense_bytes", "left_out", "privacy")))
     data = SimpleNamespace(classes=tuple(classes), domains=tuple(record["domains"]))
     context = cast(ReportContext, SimpleNamespace(dataset=data, members=members))
-    return [{"round": -1, "by": "method", **each.to_json()} for each in exhibits_of(changes, sent, context)]
+    return [{"round": -1, "by": "method", **each.to_json()} for each in build_report_items(changes, sent, context)]

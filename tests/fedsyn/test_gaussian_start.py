@@ -87,7 +87,7 @@ def test_statistics_are_sent_once_and_counted(gan, run_in):
 def test_an_upload_does_not_contain_the_images_of_a_small_class(gan, count):
     exchange = Federation(gan()).method.setup.exchange
     x = torch.rand(count, 64, generator=torch.Generator().manual_seed(0))
-    row = exchange.encoding.encode(exchange.statistics(x, torch.zeros(count, dtype=torch.int64)))
+    row = exchange.encoding.encode(exchange.compute_statistics(x, torch.zeros(count, dtype=torch.int64)))
     if count < MINIMUM_COUNT:
         assert not row.any()
         return

@@ -1,4 +1,4 @@
-"""The method wrapper ggeur: its setup exchange, what clients train on, and one hash whoever computes it."""
+"""The method wrapper ggeur: its setup exchange, the samples that clients train on, its heads and its report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.geometry.heads import ridge
 from fedgen.geometry.sampler import Recall
-from fedgen.geometry.statistics import statistics_of
+from fedgen.geometry.statistics import pooled, statistics_of
 from fedgen.geometry.uploads import size_bytes
 from fedgen.ggeur.method import COUNTS, MEANS, PROTOTYPES, ROOTS, TRUSTED, Ggeur
 from fedgen.server.report.page import write_report
@@ -50,29 +50,27 @@ def experiment(ggeur: dict[str, Any] | None = None, **tables: dict[str, Any]) ->
 
 
 def state_after_setup(federation: Federation) -> dict[str, Tensor]:
-    """The state of a server that has met every client, without a run."""
+    """Return the server's state after the setup exchange, without starting a run."""
     from fedgen.server.pools.pool import Interrupt, SerialPool
     from fedgen.server.rounds.loop import Session
     from fedgen.server.rounds.star import StarLoop
     from fedgen.server.store.checkpoint import RunState
 
     state = federation.method.initial_state(0)
-    session = Session(federation, SerialPool(federation, Interrupt()), RunState(-1, state), Quiet())  # type: ignore[arg-type]
+    session = Session(federation, SerialPool(federation, Interrupt()), RunState(-1, state), SilentJournal())  # type: ignore[arg-type]
     StarLoop().run_round(session, evaluate=False)
     return session.run_state.state
 
 
-class Quiet:
+class SilentJournal:
     def event(self, *_: Any, **__: Any) -> None: ...
 
 
-def all_statistics(federation: Federation, minimum: int) -> Any:
-    """Of what clients hold, without the classes that they keep to themselves."""
-    from fedgen.geometry.statistics import pooled
-
-    x, y = federation.dataset.x.flatten(1), federation.dataset.y
-    parts = [statistics_of(x[shard], y[shard], 10) for shard in federation.shards]
-    return pooled(part.only(part.counts >= minimum) for part in parts)
+def pool_sent_statistics(federation: Federation, minimum: int) -> Any:
+    """Pool the clients' statistics directly, without the classes that they withhold."""
+    data = federation.dataset
+    uploads = [statistics_of(data.x[shard].flatten(1), data.y[shard], 10) for shard in federation.shards]
+    return pooled(upload.only(upload.counts >= minimum) for upload in uploads)
 
 
 UPLOADS: list[dict[str, Any]] = [
@@ -90,7 +88,7 @@ UPLOADS: list[dict[str, Any]] = [
 @pytest.mark.parametrize("minimum", [1, 8])
 def test_the_server_gets_the_pooled_statistics_of_all_clients(ggeur: dict[str, Any], minimum: int) -> None:
     federation = Federation(experiment({**ggeur, "minimum_count": minimum}))
-    state, expected = state_after_setup(federation), all_statistics(federation, minimum)
+    state, expected = state_after_setup(federation), pool_sent_statistics(federation, minimum)
     torch.testing.assert_close(state[COUNTS].double(), expected.counts)
     torch.testing.assert_close(state[MEANS].double(), expected.means, rtol=1e-3, atol=1e-3)
     blocks = [expected.with_shared().within().scaled(1 / float(expected.counts.sum())).dense()]
@@ -107,21 +105,21 @@ def test_the_server_gets_the_pooled_statistics_of_all_clients(ggeur: dict[str, A
         assert state[PROTOTYPES][5][~sent].isnan().all()
 
 
-FACTORISED: list[dict[str, Any]] = [
+ALL_UPLOADS: list[dict[str, Any]] = [
     *UPLOADS,
     {"upload": "second_moment", "precision": "float16"},
     {"upload": "low_rank", "precision": "float16", "rank": 4},
     {"precision": "float32"},
     {"epsilon": 50.0, "clip": 10.0},
 ]
-MATRIX = ("eigh", "eigvalsh", "eig", "cholesky", "cholesky_ex", "svd", "qr", "ldl_factor", "lu_factor", "inv")
+FACTORISATIONS = ("eigh", "eigvalsh", "eig", "cholesky", "cholesky_ex", "svd", "qr", "ldl_factor", "lu_factor", "inv")
 
 
 @pytest.fixture
-def factorised(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def factorisations(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The factorisations that this process makes, by name."""
     calls: list[str] = []
-    for name in MATRIX:
+    for name in FACTORISATIONS:
         whole = getattr(torch.linalg, name)
 
         def counted(*given: Any, name: str = name, whole: Any = whole, **more: Any) -> Any:
@@ -133,30 +131,33 @@ def factorised(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.extra_cases
-@pytest.mark.parametrize("ggeur", FACTORISED, ids=str)
+@pytest.mark.parametrize("ggeur", ALL_UPLOADS, ids=str)
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
-def test_one_factorisation_a_class_and_federation(
-    ggeur: dict[str, Any], mode: str, tmp_path: Path, factorised: list[str]
+def test_a_run_factorises_each_pooled_covariance_once(
+    ggeur: dict[str, Any], mode: str, tmp_path: Path, factorisations: list[str]
 ) -> None:
-    """In a whole run.  The axes of a low-rank upload are those of other matrices: a participant's own, once a class."""
-    chosen = experiment(
+    """For a low-rank upload, each participant also factorises each of its own classes once."""
+    settings = experiment(
         {"minimum_count": 1, "penalty": 0.03, **ggeur, "mode": mode}, federation={"rounds": 2, "cohort": 4}
     )
-    assert run(chosen, tmp_path / "run").state == "completed"
-    own = Federation(chosen).data_distribution.counts
-    axes = int((own > 1).sum()) if ggeur.get("upload") == "low_rank" else 0
-    checks = len(factorised) - (1 if ggeur.get("upload") == "second_moment" else 10) - axes
+    assert run(settings, tmp_path / "run").state == "completed"
+    class_counts = Federation(settings).data_distribution.counts
+    by_clients = int((class_counts > 1).sum()) if ggeur.get("upload") == "low_rank" else 0
+    by_server = 1 if ggeur.get("upload") == "second_moment" else 10
     # Bounded pooling also tests each covariance that was sent, and repairs those that are not positive definite.
-    assert 0 <= checks <= (2 * int((own > 0).sum()) if ggeur.get("pooling") == "bounded" else 0), factorised
+    max_checks = 2 * int((class_counts > 0).sum()) if ggeur.get("pooling") == "bounded" else 0
+    assert 0 <= len(factorisations) - by_server - by_clients <= max_checks, factorisations
 
 
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("mode", ["centred", "paper"])
 @pytest.mark.parametrize("clock", ["rounds", "events"])
-def test_peers_share_that_factorisation(mode: str, clock: str, tmp_path: Path, factorised: list[str]) -> None:
+def test_gossip_peers_share_one_factorisation_per_class(
+    mode: str, clock: str, tmp_path: Path, factorisations: list[str]
+) -> None:
     tables = {"federation": {"mode": "gossip", "rounds": 2}, "gossip": {"topology": "ring", "clock": clock}}
     run(experiment({"minimum_count": 1, "mode": mode}, **tables), tmp_path / "run")
-    assert len(factorised) == 10 + 1  # the last one chooses the ridge penalty
+    assert len(factorisations) == 10 + 1  # the last one chooses the ridge penalty
 
 
 def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
@@ -166,14 +167,11 @@ def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
     assert isinstance(method, Ggeur)
     broadcast = method.broadcast(method.initial_state(0), -1)
     block = federation.block(torch.arange(8), broadcast.start, {}, -1)
-    rare = (
-        torch.stack([torch.bincount(y[:count], minlength=10) for y, count in zip(block.y, block.counts, strict=True)])
-        < 8
-    )
-    assert rare.any()
-    assert not rare.all()
+    is_withheld = federation.data_distribution.counts < 8
+    assert is_withheld.any()
+    assert not is_withheld.all()
     rows = method.client_update(broadcast, block).rows
-    changed = torch.where(rare.gather(1, block.y)[..., None, None, None], 9.0, block.x)
+    changed = torch.where(is_withheld.gather(1, block.y)[..., None, None, None], 9.0, block.x)
     other = replace(block, samples=Samples.of(changed, block.y))
     assert torch.equal(method.client_update(broadcast, other).rows, rows)
 
@@ -181,11 +179,12 @@ def test_a_class_below_the_minimum_leaves_no_trace_in_the_row() -> None:
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
 def test_clients_train_on_real_and_generated_samples(mode: str) -> None:
     federation = Federation(experiment({"mode": mode, "minimum_count": 1}))
-    method, state = federation.method, state_after_setup(federation)
+    method = federation.method
+    state = state_after_setup(federation)
     assert isinstance(method, Ggeur)
     broadcast = method.broadcast(state, 0)
     block = federation.block(torch.tensor([6, 2]), broadcast.start, {}, 0)
-    augmented = method.augmented(broadcast.tensors, block)
+    augmented = method.augment_block(broadcast.tensors, block)
     for row in range(2):
         count, total = int(block.counts[row]), int(augmented.counts[row])
         assert torch.equal(augmented.x[row, :count], block.x[row, :count])
@@ -193,30 +192,31 @@ def test_clients_train_on_real_and_generated_samples(mode: str) -> None:
         filled = torch.bincount(augmented.y[row, :total], minlength=10)
         assert filled.tolist() == held.clamp_min(30).tolist()
         assert not augmented.x[row, total:].any()
-    alone = method.augmented(broadcast.tensors, federation.block(torch.tensor([2]), broadcast.start, {}, 7))
+    alone = method.augment_block(broadcast.tensors, federation.block(torch.tensor([2]), broadcast.start, {}, 7))
     assert torch.equal(alone.x[0], augmented.x[1, : alone.longest]), "in any block and round the same samples"
 
 
 def test_cached_samples_equal_newly_generated_ones() -> None:
     federation = Federation(experiment())
-    method, state = federation.method, state_after_setup(federation)
+    method = federation.method
+    state = state_after_setup(federation)
     assert isinstance(method, Ggeur)
     broadcast = method.broadcast(state, 0)
     block = federation.block(torch.arange(3), broadcast.start, {}, 0)
-    first, again = (method.augmentations(broadcast.tensors, block) for _ in range(2))
+    first, again = (method.augment_clients(broadcast.tensors, block) for _ in range(2))
     assert all(one is other for one, other in zip(first, again, strict=True))
     fresh = Federation(experiment()).method
     assert isinstance(fresh, Ggeur)
     assert all(
         torch.equal(one.x, other.x)
-        for one, other in zip(first, fresh.augmentations(broadcast.tensors, block), strict=True)
+        for one, other in zip(first, fresh.augment_clients(broadcast.tensors, block), strict=True)
     )
     moved = {**broadcast.tensors, MEANS: broadcast.tensors[MEANS] + 1}
-    assert not torch.equal(method.augmentations(moved, block)[0].x, first[0].x)
+    assert not torch.equal(method.augment_clients(moved, block)[0].x, first[0].x)
 
 
 def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.geometry.sampler.MOST_BYTES", 100)
+    monkeypatch.setattr("fedgen.geometry.sampler.MAX_CACHE_BYTES", 100)
     from fedgen.geometry.sampler import AugmentedSet
 
     recall, places = Recall(), torch.arange(2)
@@ -230,13 +230,13 @@ def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path) -> None:
-    chosen = experiment({"start": start, "minimum_count": 1}, federation={"rounds": 0})
-    result = run(chosen, tmp_path / "run")
+    settings = experiment({"start": start, "minimum_count": 1}, federation={"rounds": 0})
+    result = run(settings, tmp_path / "run")
     assert (result.state, result.rounds) == ("completed", 0)
     assert result.metrics["accuracy"] > 0.85
-    federation = Federation(chosen)
+    federation = Federation(settings)
     if start == "ridge":
-        head = ridge(all_statistics(federation, 1))
+        head = ridge(pool_sent_statistics(federation, 1))
         scores = head(federation.dataset.test_x.flatten(1))
         right = (scores.argmax(1) == federation.dataset.test_y).double().mean()
         assert result.metrics["accuracy"] == pytest.approx(float(right))
@@ -248,7 +248,7 @@ def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_path: Path) -> None:
-    """Not by one test sample."""
+    """The accuracies are equal to the last test sample."""
     partitions = ["iid", {"name": "label_skew", "beta": 0.1}, {"name": "dirichlet", "alpha": 0.05}]
     accuracies = [
         run(
@@ -267,8 +267,8 @@ def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_pat
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean", "none"])
 def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Path) -> None:
-    chosen = experiment({"start": start, "minimum_count": 1000}, federation={"rounds": 1}, tracking={"report": True})
-    result = run(chosen, tmp_path / "run")
+    settings = experiment({"start": start, "minimum_count": 1000}, federation={"rounds": 1}, tracking={"report": True})
+    result = run(settings, tmp_path / "run")
     assert result.state == "completed"
     assert "Nothing was generated: no class reached minimum_count" in (result.folder / "report.html").read_text()
 
@@ -328,10 +328,11 @@ def test_bytes_of_the_setup_exchange_are_counted(tmp_path: Path) -> None:
 
 def test_normalised_embeddings_have_length_one_everywhere() -> None:
     federation = Federation(experiment({"normalise": True, "minimum_count": 1}))
-    method, state = federation.method, state_after_setup(federation)
+    method = federation.method
+    state = state_after_setup(federation)
     assert isinstance(method, Ggeur)
     broadcast = method.broadcast(state, 0)
-    augmented = method.augmented(broadcast.tensors, federation.block(torch.arange(2), broadcast.start, {}, 0))
+    augmented = method.augment_block(broadcast.tensors, federation.block(torch.arange(2), broadcast.start, {}, 0))
     lengths = augmented.x.flatten(2).norm(dim=2)[augmented.mask]
     torch.testing.assert_close(lengths, torch.ones_like(lengths))
     prepared = method.prepare_samples(broadcast, federation.block(torch.arange(2), broadcast.start, {}, 0))
@@ -360,16 +361,16 @@ def test_attackers_corrupt_the_setup_exchange_unless_they_start_later() -> None:
 )
 def test_an_attack_a_hundred_times_too_large_stays_out_of_a_bounded_pool(ggeur: dict[str, Any]) -> None:
     attack = {"attack": {"name": "scaling", "scale": 100.0}, "clients": [3]}
-    honest = all_statistics(Federation(experiment()), 1)
+    honest = pool_sent_statistics(Federation(experiment()), 1)
     plain = state_after_setup(Federation(experiment({**ggeur, "minimum_count": 1}, byzantine=attack)))
     bounded = state_after_setup(Federation(experiment({**ggeur, **BOUNDED}, byzantine=attack)))
-    damage, left = ((state[MEANS] - honest.means).norm() / honest.means.norm() for state in (plain, bounded))
-    print(float(damage), float(left))
-    assert left < 0.5 * damage
+    plain_error = (plain[MEANS] - honest.means).norm()
+    bounded_error = (bounded[MEANS] - honest.means).norm()
+    assert bounded_error < 0.5 * plain_error
 
 
 def test_a_bounded_prototype_is_no_longer_than_others() -> None:
-    """It is the centre of samples at every other client."""
+    """A prototype matters because every other client generates samples around it."""
     attack = {"attack": {"name": "scaling", "scale": 100.0}, "clients": [3]}
     settings = {"precision": "float32", "prototypes": 4, "mode": "code"}
     lengths = {}
@@ -384,12 +385,12 @@ def test_a_bounded_prototype_is_no_longer_than_others() -> None:
 @pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", quick(registry.members("attack"), "alie", "forged", "garbage", "label_flip"))
 def test_a_run_completes_under_every_attack_on_the_setup_exchange(attack: str, tmp_path: Path) -> None:
-    """Under the mean of admitted statistics as under the bounded pool; a run may end degraded, never fail."""
+    """This holds for summed statistics and for the bounded pool."""
     for name, ggeur in {"sum": {}, "gather": BOUNDED}.items():
-        chosen = experiment(
+        settings = experiment(
             ggeur, byzantine={"attack": attack, "clients": [1, 5]}, federation={"rounds": 2, "cohort": 8}
         )
-        assert run(chosen, tmp_path / name).state == "completed"
+        assert run(settings, tmp_path / name).state == "completed"
 
 
 # Gossip.
@@ -409,15 +410,15 @@ def test_statistics_are_flooded_in_gossip(tmp_path: Path) -> None:
     assert star.metrics["accuracy"] > 0.8
 
 
-PICTURES = {"augmentation", "augmentation-distance", "augmentation-samples", "augmentation-shapes"}
-EXHIBITS = [
+FIGURES = {"augmentation", "augmentation-distance", "augmentation-samples", "augmentation-shapes"}
+REPORT_ITEMS = [
     *("augmentation-words", "augmentation", "augmentation-distance", "augmentation-shapes"),
     *("augmentation-shapes-words", "augmentation-samples", "augmentation-table"),
 ]
 
 
-def exhibits(folder: Path) -> dict[str, dict[str, Any]]:
-    """What the method shows, by name; all of it after the exchange of statistics."""
+def read_report_items(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the method's report items by name, all of which must come from the setup exchange."""
     lines = read_lines(folder / "exhibits.jsonl")
     assert {(line["round"], line["by"]) for line in lines} == {(-1, "method")}
     assert len(lines) == len({line["name"] for line in lines})
@@ -425,33 +426,33 @@ def exhibits(folder: Path) -> dict[str, dict[str, Any]]:
 
 
 def test_a_report_shows_what_was_generated(tmp_path: Path) -> None:
-    """Counts, distances, bytes and pictures; inside another wrapper too, and again from the folder alone."""
+    """It has counts, distances, bytes and figures, also inside another wrapper, and is rebuilt from the folder."""
     wrappers = [{"name": "ggeur", "target": 30, "minimum_count": 1}, "worker_momentum"]
-    chosen = experiment(training={"block": 3, "wrappers": wrappers}, tracking={"report": True})
-    folder = run(chosen, tmp_path / "run").folder
-    shown = exhibits(folder)
-    assert list(shown) == EXHIBITS, "once, in the order of the report"
-    panels = shown["augmentation"]["panels"]
+    settings = experiment(training={"block": 3, "wrappers": wrappers}, tracking={"report": True})
+    folder = run(settings, tmp_path / "run").folder
+    items = read_report_items(folder)
+    assert list(items) == REPORT_ITEMS, "once, in the order of the report"
+    panels = items["augmentation"]["panels"]
     before, after = torch.tensor(panels["before"]).long().mT, torch.tensor(panels["after"]).long().mT
-    assert torch.equal(before, Federation(chosen).data_distribution.counts)
+    assert torch.equal(before, Federation(settings).data_distribution.counts)
     assert torch.equal(after, before.clamp_min(30))
-    means = [sum(curve["y"]) / 8 for curve in shown["augmentation-distance"]["curves"]]
+    means = [sum(curve["y"]) / 8 for curve in items["augmentation-distance"]["curves"]]
     assert means[1] < means[0]
     assert means[3] < means[2]
-    words = shown["augmentation-words"]["text"]
+    words = items["augmentation-words"]["text"]
     assert "172 kB of statistics" in words, 8 * 10 * (1 + 64 + 64 * 65 // 2)
     assert [f"{mean:.2f}" in words for mean in means] == [True] * 4
-    alike = re.findall(r"by (0\.\d+)", shown["augmentation-shapes-words"]["text"])
+    alike = re.findall(r"by (0\.\d+)", items["augmentation-shapes-words"]["text"])
     assert alike[0] > alike[1]
     page = (folder / "report.html").read_text()
     for words in ("Generated samples", f"{int(before[2, 3])} → 30", "Shapes of one class", "172 kB of statistics"):
         assert words in page
-    assert {path.stem for path in (folder / "figures").iterdir()} >= PICTURES
+    assert {path.stem for path in (folder / "figures").iterdir()} >= FIGURES
     (folder / "report.html").unlink()
     assert write_report(folder).read_text() == page
 
 
-def test_the_report_of_a_gossip_says_how_statistics_travel(tmp_path: Path) -> None:
+def test_the_report_of_a_gossip_run_says_that_statistics_are_flooded(tmp_path: Path) -> None:
     ring = {"federation": {"rounds": 1, "mode": "gossip"}, "gossip": {"topology": "ring"}}
     page = (run(experiment(**ring, tracking={"report": True}), tmp_path / "run").folder / "report.html").read_text()
     assert not missing(page, "statistics of every peer, 172 kB")
@@ -463,12 +464,12 @@ def test_the_report_of_a_gossip_says_how_statistics_travel(tmp_path: Path) -> No
 def test_shapes_are_compared_between_domains_where_there_are_some(data_dir: Path, tmp_path: Path) -> None:
     """Eight clients of four domains; classes have names in the pictures."""
     office = {"dataset": "office_caltech10", "partition": "domains", "clients": 8}
-    chosen = experiment(data=office, federation={"rounds": 0}, tracking={"report": True})
-    folder = run(chosen, tmp_path / "run").folder
-    shapes = exhibits(folder)["augmentation-shapes"]
+    settings = experiment(data=office, federation={"rounds": 0}, tracking={"report": True})
+    folder = run(settings, tmp_path / "run").folder
+    shapes = read_report_items(folder)["augmentation-shapes"]
     assert shapes["row_names"] == shapes["column_names"] == ["amazon", "caltech10", "dslr", "webcam"]
     assert len(shapes["panels"][""]) == 4
-    pictures = {name: (folder / "figures" / f"{name}.svg").read_text() for name in PICTURES}
+    pictures = {name: (folder / "figures" / f"{name}.svg").read_text() for name in FIGURES}
     assert "webcam" in pictures["augmentation-shapes"]
     assert all("headphones" in pictures[name] for name in ("augmentation", "augmentation-samples"))
     assert "different domains agree" in (folder / "report.html").read_text()
@@ -486,8 +487,8 @@ def test_settings_that_do_not_fit_are_explained() -> None:
         check_federation(experiment(training={"wrappers": []}, federation={"rounds": 0}))
 
 
-def test_the_setup_exchange_has_a_reference_of_zeros(registered: Callable[..., Any], tmp_path: Path) -> None:
-    """Row-wise attacks see one of the row's size in every exchange."""
+def test_attacks_get_a_reference_of_zeros_in_the_setup_exchange(registered: Callable[..., Any], tmp_path: Path) -> None:
+    """In every exchange, the reference has the size of a row."""
     seen: list[tuple[int, int, bool]] = []
 
     @registered("attack", "curious")
@@ -505,8 +506,8 @@ def test_the_setup_exchange_has_a_reference_of_zeros(registered: Callable[..., A
             )
             return rows, attack_context.weights, attack_context.memory
 
-    chosen = experiment(byzantine={"attack": "curious", "clients": [0, 1]}, federation={"rounds": 1, "cohort": 8})
-    assert run(chosen, tmp_path / "run").state == "completed"
+    settings = experiment(byzantine={"attack": "curious", "clients": [0, 1]}, federation={"rounds": 1, "cohort": 8})
+    assert run(settings, tmp_path / "run").state == "completed"
     assert set(seen) == {(-1, 0, False), (0, 0, True)}
 
 
@@ -526,10 +527,12 @@ def test_the_tiny_benchmark_of_domains_prints_a_table() -> None:
     assert "| centralised, same samples |" in done.stdout
 
 
-def test_many_clients_are_not_all_generated_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.ggeur.method.MOST_CLIENTS", 3)
+def test_the_report_generates_the_samples_of_the_first_clients_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fedgen.ggeur.method.MAX_REPORTED_CLIENTS", 3)
     folder = run(experiment(federation={"rounds": 1}, tracking={"report": True}), tmp_path / "run").folder
-    assert len(exhibits(folder)["augmentation-table"]["rows"]) == 3
+    assert len(read_report_items(folder)["augmentation-table"]["rows"]) == 3
     assert "Of the first 3 of 8 clients, " in (folder / "report.html").read_text()
 
 

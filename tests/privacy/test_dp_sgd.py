@@ -100,8 +100,8 @@ def test_no_client_reveals_its_number_of_samples_through_new_ones(tiny: Callable
     state["ggeur.counts"] += 50
     tensors = method.broadcast(state, 0).tensors
     block = federation.block(torch.tensor([0]), state["model"], {}, 0)
-    (whole,) = method.augmentations(tensors, block)
-    (fewer,) = method.augmentations(tensors, replace(block, counts=block.counts - 1))
+    (whole,) = method.augment_clients(tensors, block)
+    (fewer,) = method.augment_clients(tensors, replace(block, counts=block.counts - 1))
     assert len(whole.y) == int(block.counts) + 300
     assert torch.equal(whole.x[whole.real :], fewer.x[fewer.real :])
 

@@ -123,12 +123,12 @@ def _measure_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost
     block = federation.block(torch.arange(simulated), federation.method.initial_state(0)["model"], {}, ROUND_OFFSET)
     releases = ceil(NUMBERS / exchange.encoding.layout.size)
     rows = [
-        exchange.rows(lambda places: no_sample, replace(block, round=ROUND_OFFSET + each)).sum(0)
+        exchange.encode_rows(lambda places: no_sample, replace(block, round=ROUND_OFFSET + each)).sum(0)
         for each in range(releases)
     ]
     noise = torch.stack(rows) * sqrt(noise_sources / simulated)
     with_sample, without_sample = (
-        exchange.encoding.encode(exchange.statistics(*each)) for each in (one_sample, no_sample)
+        exchange.encoding.encode(exchange.compute_statistics(*each)) for each in (one_sample, no_sample)
     )
     change = with_sample - without_sample
     deviations = torch.ones_like(change)

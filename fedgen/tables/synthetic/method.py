@@ -18,7 +18,7 @@ from fedgen.contracts.method import EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.exhibits import ReportItem
-from fedgen.ggeur.setup_exchange import places_of, take_to_host
+from fedgen.ggeur.setup_exchange import sample_indices_of, take_to_host
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import skellam
 from fedgen.machine.process import one_thread
@@ -240,7 +240,7 @@ class Marginals(Method):
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         counting, sketch = self.unpack_state(broadcast.tensors)
         rows = np.zeros((len(block.clients), broadcast.reply_layout.size))
-        for row, places in zip(rows, places_of(block), strict=True):
+        for row, places in zip(rows, sample_indices_of(block), strict=True):
             x, y = take_to_host(block.samples, places)
             features = (x if self.run_info.scaling is None else self.run_info.scaling.restored(x)).numpy()
             if broadcast.phase == PAIRS:

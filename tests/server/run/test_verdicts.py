@@ -193,7 +193,7 @@ def test_ggeur_counts_duplicates_once(on_images):
     y = torch.arange(20) % 2
     x = torch.from_numpy(images(y.numpy())).flatten(1)
     x[y == 1] = x[1:5:2].repeat(5, 1)
-    assert Federation(experiment).method.exchange.statistics(x, y).counts.tolist() == [10, 0]
+    assert Federation(experiment).method.exchange.compute_statistics(x, y).counts.tolist() == [10, 0]
 
 
 @pytest.mark.extra
