@@ -113,6 +113,13 @@ _RENAMED = {
 """Module -> old name of a function, class or constant -> its name in that module, or its full name."""
 
 _MEMBERS = {
+    "Spsa": {
+        "first_state": "build_initial_state",
+        "form": "log_format",
+        "near_limit": "describe_near_limit",
+        "on_grid": "round_to_grid",
+        "relayed": "relay",
+    },
     "Attack": {"takes": "target_types"},
     "Broadcast": {"ruled": "uses_aggregator"},
     COMPONENT: {"idle": "ignored_settings"},

@@ -108,7 +108,7 @@ PLUGINS = {
     "table_intake": "fedgen.tables.table_intake:TableInputReader",
     "fingerprint": "fedgen.custom.fingerprint:fingerprint",
     "module_snapshot": "fedgen.custom.module_copy:snapshot",
-    "borrowed_initial_state": "fedgen.spsa.replica_tasks:borrowed_initial_state",
+    "borrowed_initial_state": "fedgen.spsa.replica_tasks:borrow_initial_state",
     "build_seeded": "fedgen.custom.seeding:build_seeded",
     "with_personal_models": "fedgen.methods.algorithm:WithPersonalModels",
     "server_step": "fedgen.methods.server_step:ServerStep",

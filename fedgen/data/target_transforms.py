@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.splits import Splits
 from fedgen.machine.generator import own_global_generators
 
@@ -69,6 +70,7 @@ def _name_labels(source: Any, declared: Sequence[str]) -> list[tuple[int, str]]:
                 transformed = np.asarray(transform(label))
                 pairs.append((int(transformed.argmax() if transformed.size > 1 else transformed.item()), names[label]))
             except Exception:  # it need not accept a class that does not occur
+                raise_if_bug()
                 continue
     return pairs
 

@@ -14,6 +14,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.geometry.effects import MAX_CLASSES, MAX_MEAN_VALUES
 from fedgen.geometry.heads import linear_names
@@ -171,6 +172,7 @@ class GgeurParameters(MethodWrapper):
                 outputs = torch.func.functional_call(self.learner.model.fresh().eval(), head, (x.to(device),))
             mismatches = int((outputs.argmax(1).cpu() != linear_predictions).sum())
         except Exception:  # a custom module may need other inputs
+            raise_if_bug()
             return None
         return mismatches <= TOLERATED_MISMATCHES
 

@@ -96,7 +96,7 @@ class Flooding(Gossip):
         if round < 0:
             return super().run_round(session, evaluate)
         if round == 0 and federation.method.setup_rounds:  # which may have replaced the model of all peers
-            state = method.on_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
+            state = method.round_to_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
             state["model"] = state["model"].repeat(federation.run_info.clients, 1)
             run_state.state = self.adopt(federation, state) if session.pool.remote else state
         state = run_state.state
@@ -233,7 +233,7 @@ def _draw_hop(federation: Federation, round: int, number: int, is_offline: Array
 def _count_message_bytes(federation: Federation) -> int:
     """Return the size of a message: its age in one byte, its origin, its numbers, and perhaps a signature."""
     origin_bytes = max(1, ceil((federation.network.peers - 1).bit_length() / 8))
-    unsigned_bytes = 1 + origin_bytes + _get_spsa(federation).form.count_payload_bytes(1)
+    unsigned_bytes = 1 + origin_bytes + _get_spsa(federation).log_format.count_payload_bytes(1)
     is_signed = federation.experiment.gossip.signatures
     if is_signed is None:
         is_signed = bool(federation.experiment.byzantine.clients)
@@ -334,6 +334,6 @@ def _note_end(session: Session, state: Tensors, flood: Flood) -> None:
         session.journal.exhibit({"round": round, "by": "run", **table.to_json()})
     peer = torch.from_numpy(np.flatnonzero(_mark_served_peers(session.federation))[:1])
     weights = session.tables.rows(state["model"], peer).collect()[0, session.federation.method.layout.parameters]
-    warning = _get_spsa(session.federation).near_limit(weights, Grid(float(state["unit"])))
+    warning = _get_spsa(session.federation).describe_near_limit(weights, Grid(float(state["unit"])))
     if warning:
         session.journal.event("note", round, reason=warning)

@@ -251,7 +251,7 @@ class Spsa(Method):
         return self.learner.trainer.optimizer.weight_decay
 
     @lazy_property
-    def form(self) -> LogFormat:
+    def log_format(self) -> LogFormat:
         """The format of updates.log. With shared directions, the aggregate is logged as the only sender's message."""
         return LogFormat(
             clients=1 if self.shared else self.run_info.clients,
@@ -269,25 +269,25 @@ class Spsa(Method):
         return GroupedProbe(trainer.model) if self.shared else StackedProbe(trainer.model)
 
     def initial_state(self, replica: int) -> Tensors:
-        state = self.first_state(self.learner.model.initial(self.run_info.streams, replica))
-        return self.on_grid(state) if self.run_info.gossip else state
+        state = self.build_initial_state(self.learner.model.initial(self.run_info.streams, replica))
+        return self.round_to_grid(state) if self.run_info.gossip else state
 
-    def on_grid(self, state: Tensors) -> Tensors:
+    def round_to_grid(self, state: Tensors) -> Tensors:
         """Choose the grid for the start model [d] of a state, and round the model to it in place."""
         row = state["model"]
         replica = Replica.from_initial(self.recipe, row[self.layout.parameters])
         return self._state_after_step(state, row, replica, record=b"")
 
-    def first_state(self, model: Tensor) -> Tensors:
+    def build_initial_state(self, model: Tensor) -> Tensors:
         """Build the initial state around model[d]. "unit" is 0 until the first step chooses the grid."""
-        sender_count = self.form.clients
+        sender_count = self.log_format.clients
         state = {
             "model": model,
             "unit": torch.zeros((), dtype=torch.float64),
             "level": torch.zeros((), dtype=torch.int64),
             "agreement": torch.zeros(sender_count, dtype=torch.float64),
             "audits": torch.zeros(sender_count, dtype=torch.int64),
-            RECORD_KEY: torch.zeros(self.form.longest_record_bytes, dtype=torch.uint8),
+            RECORD_KEY: torch.zeros(self.log_format.longest_record_bytes, dtype=torch.uint8),
         }
         if self.pool:
             state[SUMS_KEY] = torch.zeros(self.pool, dtype=torch.int64)
@@ -383,25 +383,25 @@ class Spsa(Method):
 
     def _read_last_record(self, state: Tensors) -> bytes:
         """Return the last step's encoded record, which is an empty step before the first."""
-        return self.form.cut_first_record(on_host(state[RECORD_KEY]).numpy().tobytes())
+        return self.log_format.cut_first_record(on_host(state[RECORD_KEY]).numpy().tobytes())
 
     def _decode_last_record(self, state: Tensors) -> LogRecord | None:
         """Return the record of the last step in which anything was received, or None."""
-        record = self.form.decode(self._read_last_record(state))
+        record = self.log_format.decode(self._read_last_record(state))
         return record if len(record.received.clients) else None
 
     def _encode_next_record(self, state: Tensors, record: LogRecord) -> bytes:
-        return self.form.encode(record, self._read_last_record(state))
+        return self.log_format.encode(record, self._read_last_record(state))
 
     def _pad_record(self, record: bytes) -> Tensor:
         """Convert an encoded record to a state tensor, which has the same size in every step."""
-        padded_record = record.ljust(self.form.longest_record_bytes, b"\0")
+        padded_record = record.ljust(self.log_format.longest_record_bytes, b"\0")
         return torch.from_numpy(np.frombuffer(padded_record, np.uint8).copy())
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        return self._step_in_place({**state, "model": state["model"].clone()}, self.relayed(inbox), round)
+        return self._step_in_place({**state, "model": state["model"].clone()}, self.relay(inbox), round)
 
-    def relayed(self, inbox: Inbox) -> Inbox:
+    def relay(self, inbox: Inbox) -> Inbox:
         """Return what the server sends to every client: all messages, or their aggregate if directions are shared."""
         if not self.shared:
             return inbox
@@ -443,7 +443,7 @@ class Spsa(Method):
         row = state["model"]
         replica = self._build_replica(state, row)
         replica.apply(round, received)
-        digest = replica.digest() if self.form.has_hash(round) else b""
+        digest = replica.digest() if self.log_format.has_hash(round) else b""
         record = self._encode_next_record(state, LogRecord(round, received, digest))
         return self._state_after_step(state, row, replica, record)
 
@@ -453,8 +453,8 @@ class Spsa(Method):
     def _build_log_entry(self, state: Tensors) -> tuple[bytes, bytes]:
         """Return the header of the log, and the bytes that the last step appends to it."""
         if self._decode_last_record(state) is None:
-            return self.form.header, b""
-        return self.form.header, self._read_last_record(state)
+            return self.log_format.header, b""
+        return self.log_format.header, self._read_last_record(state)
 
     def _replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
         """Apply the records that follow the state, up to the final step, and yield each step with its state."""
@@ -466,7 +466,7 @@ class Spsa(Method):
         encoded_record = self._read_last_record(state)
         last_record = self._decode_last_record(state)
         applied_step = last_record.step if last_record else -1
-        for record in read_records(log, self.form, encoded_record):
+        for record in read_records(log, self.log_format, encoded_record):
             if record.step <= applied_step:
                 continue
             if final_step is not None and record.step > final_step:
@@ -477,7 +477,7 @@ class Spsa(Method):
                     f"round {record.step}: the log leads to other weights than the run had (their SHA-256 differs); "
                     "was it made by another version of fedgen?"
                 )
-            encoded_record = self.form.encode(record, encoded_record)
+            encoded_record = self.log_format.encode(record, encoded_record)
             yield record.step, self._state_after_step(state, row, replica, encoded_record)
         if initial_weights is not None:
             _check_pool_sums(replica, initial_weights)
@@ -488,17 +488,17 @@ class Spsa(Method):
         weights = state["model"][self.layout.parameters]
         grid = Grid(float(state["unit"]))
         last_record = self._read_last_record(state)
-        warning = self.near_limit(weights, grid)
+        warning = self.describe_near_limit(weights, grid)
         warnings = [Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []
         return [
             *warnings,
-            tabulate_traffic(self.form, self.layout, context.round + 1, last_record, self.shared),
-            tabulate_last_step(self.form, last_record, self.shared),
+            tabulate_traffic(self.log_format, self.layout, context.round + 1, last_record, self.shared),
+            tabulate_last_step(self.log_format, last_record, self.shared),
             *tabulate_weights_at_limit(weights, grid),
             *tabulate_trust(_read_trust(state)),
         ]
 
-    def near_limit(self, weights: Tensor, grid: Grid) -> str:
+    def describe_near_limit(self, weights: Tensor, grid: Grid) -> str:
         """Return a warning if weights of the commutative form may have wrapped around, otherwise ""."""
         if not self.commutes or not grid.unit or float(weights.abs().max()) < grid.limit / 2:
             return ""

@@ -57,7 +57,7 @@ def build_lazy_state(components: Components) -> Tensors:
         return method.initial_state(0)
     model = InitialModel.blank(((method.layout.size,), method.layout.dtype))
     model.components = components
-    return method.first_state(model)
+    return method.build_initial_state(model)
 
 
 class Replicated(Remote):

@@ -135,7 +135,7 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerR
     )
 
 
-def borrowed_initial_state(federation: Federation) -> Tensors:
+def borrow_initial_state(federation: Federation) -> Tensors:
     """Return the initial state for use within one task, if possible in the module's parameters."""
     if federation.run_info.gossip:  # whose initial state is rounded to the grid
         return federation.method.initial_state(0)
@@ -156,7 +156,7 @@ def _copy_state(federation: Federation, state: Tensors | None, model_memory: Ten
         return copied_state
     if model_memory is None or not isinstance(method, Spsa):
         return method.initial_state(0)
-    return method.first_state(learner.model.initial(federation.streams, 0, out=model_memory))
+    return method.build_initial_state(learner.model.initial(federation.streams, 0, out=model_memory))
 
 
 def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaStep) -> WorkerReplica:

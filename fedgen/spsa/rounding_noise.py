@@ -22,7 +22,7 @@ from fedgen.spsa.default_eps import FLOAT32_EPS, choose_eps, has_low_precision
 from fedgen.spsa.directions import add_signs
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.replica import Replica
-from fedgen.spsa.replica_tasks import borrowed_initial_state
+from fedgen.spsa.replica_tasks import borrow_initial_state
 
 DIRECTIONS_PER_BATCH = 4
 MOST_BATCHES = 3
@@ -89,7 +89,7 @@ def describe_rounding_noise(federation: Federation, shared: None, item: None) ->
 
 def estimate_noise(federation: Federation, method: Spsa) -> NoiseEstimate:
     """Measure directions at the initial weights, on batches of the first client, until the result is clear."""
-    start = borrowed_initial_state(federation)["model"]
+    start = borrow_initial_state(federation)["model"]
     weights = method.probe.load(start)[method.layout.parameters]
     eps = float(method.eps)
     recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: eps, samples=DIRECTIONS_PER_BATCH, pool=0)

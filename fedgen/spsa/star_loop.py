@@ -48,7 +48,7 @@ class ReplicatedStar(StarLoop):
         model = session.run_state.state["model"]
         if isinstance(model, Replicated):
             method = session.federation.method
-            relayed_inbox = method.relayed(inbox) if isinstance(method, Spsa) else inbox
+            relayed_inbox = method.relay(inbox) if isinstance(method, Spsa) else inbox
             return model.apply_step(relayed_inbox, session.run_state.round)
         return super().update_state(session, inbox)
 

@@ -14,7 +14,6 @@ from fedgen.errors import SettingError
 GUARDS = {"raise_if_bug", "raise_unless_custom"}
 
 EXEMPT = {
-    "fedgen/ggeur/parameters.py": "it still needs a guard",
     "fedgen/compression/channel.py": "it raises, unless an attacker has tampered with the message",
     "fedgen/custom/tracebacks.py": "it tries to pickle an error, which it then passes on",
     "fedgen/files/measurements.py": "it reads a cache that may be damaged in any way",
