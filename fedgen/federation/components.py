@@ -106,21 +106,18 @@ class Components:
         self.custom = custom_parts(experiment)
         forget_used()  # of an earlier run in this process
         with reporting_conflicts(experiment, self):
-            self._build(experiment, example_data, counts, class_counts, probe, on_host)
+            self.streams = Streams(experiment.experiment.seed)
+            self.declared = registry.declared_class("method", experiment.training.effective_method.name)
+            self._build_learner(experiment, example_data, counts, probe, on_host)
+            self.participants = Participants(self.experiment, counts, self.streams)
+            run_info = _build_run_info(experiment, example_data, counts, class_counts, self.streams)
+            self._build_components(experiment, run_info, counts)
         check_combinations(experiment, self)
 
-    def _build(
-        self,
-        experiment: Experiment,
-        example_data: Dataset,
-        counts: Tensor,
-        class_counts: Tensor | None,
-        probe: ProbeResult | None,
-        on_host: bool,
+    def _build_learner(
+        self, experiment: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
     ) -> None:
-        self.streams = Streams(experiment.experiment.seed)
-        # 1. The model, and how it is trained.
-        self.declared = registry.declared_class("method", experiment.training.effective_method.name)
+        """Build and probe the model, build its trainer, and resolve the settings of "auto" that depend on them."""
         probe = probe or probe_for_gpu(experiment, example_data, self.streams)
         model = build_model(experiment, example_data, self.streams, probe, building_device(experiment, on_host))
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
@@ -129,82 +126,70 @@ class Components:
         if self.alternates != self.declared.traits.alternating:  # nothing further can be built
             check_combinations(experiment, self)
         self.probe = probe or ProbeResult.of(model, *engine_of(experiment, model, example_data))
-        self.engine, self.engine_reason = self.probe.engine, self.probe.engine_reason
-        samples = float(counts.double().mean())
-        learner = with_augmenter(experiment, example_data, learner_of(experiment, model, self.engine, on_host))
-        learner = with_dp_sgd(experiment, learner, samples)
+        self.engine = self.probe.engine
+        self.engine_reason = self.probe.engine_reason
+        samples_per_client = float(counts.double().mean())
+        learner = learner_of(experiment, model, self.engine, on_host)
+        learner = with_augmenter(experiment, example_data, learner)
+        learner = with_dp_sgd(experiment, learner, samples_per_client)
         _note_emulated_bfloat16(learner)
         self.learner = watch_learner(learner) if self.custom else learner
         self.experiment = resolve_auto(
             with_aggregated(with_output_kind(experiment, model.form), model),
-            ClientCost.of(experiment, model, self.engine, example_data, samples, self.probe.operations),
+            ClientCost.of(experiment, model, self.engine, example_data, samples_per_client, self.probe.operations),
             self.engine,
             self.declared.traits.gradients,
-            samples=samples,
+            samples=samples_per_client,
             tested=len(example_data.test_y),
             standardised=example_data.is_standardised,
         )
-        # 2. Who takes part.
-        self.participants = Participants(self.experiment, counts, self.streams)
-        # 3. The components.
-        privacy = experiment.privacy
-        run_info = RunInfo(
-            clients=experiment.data.clients,
-            input_shape=example_data.input_shape,
-            targets=example_data.targets,
-            streams=self.streams,
-            weights=(counts if _weighs_samples(experiment) else torch.ones_like(counts)).double(),
-            rounds=experiment.federation.rounds,
-            class_counts=class_counts,
-            scaling=example_data.scaling,
-            repeatable_noise=experiment.privacy.noise == "repeatable",
-            private=experiment.privacy.epsilon is not None,
-            cross_silo=experiment.cross_silo,
-            min_clients_per_sum=experiment.min_clients_of(experiment.data.clients)
-            if experiment.privacy.sums == "secure"
-            else 0,
-            table=_table_info(experiment, example_data),
-            token_format=_token_format(experiment, example_data),
-            embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
-            robust=_is_robust(experiment),
-            legacy_pooling=experiment.aggregation.legacy_pooling,
-            gossip=experiment.federation.mode == "gossip",
-            noisy_updates=privacy.release.name != "none" or (privacy.epsilon is not None and not privacy.per_sample),
-        )
+
+    def _build_components(self, experiment: Experiment, run_info: RunInfo, counts: Tensor) -> None:
+        """Build the method, the rule and the other components. `run_info` does not have the learner yet."""
         self.run_info = with_learner(run_info, self.learner)
-        supplied = {"run_info": self.run_info}
-        aggregation = experiment.aggregation
-        attack = experiment.byzantine.attack
-        self.method = _method_of(experiment, self.run_info, self.learner, counts)
+        self.method = _build_method(experiment, self.run_info, self.learner, counts)
         self.experiment = _store_resolved_parameters(self.experiment, self.method, self.declared.traits.resolves)
         self.function_setup = function_setup(experiment, self.declared, self.method, self.learner, counts)
-        of_functions = {"function_setup": self.function_setup}
-        rule = registry.build("rule", aggregation.rule.name, aggregation.rule.params, **supplied, **of_functions)
-        self.inner_rule: Rule = rule
-        self.rule: Rule = _wrapped(rule, "rule_wrapper", aggregation.wrappers, supplied)
+
+        aggregation = experiment.aggregation
+        self.inner_rule: Rule = self._build("rule", aggregation.rule, function_setup=self.function_setup)
+        self.rule: Rule = _wrap(self.inner_rule, "rule_wrapper", aggregation.wrappers, {"run_info": self.run_info})
+
         self.privacy_mechanism = release_of(experiment, self.run_info, self.method, self.learner, self.participants)
-        if isinstance(self.privacy_mechanism, PerSample):  # the method has declared how many steps share the noise
+        if isinstance(self.privacy_mechanism, PerSample):
+            # DP-SGD's noise depends on the method's number of steps, so the method is built again with that noise.
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
-            self.method = _method_of(experiment, with_learner(self.run_info, self.learner), self.learner, counts)
-        attackers_run_info = with_learner(replace(run_info, byzantine=self.byzantine), self.learner)
-        self.attack: Attack = registry.build(
-            "attack", attack.name, attack.params, run_info=attackers_run_info, **of_functions
-        )
-        self.attackers_method = self.method
-        if (own := self.attack.local_training()) is not None:
-            attackers = _training_as(own, self.learner)
-            self.attackers_method = _method_of(
-                experiment, with_learner(replace(run_info), attackers), attackers, counts
-            )
-        compression = experiment.training.compression
-        self.compressor: Compressor = registry.build("compression", compression.name, compression.params, **supplied)
-        selection = experiment.federation.selection
-        self.selection: Selection = registry.build("selection", selection.name, selection.params, **supplied)
+            self.method = _build_method(experiment, with_learner(self.run_info, self.learner), self.learner, counts)
+
+        self._build_attack(experiment, run_info, counts)
+        self.compressor: Compressor = self._build("compression", experiment.training.compression)
+        self.selection: Selection = self._build("selection", experiment.federation.selection)
+
         if self.custom:  # a built-in method calls custom optimisers, losses and the like
             seed_hooks("method", self.method, self.run_info)
             seed_hooks("method", self.attackers_method, self.run_info)
         if self.learner.device != HOST and has_custom_hook(self.method, "initial_state"):
-            vars(self.method)["initial_state"] = partial(_state_on, self.learner.device, self.method.initial_state)
+            # The method is a frozen dataclass, so its `initial_state` is replaced through `vars`.
+            vars(self.method)["initial_state"] = partial(
+                _move_initial_state, self.learner.device, self.method.initial_state
+            )
+
+    def _build_attack(self, experiment: Experiment, run_info: RunInfo, counts: Tensor) -> None:
+        """Build the attack, which alone knows the Byzantine clients, and the method with which these train."""
+        attackers_run_info = with_learner(replace(run_info, byzantine=self.byzantine), self.learner)
+        self.attack: Attack = self._build(
+            "attack", experiment.byzantine.attack, run_info=attackers_run_info, function_setup=self.function_setup
+        )
+        self.attackers_method = self.method
+        local_training = self.attack.local_training()
+        if local_training is not None:
+            learner = _apply_local_training(local_training, self.learner)
+            self.attackers_method = _build_method(experiment, with_learner(replace(run_info), learner), learner, counts)
+
+    def _build(self, kind: str, choice: Choice, **fields: Any) -> Any:
+        """Build a registered component. It receives `run_info` and the other fields if it declares them."""
+        fields.setdefault("run_info", self.run_info)
+        return registry.build(kind, choice.name, choice.params, **fields)
 
     def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators for custom code that runs outside the hooks."""
@@ -213,20 +198,21 @@ class Components:
     @lazy_property
     def evaluates_clients_together(self) -> bool:
         """Whether one evaluation batch may hold the samples of several clients."""
-        is_custom = self.custom.keys() & {"model.loss", "model.metrics"} or has_custom_hook(self.method, "evaluate")
+        has_custom_metrics = "model.loss" in self.custom or "model.metrics" in self.custom
+        is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
         return self.learner.model.evaluation_batch == 1 and not is_custom
 
     def channel(self, sent: Layout, local: frozenset[str] = frozenset(), phase: str = "train") -> Channel | None:
         """Return the channel that compresses rows of this layout, or None if they are sent as they are."""
         if not self.experiment.compresses or phase != "train":
             return None
-        feedback = self.experiment.federation.mode == "gossip" or self.compressor.error_feedback
-        return Channel(self.compressor, sent, self.method.layout, self.streams, feedback, local)
+        has_feedback = self.experiment.federation.mode == "gossip" or self.compressor.error_feedback
+        return Channel(self.compressor, sent, self.method.layout, self.streams, has_feedback, local)
 
     def sums_rows(self, broadcast: Broadcast) -> bool:
         """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
-        linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and self.rule.linear)
-        return linear and not (broadcast.keeps_rows or self.attack.omniscient)
+        is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and self.rule.linear)
+        return is_linear and not (broadcast.keeps_rows or self.attack.omniscient)
 
     def context(
         self,
@@ -239,23 +225,35 @@ class Components:
         root: Tensor | None = None,
         share: float = 1.0,
     ) -> Context:
-        f = self.experiment.aggregation.f
+        """Build the `Context` that the rule receives with the updates of these clients."""
         return Context(
-            reference, layout, clients, f, memory or {}, round, self.streams, root, share, self.run_info.robust
+            reference=reference,
+            layout=layout,
+            clients=clients,
+            f=self.experiment.aggregation.f,
+            memory=memory or {},
+            round=round,
+            streams=self.streams,
+            root=root,
+            share=share,
+            robust=self.run_info.robust,
         )
 
     @property
     def tolerated(self) -> tuple[str, int]:
         """The setting and the number of Byzantine updates that the rule tolerates. A function may have its own."""
-        own = self.inner_rule.function.own_f if isinstance(self.inner_rule, FunctionRule) else None
-        return ("aggregation.f", self.experiment.aggregation.f) if own is None else (OWN_F, own)
+        if isinstance(self.inner_rule, FunctionRule) and self.inner_rule.function.own_f is not None:
+            return OWN_F, self.inner_rule.function.own_f
+        return "aggregation.f", self.experiment.aggregation.f
 
     def quorum(self, rows: int, rejected: int = 0) -> Quorum:
+        """Decide whether so many admitted rows are enough for the rule, and which f it can tolerate."""
         return quorum(self.rule, self.experiment.aggregation.f, rows, rejected)
 
     def mechanism_context(
         self, clients: Tensor, weights: Tensor, layout: Layout, round: int, everyone: bool = True, reduce: str = ""
     ) -> MechanismContext:
+        """Build the context that the privacy mechanism receives with the updates of these clients."""
         return MechanismContext(
             clients=clients,
             weights=weights,
@@ -286,20 +284,25 @@ class Components:
 
     @property
     def byzantine(self) -> Tensor:
+        """bool[N], which clients are Byzantine."""
         return self.participants.byzantine
 
     def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
+        """Return the clients of a round, cut into blocks."""
         return self.participants.cohort(round, everyone, row_bytes)
 
     def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], which of these clients attack in this round."""
         return self.participants.byzantine_among(clients, round)
 
     @property
     def common_state(self) -> frozenset[str]:
+        """The keys of the state that all gossip peers share."""
         return self.method.common
 
     @property
     def evaluator_client_state(self) -> frozenset[str]:
+        """The keys of the client state that the method's own evaluator reads."""
         evaluator = self.method.state_evaluator()
         return frozenset() if evaluator is None else evaluator.client_state
 
@@ -318,10 +321,11 @@ class Components:
 
     def for_evaluation(self, state: Tensors) -> Tensors:
         """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""
-        mean = state.get(self.declared.traits.running_mean)
-        if mean is None:
+        moving_average = state.get(self.declared.traits.running_mean)
+        if moving_average is None:
             return state
-        return {**state, "model": torch.cat([mean, state["model"][..., mean.shape[-1] :]], -1)}
+        other_columns = state["model"][..., moving_average.shape[-1] :]
+        return {**state, "model": torch.cat([moving_average, other_columns], -1)}
 
     def to_state_dict(self, row: Tensor) -> Tensors:
         """Convert row[d] to a state dict; without a module, return all tensors, or the row if its size differs."""
@@ -332,10 +336,12 @@ class Components:
         if layout.size != len(row):
             return {"model": row}
         tensors = layout.view(row)
-        return {name: value for name, value in tensors.items() if name in model.layout.shapes} or tensors
+        module_tensors = {name: value for name, value in tensors.items() if name in model.layout.shapes}
+        return module_tensors or tensors
 
     @property
     def slice_width(self) -> int:
+        """The number of columns on which the rule works at one time."""
         width = self.experiment.aggregation.slice
         assert isinstance(width, int)
         return width
@@ -356,37 +362,72 @@ class Components:
         return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
 
 
+def _build_run_info(
+    experiment: Experiment, example_data: Dataset, counts: Tensor, class_counts: Tensor | None, streams: Streams
+) -> RunInfo:
+    privacy = experiment.privacy
+    weights = counts if _weighs_samples(experiment) else torch.ones_like(counts)
+    has_client_level_epsilon = privacy.epsilon is not None and not privacy.per_sample
+    min_clients_per_sum = 0
+    if privacy.sums == "secure":
+        min_clients_per_sum = experiment.min_clients_of(experiment.data.clients)
+    return RunInfo(
+        clients=experiment.data.clients,
+        input_shape=example_data.input_shape,
+        targets=example_data.targets,
+        streams=streams,
+        weights=weights.double(),
+        rounds=experiment.federation.rounds,
+        class_counts=class_counts,
+        scaling=example_data.scaling,
+        repeatable_noise=privacy.noise == "repeatable",
+        private=privacy.epsilon is not None,
+        cross_silo=experiment.cross_silo,
+        min_clients_per_sum=min_clients_per_sum,
+        table=_build_table_info(experiment, example_data),
+        token_format=_defer_token_format(experiment, example_data),
+        embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
+        robust=_is_robust(experiment),
+        legacy_pooling=experiment.aggregation.legacy_pooling,
+        gossip=experiment.federation.mode == "gossip",
+        noisy_updates=privacy.release.name != "none" or has_client_level_epsilon,
+    )
+
+
 def _note_emulated_bfloat16(learner: Learner) -> None:
     uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
     if uses_bfloat16 and lacks_bfloat16(learner.device):
         add_gpu_note("this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32")
 
 
-def _table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:
+def _build_table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:
     schema = dataset.schema
     if schema is None:
         return None
 
-    def suggested() -> TableSchema:
+    def suggest_schema() -> TableSchema:
         x = dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)
         return registry.tables().suggest_schema(schema, x.numpy())
 
     may_suggest = not schema.declared and not experiment.cross_silo
-    return TableInfo(schema, suggested if may_suggest else None, dataset.draft)
+    return TableInfo(schema, suggest_schema if may_suggest else None, dataset.draft)
 
 
-def _token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:
+def _defer_token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:
+    """Return a function that infers the format of token sequences, or None if the samples are no such sequences."""
     if dataset.x.is_floating_point() or len(dataset.input_shape) != 1:
         return None
     padding = experiment.data.dataset.params.get("padding")
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
 
 
-def _method_of(experiment: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
-    chosen, supplied = experiment.training.effective_method, {"run_info": run_info, "learner": learner}
-    inner = registry.build("method", chosen.name, chosen.params, **supplied)
+def _build_method(experiment: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
+    """Build the method with the user's training functions, inside its wrappers."""
+    choice = experiment.training.effective_method
+    fields = {"run_info": run_info, "learner": learner}
+    inner = registry.build("method", choice.name, choice.params, **fields)
     inner = with_functions(experiment, inner, run_info, learner, counts)
-    method: Method = _wrapped(inner, "wrapper", experiment.training.wrappers, supplied)
+    method: Method = _wrap(inner, "wrapper", experiment.training.wrappers, fields)
     return method
 
 
@@ -395,44 +436,51 @@ def _store_resolved_parameters(experiment: Experiment, method: Method, names: tu
     choice = experiment.training.method
     while hasattr(method, "inner"):
         method = method.inner
-    chosen = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
-    return experiment.replace(training={"method": {**choice.model_dump(), **chosen}}) if chosen else experiment
+    resolved = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
+    if not resolved:
+        return experiment
+    return experiment.replace(training={"method": {**choice.model_dump(), **resolved}})
 
 
-def _training_as(own: LocalTraining, learner: Learner) -> Learner:
+def _apply_local_training(local_training: LocalTraining, learner: Learner) -> Learner:
+    """Return the learner with the attackers' own learning rate and epochs."""
     trainer = learner.trainer
-    if own.lr is not None:
-        trainer = replace(trainer, optimizer=trainer.optimizer.scaled(own.lr / trainer.optimizer.lr))
-    if own.epochs is not None:
-        trainer = replace(trainer, epochs=own.epochs, steps=None)
+    if local_training.lr is not None:
+        trainer = replace(trainer, optimizer=trainer.optimizer.scaled(local_training.lr / trainer.optimizer.lr))
+    if local_training.epochs is not None:
+        trainer = replace(trainer, epochs=local_training.epochs, steps=None)
     return replace(learner, trainer=trainer)
 
 
 def _weighs_samples(experiment: Experiment) -> bool:
     """Return whether clients are weighted by their sample counts. Only the rule "mean" uses such weights."""
-    aggregation = experiment.aggregation
-    linear = registry.declared_class("rule", aggregation.rule.name).linear
-    kept = all(registry.declared_class("rule_wrapper", wrapper.name).keeps_weights for wrapper in aggregation.wrappers)
-    return experiment.weighs_samples and linear and kept
+    rule_class, wrapper_classes = _find_rule_classes(experiment)
+    wrappers_keep_weights = all(wrapper.keeps_weights for wrapper in wrapper_classes)
+    return experiment.weighs_samples and rule_class.linear and wrappers_keep_weights
 
 
 def _is_robust(experiment: Experiment) -> bool:
-    """Return whether the rule has to protect everything that clients send. Wrappers of gossip merges defend nothing."""
+    """Return whether the rule is a defence, which then has to protect everything that clients send."""
+    rule_class, wrapper_classes = _find_rule_classes(experiment)
+    # Wrappers that only improve gossip merges, such as variance correction, defend against nothing.
+    is_plain_mean = rule_class.linear and all(wrapper.merges_statistics for wrapper in wrapper_classes)
+    return experiment.aggregation.scope == "all" and not is_plain_mean
+
+
+def _find_rule_classes(experiment: Experiment) -> tuple[Any, list[Any]]:
     aggregation = experiment.aggregation
-    merges = all(
-        registry.declared_class("rule_wrapper", wrapper.name).merges_statistics for wrapper in aggregation.wrappers
-    )
-    return aggregation.scope == "all" and not (registry.declared_class("rule", aggregation.rule.name).linear and merges)
+    wrapper_classes = [registry.declared_class("rule_wrapper", wrapper.name) for wrapper in aggregation.wrappers]
+    return registry.declared_class("rule", aggregation.rule.name), wrapper_classes
 
 
-def _wrapped(part: Any, kind: str, wrappers: tuple[Choice, ...], supplied: Mapping[str, object]) -> Any:
+def _wrap(component: Any, kind: str, wrappers: tuple[Choice, ...], fields: Mapping[str, object]) -> Any:
     """Build the wrappers around a component, the first one innermost."""
     for wrapper in wrappers:
-        part = registry.build(kind, wrapper.name, wrapper.params, **supplied, inner=part)
-    return part
+        component = registry.build(kind, wrapper.name, wrapper.params, **fields, inner=component)
+    return component
 
 
-def _state_on(device: torch.device, initial_state: Callable[[int], Tensors], replica: int) -> Tensors:
+def _move_initial_state(device: torch.device, initial_state: Callable[[int], Tensors], replica: int) -> Tensors:
     """Put the floating-point tensors of a custom method's first state on the device, as Ray's workers do."""
     state = initial_state(replica)
     return {name: value.to(device) if value.is_floating_point() else value for name, value in state.items()}

@@ -371,10 +371,10 @@ def test_a_run_equals_the_training_loop_of_byzfl(byzfl, monkeypatch, tmp_path, r
 
 
 def test_the_reference_lists_every_field_that_a_class_receives():
-    text = (ROOT / "docs/reference/rules-and-attacks.md").read_text()
-    for heading, kind in (("context", Context), ("attack_context", AttackContext)):
-        table = text.partition(f"| `{heading}.` |")[2].partition("\n\n")[0]
-        assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [each.name for each in fields(kind)]
+    text = (ROOT / "docs/reference/classes.md").read_text()
+    for kind in (Context, AttackContext):
+        assert f"`fedgen.contracts.{kind.__name__}`" in text  # the page shows its docstring
+        assert re.findall(r"^ {4,8}(\w+):", kind.__doc__.partition("Attributes:")[2], re.MULTILINE) == [each.name for each in fields(kind)]
 
 
 def test_the_example_clips_each_layer_and_remembers_the_trend():
