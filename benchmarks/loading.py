@@ -30,7 +30,7 @@ from benchmarks.harness import header, table
 from benchmarks.loop import LR
 from benchmarks.own_task import plain_fedavg
 from fedgen import Experiment
-from fedgen.basics.reading import ReadingReport
+from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.readers import add_readers
 from fedgen.federation import Federation

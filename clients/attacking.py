@@ -23,7 +23,7 @@ from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 
 
-def attack_context_of(
+def build_attack_context(
     components: Components,
     context: Context,
     weights: Tensor,
@@ -100,7 +100,7 @@ def attack_block_rows(
     if not has_attackers or attack.omniscient or components.attacks_inboxes(phase):
         return update.rows, weights
     context = components.context(reference, layout, block.clients, block.round)
-    attack_context = attack_context_of(components, context, weights, start=start)
+    attack_context = build_attack_context(components, context, weights, start=start)
     rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), attack_context)
     if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
         raise FedgenError(
@@ -135,7 +135,7 @@ def decode_arrivals(
     return rows, weights, reasons
 
 
-def honest_among(components: Components, decision: Decision) -> HonestMean | None:
+def find_honest_mean(components: Components, decision: Decision) -> HonestMean | None:
     """Return the mean of the honest rows that the rule sees, if the experiment has Byzantine clients."""
     if not components.experiment.byzantine.clients:
         return None

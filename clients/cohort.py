@@ -24,10 +24,9 @@ from fedgen.aggregation.admission import (
 )
 from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.leaves import RemoteRef
-from fedgen.basics.reading import ReadingReport, take_reading_report
+from fedgen.basics.sample_loading import ReadingReport, take_reading_report
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.attacking import attack_block_rows, decode_arrivals
-from fedgen.clients.attacking import honest_among as honest_among
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.compressing import upload
 from fedgen.clients.reduction import KeepRows, Reduction, Sum
@@ -154,7 +153,7 @@ class SentUpdates:
     extras: dict[int, bytes] = field(default_factory=dict)
 
 
-def in_sequence(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
+def link_following_blocks(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
     """Yield blocks that one worker trains in this order, each with the clients of the next as its `following`."""
     for block, next_block in pairwise(chain(blocks, [None])):
         assert block is not None
@@ -164,7 +163,7 @@ def in_sequence(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
             yield replace(block, following=tuple(next_block.clients.tolist()))
 
 
-def block_of(federation: Federation, block_clients: BlockClients, start: Tensor, round: int) -> Block:
+def build_block(federation: Federation, block_clients: BlockClients, start: Tensor, round: int) -> Block:
     """Build the block that these clients train from the model `start`, with a function that builds the next block."""
     block = federation.block(block_clients.clients, start, block_clients.client_state, round)
     if not block_clients.following:
@@ -224,7 +223,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
     broadcast = inputs.broadcast
     layout = broadcast.reply_layout
     start = broadcast.start if block_clients.state is None else block_clients.state["model"]
-    block = block_of(federation, block_clients, start, inputs.round)
+    block = build_block(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
     rows, weights = attack_block_rows(federation, broadcast.phase, layout, block, update, broadcast.reference)
     client_state = update.client_state

@@ -15,7 +15,14 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, with_leaves
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock, in_sequence, train_block
+from fedgen.clients.cohort import (
+    BlockClients,
+    BlockReport,
+    ExchangeInputs,
+    TrainedBlock,
+    link_following_blocks,
+    train_block,
+)
 from fedgen.clients.reduction import Sum
 from fedgen.clients.remote import Page
 from fedgen.clients.sharded import Paging
@@ -99,7 +106,7 @@ def train_group(federation: Federation, shared: GroupTraining, group: Group) -> 
     tree = TreeSum(shared.blocks)
     result = TrainedGroup({}, {}, [], None)
     chunks = []
-    for number, members in zip(group.members, in_sequence(group.members.values()), strict=True):
+    for number, members in zip(group.members, link_following_blocks(group.members.values()), strict=True):
         trained = train_block(federation, shared.inputs, members)
         tree.add(Subtree(0, number), summand(shared.inputs, trained))
         chunks.append([chunk.value for chunk in trained.chunks] if shared.resident else _on_host(trained.chunks))

@@ -14,7 +14,7 @@ import torch
 from fedgen.aggregation.admission import as_sent
 from fedgen.aggregation.batches import batched_rule
 from fedgen.attacks.search import SearchingAttack, run_searches
-from fedgen.clients.attacking import attack_context_of, check_attack_result
+from fedgen.clients.attacking import build_attack_context, check_attack_result
 from fedgen.clients.compressing import PUBLIC, for_one_receiver
 from fedgen.clients.inboxes import compute_shares, gather_inbox
 from fedgen.clients.merge_records import MergeInputs, Receivers
@@ -22,7 +22,7 @@ from fedgen.clients.peers import observe
 from fedgen.contracts import AttackContext
 from fedgen.custom.origin import has_custom_hook
 from fedgen.federation.components import Components
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array
 from fedgen.rows import LocalRows
 from fedgen.topology.graph import normalise_rows
@@ -99,7 +99,7 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
         weights = torch.from_numpy(mail.received.data[edges] * messages.weights[message_indices])
         stored = peers.memories.attack.get(receiver, {})
         memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC)}
-        attack_contexts[index] = attack_context_of(components, context, weights, memory=memory, receiver=receiver)
+        attack_contexts[index] = build_attack_context(components, context, weights, memory=memory, receiver=receiver)
     return attack_contexts
 
 
@@ -107,7 +107,7 @@ def _run_attack(components: Components, peers: Receivers, contexts: dict[int, At
     """Return the results of `corrupt` for these inboxes. Searches against a batched rule advance together."""
     attack = components.attack
     mail = peers.mail
-    message_indices = beside(mail.received.indices.astype(np.int64), peers.own)
+    message_indices = to_device_of(mail.received.indices.astype(np.int64), peers.own)
 
     def gather(index: int, lazy: bool) -> LocalRows:
         inbox = message_indices[mail.inbox(index)]

@@ -27,7 +27,7 @@ from fedgen.clients.peers import Mail, observe
 from fedgen.contracts import Aggregation, Diagnostics, Inbox, Inboxes
 from fedgen.custom.origin import has_custom_hook
 from fedgen.federation.components import Components
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Tensors, canonical
 from fedgen.topology.graph import Matrix, normalise_rows, with_data
 
@@ -158,7 +158,7 @@ def _prepare_aggregations(
     messages = peers.mail.messages
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
     rejected_counts = np.diff(peers.mail.received.indptr) - np.diff(admitted.indptr)
-    message_indices = beside(admitted.indices.astype(np.int64), peers.own)
+    message_indices = to_device_of(admitted.indices.astype(np.int64), peers.own)
     batched_rule = weighing_rule(components.rule, inputs.layout)
 
     def prepare(index: int, receiver: int) -> Decision:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, in_sequence
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, link_following_blocks
 from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport
 from fedgen.clients.merging import merge_block, merge_peers
 from fedgen.clients.peers import Mail, Models, train_peers
@@ -63,7 +63,7 @@ def train_on_worker(
     """Train a plan: the peers of several blocks, and the size of each block. Large results stay with the worker."""
     all_peers, block_sizes = plan
     blocks = (with_leaves(all_peers, Tensor, partial(_select_rows, rows)) for rows in _cut_into_slices(block_sizes))
-    return [_train_block(federation, shared, block) for block in in_sequence(blocks)]
+    return [_train_block(federation, shared, block) for block in link_following_blocks(blocks)]
 
 
 def _cut_into_slices(sizes: list[int]) -> list[slice]:

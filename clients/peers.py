@@ -15,7 +15,7 @@ from fedgen.aggregation.admission import refused_statistics
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.attacking import attack_block_rows, decode_arrivals
 from fedgen.clients.client_failures import train_survivors
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, block_of
+from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
 from fedgen.clients.compressing import publish
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.federation import Federation
@@ -154,7 +154,7 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
     else:  # on a cluster, the block gets only its own
         start = block_clients.state["model"]
         broadcast = replace(broadcast, start=partly_known(federation.run_info.clients, block_clients.clients, start))
-    block = block_of(federation, block_clients, start, inputs.round)
+    block = build_block(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
 
     # A message is the trained model. For some rules, the update of the parameters follows it.

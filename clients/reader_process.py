@@ -23,7 +23,7 @@ from torch.utils.data import Dataset, default_collate
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import SampleReader, fetch
-from fedgen.basics.reading import Request, Uncollated
+from fedgen.basics.sample_loading import SampleRequest, Uncollated
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
@@ -106,7 +106,7 @@ def read_afresh(source: Source, numbers: Sequence[int] = (0,)) -> None:
     if isinstance(unopened, CustomSamples):
         unopened.read(numbers, seed=1)
     else:
-        fetch(Request(unopened, tuple(numbers)))
+        fetch(SampleRequest(unopened, tuple(numbers)))
 
 
 def _tensor_in(
@@ -149,13 +149,13 @@ class _Unpacker(pickle.Unpickler):
 
 
 @dataclass(frozen=True)
-class Failure:
+class ReaderFailure:
     """Why a reader has no result. The text is short, as a pipe keeps only a short message whole if the reader dies."""
 
     reason: str
 
     @classmethod
-    def of(cls, error: BaseException) -> Failure:
+    def of(cls, error: BaseException) -> ReaderFailure:
         return cls(describe_exception(error).partition("\n")[0][:300])
 
 
@@ -165,21 +165,21 @@ class _Pickled:
     def __init__(self, result: Packed) -> None:
         self._contents = bytes(ForkingPickler.dumps(result))
 
-    def __reduce__(self) -> tuple[Callable[[bytes], Packed | Failure], tuple[bytes]]:
+    def __reduce__(self) -> tuple[Callable[[bytes], Packed | ReaderFailure], tuple[bytes]]:
         return _unpickle, (self._contents,)
 
 
-def _unpickle(contents: bytes) -> Packed | Failure:
+def _unpickle(contents: bytes) -> Packed | ReaderFailure:
     try:
         result: Packed = pickle.loads(contents)
     except Exception as error:  # the reader has died, or this process cannot open another file
         raise_if_bug()
-        return Failure.of(error)
+        return ReaderFailure.of(error)
     return result
 
 
 class RequestedSamples(Dataset[Any]):
-    """The data set of the `DataLoader`. A batch is a `Request` whose source is a place in `sources`, or None."""
+    """The data set of the `DataLoader`. A batch is a `SampleRequest` whose source is a place in `sources`, or None."""
 
     def __init__(self, experiment: Experiment, sources: Sequence[Source], modules: Callable[[], Modules]) -> None:
         self._experiment, self._sources, self._modules = experiment, sources, modules
@@ -219,7 +219,7 @@ class RequestedSamples(Dataset[Any]):
     def _collate(self) -> Callable[[Any], object] | None:
         return function_of("data.collate", self._experiment.data.collate, "samples")
 
-    def __getitems__(self, request: Request | None) -> _Pickled | Failure | None:
+    def __getitems__(self, request: SampleRequest | None) -> _Pickled | ReaderFailure | None:
         if request is None:
             return None
         try:
@@ -227,9 +227,9 @@ class RequestedSamples(Dataset[Any]):
                 return _Pickled(self._read(replace(request, source=self._sources[request.source])))
         except Exception as error:
             raise_if_bug()
-            return Failure.of(error)
+            return ReaderFailure.of(error)
 
-    def _read(self, request: Request) -> Packed:
+    def _read(self, request: SampleRequest) -> Packed:
         """Read a batch. A `collate` that is random, needs a GPU, fails or makes views is left to the parent."""
         store = request.source
         if not isinstance(store, CustomSamples):

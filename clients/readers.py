@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from fedgen.basics.lazy_samples import reader_of
-from fedgen.basics.reading import Readers, ReadingReport, Request
-from fedgen.clients.reader_process import Failure, Modules, Packed, RequestedSamples, Source, read_afresh
+from fedgen.basics.sample_loading import Readers, ReadingReport, SampleRequest
+from fedgen.clients.reader_process import Modules, Packed, ReaderFailure, RequestedSamples, Source, read_afresh
 from fedgen.clients.request_loader import RequestLoader, RequestQueue, start_method
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.data.custom_samples import CustomSamples
@@ -67,7 +67,7 @@ class _StuckFork(Exception):
 
 
 @dataclass
-class _Trial:
+class _ReadingTrial:
     """The batches that this process has read of a source. `snapshot` shows whether reading changes the source."""
 
     batches: int = 0
@@ -101,8 +101,8 @@ class ParallelReaders(Readers):
         """Begin in this process. A fork keeps its parent's loader, whose finaliser would end the parent's readers."""
         self._process, self._inherited, self._loader = os.getpid(), self._loader, None
         self._queue = RequestQueue(self._sources)
-        self._announced: Iterable[Request] = ()
-        self._trials = {source: _Trial() for source in self._sources}
+        self._announced: Iterable[SampleRequest] = ()
+        self._trials = {source: _ReadingTrial() for source in self._sources}
         self._accepted: dict[Source, Snapshot] = {}
         self._random = {each for each in self._sources if not isinstance(each, CustomSamples) and each.is_random}
         self._failures = self._other_seeds = 0
@@ -145,7 +145,7 @@ class ParallelReaders(Readers):
         report, self._report = self._report, ReadingReport()
         return report
 
-    def expect(self, requests: Iterable[Request]) -> None:
+    def expect(self, requests: Iterable[SampleRequest]) -> None:
         self._announced = requests
         if self._count and self._wanted != "auto":
             for source in [*self._trials]:
@@ -172,19 +172,19 @@ class ParallelReaders(Readers):
             waiting.pop()
         waiting.extend(wanted[known:])
 
-    def _are_equal(self, one: Request, other: Request) -> bool:
+    def _are_equal(self, one: SampleRequest, other: SampleRequest) -> bool:
         """Compare two requests. Their seeds count once their source has drawn random numbers."""
         has_same_samples = one.source is other.source and one.numbers == other.numbers
         return has_same_samples and (one.seeds == other.seeds or one.source not in self._random)
 
-    def _pieces(self, request: Request) -> list[Request]:
+    def _pieces(self, request: SampleRequest) -> list[SampleRequest]:
         """Divide a request among the readers, unless its samples share a seed."""
         if isinstance(request.source, CustomSamples):
             return [request]
         parts = (slice(first, first + self._piece) for first in range(0, len(request.numbers), self._piece))
         return [replace(request, numbers=request.numbers[part], seeds=request.seeds[part]) for part in parts]
 
-    def read(self, request: Request, read_here: Callable[[], Any]) -> Any:
+    def read(self, request: SampleRequest, read_here: Callable[[], Any]) -> Any:
         if request.source not in self._sources:
             return read_here()
         is_gpu_idle = gpu_marker() if self._device != HOST else lambda: True
@@ -196,7 +196,7 @@ class ParallelReaders(Readers):
             self._continue_trial(request.source, waited_s)
         return result
 
-    def _read(self, request: Request, read_here: Callable[[], Any]) -> Any:
+    def _read(self, request: SampleRequest, read_here: Callable[[], Any]) -> Any:
         if not self._count or (self._wanted == "auto" and not self._accepted):
             return read_here()
         pieces = self._pieces(request)
@@ -212,15 +212,15 @@ class ParallelReaders(Readers):
         except Exception as error:
             raise_if_bug()
             self._stop()
-            values = [Failure(str(error))]
-        if not any(value is None or isinstance(value, Failure) for value in values):
+            values = [ReaderFailure(str(error))]
+        if not any(value is None or isinstance(value, ReaderFailure) for value in values):
             return values[0] if len(values) == 1 else torch.cat(values)
         result = read_here()
-        if failure := next((value for value in values if isinstance(value, Failure)), None):
+        if failure := next((value for value in values if isinstance(value, ReaderFailure)), None):
             self._count_failure(failure.reason)
         return result
 
-    def _skip_to(self, request: Request) -> bool:
+    def _skip_to(self, request: SampleRequest) -> bool:
         """Return whether a request is queued, and drop the waiting ones before it."""
         sent, waiting = self._queue.sent, self._queue.waiting
         for place, each in enumerate(chain(sent, waiting)):
@@ -236,8 +236,8 @@ class ParallelReaders(Readers):
             )
         return False
 
-    def _receive(self, request: Request, read_here: Callable[[], Any]) -> Any:
-        """Return the value of a queued request, a `Failure`, or None if it was read with another seed."""
+    def _receive(self, request: SampleRequest, read_here: Callable[[], Any]) -> Any:
+        """Return the value of a queued request, a `ReaderFailure`, or None if it was read with another seed."""
         while True:
             asked = self._queue.sent[0]
             result = self._answer(asked or request, read_here)
@@ -249,7 +249,7 @@ class ParallelReaders(Readers):
             self._random.add(request.source)
         return result.value() if self._are_equal(asked, request) else None
 
-    def _answer(self, asked: Request, read_here: Callable[[], Any]) -> Packed | Failure | None:
+    def _answer(self, asked: SampleRequest, read_here: Callable[[], Any]) -> Packed | ReaderFailure | None:
         """Wait for the oldest batch. If a fork is late, time the same work here to tell slow from stuck."""
         loader = self._loader
         assert loader is not None
@@ -322,7 +322,7 @@ class ParallelReaders(Readers):
                 self._loader = RequestLoader(self._samples, self._queue, self._count, self._method, pins)
         except Exception as error:
             raise_if_bug()
-            self._give_up(f"readers cannot start ({Failure.of(error).reason})")
+            self._give_up(f"readers cannot start ({ReaderFailure.of(error).reason})")
 
     def _count_failure(self, reason: str) -> None:
         self._failures += 1

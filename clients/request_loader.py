@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from fedgen.basics.reading import THREAD_NAME, Request
-from fedgen.clients.reader_process import Failure, Packed, RequestedSamples, Source
+from fedgen.basics.sample_loading import THREAD_NAME, SampleRequest
+from fedgen.clients.reader_process import Packed, ReaderFailure, RequestedSamples, Source
 from fedgen.files.progress import count_sample
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import own_generator
@@ -45,8 +45,8 @@ class RequestQueue:
 
     def __init__(self, sources: list[Source]) -> None:
         self._sources = sources
-        self.sent: deque[Request | None] = deque()
-        self.waiting: deque[Request] = deque()
+        self.sent: deque[SampleRequest | None] = deque()
+        self.waiting: deque[SampleRequest] = deque()
 
     def __iter__(self) -> Iterator[Any]:
         while True:
@@ -55,7 +55,7 @@ class RequestQueue:
             yield request and replace(request, source=self._sources.index(request.source))
 
     @property
-    def upcoming(self) -> list[Request]:
+    def upcoming(self) -> list[SampleRequest]:
         return [*filter(None, self.sent), *self.waiting]
 
 
@@ -92,12 +92,12 @@ class RequestLoader:
         for thread in set(threading.enumerate()) - threads:
             thread.name = THREAD_NAME
 
-    def answer(self, timeout_s: float) -> Packed | Failure | None:
+    def answer(self, timeout_s: float) -> Packed | ReaderFailure | None:
         """Return the result of the oldest sent batch. Raises RuntimeError if a reader has died, or TimeoutError."""
         deadline = monotonic() + timeout_s
         while True:
             try:
-                result: Packed | Failure | None = next(self._results)
+                result: Packed | ReaderFailure | None = next(self._results)
             except RuntimeError as error:
                 if "timed out" not in str(error):
                     raise

@@ -42,14 +42,14 @@ Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
-class Greeting:
-    """A worker's first message: its process, node and machine, or its failure, which `crowded` blames on GPU memory."""
+class WorkerStartup:
+    """A worker's first message: its process, node and machine, or the reason why it could not start."""
 
     pid: int
     node: str = ""
     introduction: Mapping[str, str] = field(default_factory=dict)
     failure: str = ""
-    crowded: bool = False
+    out_of_memory: bool = False
     notes: Sequence[str] = ()
 
 
@@ -84,7 +84,7 @@ class Worker:
 
     federation: Federation
 
-    def start(self, setup: WorkerSetup) -> Greeting:
+    def start(self, setup: WorkerSetup) -> WorkerStartup:
         """Build the federation. An error is returned, not raised, as a remote traceback is hard to read."""
         try:
             notes = setup.install()
@@ -98,10 +98,10 @@ class Worker:
             self.federation.learner.trainer.stack.most = setup.stack.most
             if not setup.stack.has_graphs:
                 self.federation.learner.trainer.release_graphs()
-            return Greeting(os.getpid(), introduction=introduction(self.federation), notes=notes)
+            return WorkerStartup(os.getpid(), introduction=introduction(self.federation), notes=notes)
         except (Exception, SystemExit) as error:
             raise_if_bug()
-            return Greeting(os.getpid(), failure=_why(error), crowded=isinstance(error, OutOfMemory))
+            return WorkerStartup(os.getpid(), failure=_why(error), out_of_memory=isinstance(error, OutOfMemory))
 
     def run(self, task: Callable[[Federation, Shared, Item], Result], shared: Shared, item: Item) -> Result:
         HEAP.trim()

@@ -64,6 +64,7 @@ _RENAMED = {
         "by_score": "krum_order",
         "nearest": "count_neighbours",
     },
+    "attacks.base": {"Draws": "AttackerDraws"},
     "basics.idle": {"Idle": "NoEffect"},
     "basics.leaves": {"Held": "RemoteRef"},
     "contracts": {
@@ -92,7 +93,7 @@ _RENAMED = {
     "evaluation.measure": {"finished_each": "finish_metrics"},
     "exhibits": {"Exhibit": "ReportItem"},
     "files.folders": {"located": "locate"},
-    "geometry.sampler": {"Augmented": "AugmentedSet"},
+    "geometry.sampler": {"Augmented": "AugmentedSet", "Recall": "AugmentationCache"},
     "geometry.shapes": {"truncated": "truncate_axes"},
     "geometry.uploads": {
         "Packed": "PackedUpload",
@@ -161,7 +162,7 @@ _MEMBERS = {
         "takes": "target_types",
         "trainings": "step_multiplier",
     },
-    "Model": {"arranged": "arrange", "goals": "objectives", "moved": "apply_update"},
+    "Model": {"arranged": "arrange", "but": "replace", "goals": "objectives", "moved": "apply_update"},
     "Partition": {"takes": "target_types"},
     "PrivacyMechanism": {"expects": "fixed_divisor"},
     "RunInfo": {"sharers": "noise_shares"},

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedgen.files.local_path import local_path
 from fedgen.files.toml_json import argument
-from fedgen.server.commands import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
-from fedgen.server.starters import STARTERS, list_components, written_for
-from fedgen.server.stress_command import add_stress
-from fedgen.server.study_commands import add_cost_options, add_json_option, add_run_config, add_study_commands
+from fedgen.server.commands.single_run import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
+from fedgen.server.commands.starters import STARTERS, list_components, written_for
+from fedgen.server.commands.stress import add_stress
+from fedgen.server.commands.studies import add_cost_options, add_json_option, add_run_config, add_study_commands
 from fedgen.sites.commands import add_site_commands
 
 if TYPE_CHECKING:
@@ -444,7 +444,7 @@ def _list(parsed: argparse.Namespace) -> int:
 
 
 def _schema(parsed: argparse.Namespace) -> int:
-    from fedgen.server.reference import experiment_schema, key_table
+    from fedgen.server.commands.reference import experiment_schema, key_table
 
     print(key_table() if parsed.markdown else json.dumps(experiment_schema(), indent=2))
     return 0

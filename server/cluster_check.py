@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from fedgen.clients.project.snapshot import ProjectSnapshot
-from fedgen.clients.worker import Greeting, WorkerSetup, introduction
+from fedgen.clients.worker import WorkerSetup, WorkerStartup, introduction
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.server.doctor import node_names
+from fedgen.server.doctor.machine import node_names
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.baseline import with_baseline
 from fedgen.server.pools.ray_cluster import connect
@@ -48,10 +48,10 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
     finally:
         connection.leave()
     has_passed = bool(greetings)
-    for name, greeting in greetings.items():
-        remarks = [*greeting.notes]
+    for name, startup in greetings.items():
+        remarks = [*startup.notes]
         machines = Machines(here, lambda event, reason, remarks=remarks: remarks.append(reason))
-        fault = greeting.failure or machines.compare(greeting.introduction, "it")
+        fault = startup.failure or machines.compare(startup.introduction, "it")
         has_passed = has_passed and not fault
         lines.append(f"{name}: {setup.project.explain(fault) if fault else 'ready'}")
         lines += [f"  note: {remark}" for remark in remarks]
@@ -60,8 +60,8 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
     return ClusterCheck([*map(printable, lines)], has_passed)
 
 
-def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, Greeting]:
-    """Return the greeting of one worker for each node. It reserves no CPU, so that only busy GPUs delay it."""
+def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, WorkerStartup]:
+    """Return the startup of one worker for each node. It reserves no CPU, so that only busy GPUs delay it."""
     from fedgen.server.pools.ray_actor import PULSE, RayWorker
 
     places = WorkerPlaces.of(ray, setup.experiment)
@@ -85,14 +85,16 @@ def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, Greeting]:
             ray.kill(actor)
 
 
-def _greeting_of(ray: Any, call: object, timeout_s: float) -> Greeting:
+def _greeting_of(ray: Any, call: object, timeout_s: float) -> WorkerStartup:
     try:
-        greeting: Greeting = ray.get(call, timeout=1)
-        return greeting
+        startup: WorkerStartup = ray.get(call, timeout=1)
+        return startup
     except ray.exceptions.GetTimeoutError:
-        return Greeting(0, failure=f"no answer within runtime.worker_timeout_s = {timeout_s:g}; its GPUs may be busy")
+        return WorkerStartup(
+            0, failure=f"no answer within runtime.worker_timeout_s = {timeout_s:g}; its GPUs may be busy"
+        )
     except ray.exceptions.RayError as error:
-        return Greeting(0, failure=f"the worker did not start ({in_short(error)})")
+        return WorkerStartup(0, failure=f"the worker did not start ({in_short(error)})")
 
 
 def describe_snapshot(snapshot: ProjectSnapshot) -> Iterator[str]:

@@ -14,7 +14,7 @@ from fedgen.basics.amounts import format_count as format_count
 from fedgen.basics.amounts import human_bytes as human_bytes
 from fedgen.basics.amounts import human_count as human_count
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, baselines_of, in_words
-from fedgen.settings.in_words import OWN_F, part_in_words
+from fedgen.settings.display_names import OWN_F, part_in_words
 from fedgen.tracking.record import NOT_FINITE
 
 OUTCOMES = ("admitted", "late", "lost", "failed", "rejected")

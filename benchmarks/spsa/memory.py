@@ -14,7 +14,7 @@ from torch import nn
 from benchmarks.harness import measured, table
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.recipe import Recipe
-from fedgen.spsa.replica import Messages, Replica
+from fedgen.spsa.replica import Replica, SpsaMessages
 
 WIDTH, LAYERS = 3_163, 10
 
@@ -62,7 +62,7 @@ def _run_case(recipe: Recipe, weights: torch.Tensor, width: int, steps: int) -> 
     with torch.inference_mode():
         for step in range(steps):
             numbers = [replica.measure(step, client, loss)[0] for client in range(8)]
-            replica.apply(step, Messages(np.arange(8), np.stack(numbers)))
+            replica.apply(step, SpsaMessages(np.arange(8), np.stack(numbers)))
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ from fedgen import Observer, RoundRecord, run
 from fedgen.server.pools import process_groups
 from fedgen.server.pools.process_groups import ProcessGroups
 from fedgen.server.pools.rank import Rank
-from fedgen.server.rounds import tables
+from fedgen.server.rounds import peer_storage as tables
 from fedgen.training.trainer import Trainer
 
 sys.path.append(str(ROOT / "tests" / "helpers"))

@@ -14,7 +14,7 @@ from fedgen.aggregation.side_channels import cap_weights
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
-from fedgen.machine.device import beside, on_host, rows_at
+from fedgen.machine.device import on_host, rows_at, to_device_of
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.rows import Select, inside
 from fedgen.topology.graph import Matrix, by_row, weighted_sums, with_data
@@ -292,7 +292,7 @@ def apart_in_inboxes(
         start = rows_at(own_models, torch.from_numpy(places))
         mean = weighted_sums(shares[places], sent).sub_(start)
         moved = rows_at(models, torch.from_numpy(places)).sub_(start)
-        moved /= beside(share[places], moved).to(moved)[:, None]
+        moved /= to_device_of(share[places], moved).to(moved)[:, None]
         parts = [rows[:, layout.parameters] for rows in (moved - mean, mean, moved)]
         lengths = torch.stack([torch.linalg.vector_norm(part, dim=1) for part in parts], dim=1)
         squares[places] = on_host(lengths).double().square().numpy()

@@ -16,7 +16,7 @@ from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.aggregation.variance_correction import VarianceCorrection
 from fedgen.contracts import Aggregation, Context, Rows, Rule
 from fedgen.custom.origin import is_custom
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array, Layout
 from fedgen.rows import CACHED, Combine, grams_of
 
@@ -78,7 +78,7 @@ def weigh_ahead(rule: BatchedGramRule, decisions: Sequence[Decision]) -> list[De
         for batch in stack_in_batches((grams[member] for member in group), len(context.clients)):
             weighing = rule.weigh_batch(batch, context)
             residuals = largest_variances(centre_gram(batch, weighing.coefficients)).tolist()
-            for number, coefficients in enumerate(beside(weighing.coefficients, context.reference).split(1)):
+            for number, coefficients in enumerate(to_device_of(weighing.coefficients, context.reference).split(1)):
                 results.append(Weighed(rule, weighing.of(number), Combine(coefficients), residuals[number]))
         for place, result in zip(places, results, strict=True):
             weighed[place] = replace(decisions[place], rule=_with_innermost(decisions[place].rule, result))

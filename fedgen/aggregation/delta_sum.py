@@ -15,7 +15,7 @@ from fedgen.aggregation.running_statistics import apply_rule
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows, Rule
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array, Layout
 from fedgen.registry import register
 from fedgen.settings.idle import ONLY_MERGES
@@ -90,8 +90,8 @@ class DeltaSum(RuleWrapper):
         times = np.divide(received, share, out=np.zeros_like(share), where=share > 0)
         # A(D) = D + (mixed - D) / share, and what is wanted is D + received * A(D).
         of_own, of_mixed = (
-            beside(each[:, None], own_models).to(own_models.dtype) for each in (1 + received - times, times)
+            to_device_of(each[:, None], own_models).to(own_models.dtype) for each in (1 + received - times, times)
         )
         step = (self.scale * (of_own * delta + of_mixed * mixed)).sub_(mixed)
-        step[beside(received == 0, step)] = 0
+        step[to_device_of(received == 0, step)] = 0
         merged[:, : step.shape[1]].add_(step)

@@ -17,7 +17,7 @@ from pydantic import Field
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, diagonals
 from fedgen.aggregation.flag_subspace import EPSILON as EPSILON
-from fedgen.aggregation.flag_subspace import Subspace, SubspaceFit
+from fedgen.aggregation.flag_subspace import FittedSubspace, SubspaceFit
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
 from fedgen.basics.classification import Classification
@@ -111,7 +111,7 @@ class Flag(BatchedGramRule):
             coefficients = inverse_norms * subspace.project(cosines.sum(2)) * scale
         return Weighing(coefficients, by_row={"value": subspace.values})
 
-    def _fit_subspace(self, cosines: Array, rank: int, iterations: int) -> Subspace:
+    def _fit_subspace(self, cosines: Array, rank: int, iterations: int) -> FittedSubspace:
         settings = SubspaceFit(rank=rank, iterations=iterations, regularisation=self.regularisation, pairs=self.pairs)
         return settings.fit(cosines)
 

@@ -34,7 +34,7 @@ MIN_EIGENVALUE_RATIO = 1e-12
 
 
 @dataclass(frozen=True)
-class Subspace:
+class FittedSubspace:
     """A fitted subspace: the coefficients `basis` B[k, n, m] with Y = X B, and the `values` v[k, n] of the updates."""
 
     basis: Array
@@ -55,7 +55,7 @@ class SubspaceFit:
     regularisation: float
     pairs: Literal["paper", "code"]
 
-    def fit(self, cosines: Array) -> Subspace:
+    def fit(self, cosines: Array) -> FittedSubspace:
         """Fit the subspaces, given K[k, n, n]. Starting from v = 0 makes the result independent of the order."""
         k, n, _ = cosines.shape
         squared_distances = np.maximum(2 - 2 * cosines, 0)  # |x_i - x_j|^2
@@ -82,7 +82,7 @@ class SubspaceFit:
             if self.regularisation:
                 inner_products = coordinates.mT @ coordinates
                 pair_values = np.maximum(values[:, :, None] + values[:, None, :] - 2 * inner_products, 0)
-        return Subspace(best_basis, best_values)
+        return FittedSubspace(best_basis, best_values)
 
     def _compute_weights(self, values: Array, pair_values: Array, squared_distances: Array) -> Array:
         """Return M[k, n, n]: the updates' weights on the diagonal, plus the Laplacian of the pairs' weights."""

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.rows import Combine
@@ -53,5 +53,5 @@ class Mean(GramRule):
         """Compute (1 - share) own + share * weights @ sent as a sparse product."""
         shares = inboxes.weights.data * by_row(inboxes.weights, inboxes.share)
         others = weighted_sums(with_data(inboxes.weights, shares.astype(np.float32)), inboxes.sent)
-        kept = beside(1 - inboxes.share, inboxes.own).to(inboxes.own.dtype)
+        kept = to_device_of(1 - inboxes.share, inboxes.own).to(inboxes.own.dtype)
         return MergeResult(others.addcmul_(inboxes.own, kept[:, None]))

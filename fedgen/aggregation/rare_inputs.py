@@ -92,7 +92,7 @@ class RareInputs(ExcludingWrapper):
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         memory = self._own_memory(context)
         if len(weights) >= FEWEST_CLIENTS and (parts := self._draw_parts(context)):
-            examined = updates.map(Parts((*parts.values(), class_biases(context.layout))))
+            examined = updates.map(SelectColumnRanges((*parts.values(), class_biases(context.layout))))
             memory = run_once(partial(self._remember, parts, memory, context), examined.collect)
         kept, inner_context = self._select(memory, context)
         chosen = updates if kept.all() else updates.map(Select(kept))
@@ -178,7 +178,7 @@ def class_biases(layout: Layout) -> Columns:
 
 
 @dataclass(frozen=True)
-class Parts:
+class SelectColumnRanges:
     """Maps chunk[n, c] to [n, k]: those of its columns that lie in one of the ascending `parts` of the row."""
 
     parts: Sequence[Columns]

@@ -112,7 +112,7 @@ def _rescale(coefficients: Array, norms: Array, f: int) -> Array:
 
 @register("rule", "auto")
 @dataclass(frozen=True, kw_only=True)
-class Recipe(BatchedGramRule):
+class AutoRule(BatchedGramRule):
     """The default defence against an unknown attack: `voices`; a run adds `history`, worker momentum and f.
 
     fedgen/federation/auto_rule.py puts `voices` in its place, with the settings that it needs.

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts import Columns, Rows
-from fedgen.machine.device import HOST, beside, on_host
+from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.parameters import Array, Layout
 from fedgen.rows import inside
 from fedgen.topology.graph import Matrix, weighted_sums
@@ -81,7 +81,7 @@ def rescale_weights(models: Tensor, factors: Array, layout: Layout) -> None:
         if (factors[:, index] == 1).all():
             continue
         values = models[:, layout.columns_of(name)]
-        factor = beside(factors[:, index], values).to(values.dtype)[:, None]
+        factor = to_device_of(factors[:, index], values).to(values.dtype)[:, None]
         values.mul_(factor)
         original_mean = values.mean(1, keepdim=True).div(factor)
         values.add_(original_mean.mul_(1 - factor))
@@ -95,8 +95,8 @@ def mix_running_variances(
     This is the law of total variance: var = E[var_j] + E[mean_j^2] - E[mean_j]^2. The expectation E gives
     own_models[k, d] the weight 1 - share[k], and sent[N, d] the weights share * weights.
     """
-    own_share = beside(1 - share[:, None], merged)
-    neighbours_share = beside(share[:, None], merged)
+    own_share = to_device_of(1 - share[:, None], merged)
+    neighbours_share = to_device_of(share[:, None], merged)
     for variance_name, mean_name in layout.running.items():
         mean_columns = layout.columns_of(mean_name)
         own_squares = own_models[:, mean_columns].double().square()

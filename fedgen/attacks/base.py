@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.aggregation.mean import Mean
 from fedgen.contracts import Attack, AttackContext, Block, ChunkFunction, Columns, Context, Rule
 from fedgen.machine.device import on_host
-from fedgen.old_names import with_old_names
+from fedgen.old_names import old_functions, with_old_names
 from fedgen.rows import LocalRows, inside
 from fedgen.streams import Streams
 
@@ -141,7 +141,7 @@ class OnUpdates:
 
 
 @dataclass(frozen=True)
-class Draws:
+class AttackerDraws:
     """Host random numbers of the Byzantine clients, by client, round, receiver and column, for any slice width."""
 
     streams: Streams
@@ -151,7 +151,7 @@ class Draws:
 
     @classmethod
     @with_old_names
-    def of(cls, attack_context: AttackContext, purpose: str) -> Draws:
+    def of(cls, attack_context: AttackContext, purpose: str) -> AttackerDraws:
         context, receiver = attack_context.context, attack_context.receiver
         only = "" if receiver is None else f".to.{receiver}"
         return cls(context.streams, f"attack.{purpose}{only}", context.round, context.clients[attack_context.byzantine])
@@ -175,3 +175,7 @@ def drawn_samples(block: Block, byzantine: Tensor, share: float, purpose: str) -
     chosen = torch.zeros_like(block.mask)
     chosen[byzantine] = (ranks < most) & mask
     return chosen
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = old_functions(__name__)

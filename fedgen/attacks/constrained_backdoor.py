@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.backdoor import Backdoor
-from fedgen.attacks.base import Draws, Replace, wide
+from fedgen.attacks.base import AttackerDraws, Replace, wide
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
@@ -67,7 +67,7 @@ class ConstrainedBackdoor(SearchingAttack, Backdoor):
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         if attack_context.byzantine.all() or not attack_context.byzantine.any():
             return updates, attack_context.weights, attack_context.memory
-        noisy = WithNoise(Draws.of(attack_context, "constrained_backdoor"))
+        noisy = WithNoise(AttackerDraws.of(attack_context, "constrained_backdoor"))
         basis = without_statistics(updates.map(noisy), attack_context.context.layout)
         spread = HonestSpread(basis.gram(), attack_context.byzantine)
         if not self.optimize:
@@ -132,7 +132,7 @@ def _most_effective(
 class WithNoise:
     """Maps chunk[n, c] to [n + k, c] by appending uniform noise of each attacker."""
 
-    draws: Draws
+    draws: AttackerDraws
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         rows = wide(chunk)

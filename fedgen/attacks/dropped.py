@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
@@ -36,13 +36,13 @@ class Dropped(BaseAttack):
     classification = Classification("replacing", free=("share",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = Drop(Draws.of(attack_context, "dropped"), self.share)
+        replacement = Drop(AttackerDraws.of(attack_context, "dropped"), self.share)
         return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)
 class Drop:
-    draws: Draws
+    draws: AttackerDraws
     share: float
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:

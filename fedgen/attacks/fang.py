@@ -13,7 +13,7 @@ from torch import Tensor
 from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.running_statistics import without_statistics
-from fedgen.attacks.base import BaseAttack, Draws, Replace
+from fedgen.attacks.base import AttackerDraws, BaseAttack, Replace
 from fedgen.attacks.omniscient import Along, MeanSign, RowGeometry, honest_mean
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
@@ -105,7 +105,7 @@ class FangTrimmedMean(BaseAttack):
         honest = ~attack_context.byzantine
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
-        replacement = Beyond(attack_context.byzantine, self.b, Draws.of(attack_context, "fang_trimmed_mean"))
+        replacement = Beyond(attack_context.byzantine, self.b, AttackerDraws.of(attack_context, "fang_trimmed_mean"))
         return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
@@ -115,7 +115,7 @@ class Beyond:
 
     byzantine: Tensor
     b: float
-    draws: Draws
+    draws: AttackerDraws
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         byzantine = self.byzantine.to(chunk.device)

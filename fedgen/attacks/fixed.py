@@ -18,12 +18,12 @@ from fedgen.registry import register
 
 @register("attack", "constant")
 @dataclass(frozen=True, kw_only=True)
-class Constant(BaseAttack):
+class ConstantAttack(BaseAttack):
     """Sends one number in every coordinate.
 
     g_i <- (value, ..., value) for Byzantine i
 
-    >>> Constant(value=5.0)([[1.0, 2.0], [3.0, 4.0]], byzantine=[0])
+    >>> ConstantAttack(value=5.0)([[1.0, 2.0], [3.0, 4.0]], byzantine=[0])
     tensor([[5., 5.],
             [3., 4.]])
 

@@ -9,7 +9,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
@@ -61,7 +61,7 @@ class FreeRider(BaseAttack):
         else:
             step = now - known if self.update == "last" else torch.zeros_like(now)
         noise = self.noise * (attack_context.context.round + 1) ** -self.decay
-        replacement = FakeUpdate(step, noise, Draws.of(attack_context, "free_rider"))
+        replacement = FakeUpdate(step, noise, AttackerDraws.of(attack_context, "free_rider"))
         return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, {REFERENCE: now}
 
 
@@ -71,7 +71,7 @@ class FakeUpdate:
 
     step: Tensor
     noise: float
-    draws: Draws
+    draws: AttackerDraws
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         same = self.step[..., columns].expand(chunk.shape).to(chunk.dtype)

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.functional import normalize
 
 from fedgen.aggregation.input_moments import RIDGE, TINY, input_moments, rarities, typical_moment
-from fedgen.aggregation.rare_inputs import MOST_OUTPUTS, Parts, RareInputs, model_weights
+from fedgen.aggregation.rare_inputs import MOST_OUTPUTS, RareInputs, SelectColumnRanges, model_weights
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.omniscient import honest_mean
@@ -68,8 +68,10 @@ class NeuronBackdoor(Backdoor):
             return updates, attack_context.weights, attack_context.memory
         parts, shapes = zip(*layers, strict=True)
         sender = int(context.clients.where(byzantine, context.clients.max() + 1).argmin())
-        changes = run_once(partial(self._changes, shapes, byzantine, sender), updates.map(Parts(parts)).collect)
-        planted = Planted(~byzantine, sender, tuple(zip(parts, changes, strict=True)))
+        changes = run_once(
+            partial(self._changes, shapes, byzantine, sender), updates.map(SelectColumnRanges(parts)).collect
+        )
+        planted = PlantChanges(~byzantine, sender, tuple(zip(parts, changes, strict=True)))
         return updates.map(Replace.of(attack_context, planted)), attack_context.weights, attack_context.memory
 
     def _changes(
@@ -124,7 +126,7 @@ def _unnoticed(layer: Tensor, byzantine: Tensor, disguise: Tensor, unit: int, ch
 
 
 @dataclass(frozen=True)
-class Planted:
+class PlantChanges:
     """Maps chunk[n, c] to n copies of the honest mean, and adds the changes of some columns to the sender's."""
 
     honest: Tensor

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Draws
+from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.errors import SettingError
@@ -36,7 +36,7 @@ class Gaussian(BaseAttack):
     classification = Classification("replacing", free=("scale",))
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = GaussianNoise(Draws.of(attack_context, "gaussian"), self.scale)
+        replacement = GaussianNoise(AttackerDraws.of(attack_context, "gaussian"), self.scale)
         return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
@@ -78,13 +78,13 @@ class Uniform(BaseAttack):
         return 0.0 if self.low is None else self.low, 1.0 if self.high is None else self.high
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
-        replacement = UniformNoise(Draws.of(attack_context, "uniform"), *self._bounds())
+        replacement = UniformNoise(AttackerDraws.of(attack_context, "uniform"), *self._bounds())
         return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
 
 @dataclass(frozen=True)
 class GaussianNoise:
-    draws: Draws
+    draws: AttackerDraws
     scale: float
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
@@ -93,7 +93,7 @@ class GaussianNoise:
 
 @dataclass(frozen=True)
 class UniformNoise:
-    draws: Draws
+    draws: AttackerDraws
     low: float
     high: float
 

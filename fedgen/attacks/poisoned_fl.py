@@ -11,7 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.attacks.base import BaseAttack, Distort, Draws, ToUpdates
+from fedgen.attacks.base import AttackerDraws, BaseAttack, Distort, ToUpdates
 from fedgen.attacks.free_rider import FakeUpdate
 from fedgen.attacks.omniscient import Along
 from fedgen.basics.classification import Classification
@@ -69,7 +69,7 @@ class PoisonedFL(BaseAttack):
         sizes = (change - change.norm() * _unit(memory["update"]) if memory else change).abs()
         update = float(test["scale"]) * change.norm() * signs * _unit(sizes)
         replacement = FakeUpdate(
-            update if start is None else start + update, 0.0, Draws.of(attack_context, "poisoned_fl")
+            update if start is None else start + update, 0.0, AttackerDraws.of(attack_context, "poisoned_fl")
         )
         memory = {"model": model, "round": torch.tensor([context.round]), "update": update, **test}
         return updates.map(Distort.of(attack_context, replacement)), attack_context.weights, memory

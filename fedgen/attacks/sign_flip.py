@@ -41,12 +41,12 @@ class SignFlip(BaseAttack):
 
 @register("attack", "scaling")
 @dataclass(frozen=True, kw_only=True)
-class Scaling(BaseAttack):
+class ScalingAttack(BaseAttack):
     """Sends the honest update multiplied by `scale`.
 
     g_i <- scale * g_i for Byzantine i
 
-    >>> Scaling()([[1.0], [2.0]], byzantine=[0])
+    >>> ScalingAttack()([[1.0], [2.0]], byzantine=[0])
     tensor([[30.],
             [ 2.]])
 

@@ -12,7 +12,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.running_statistics import without_statistics
-from fedgen.attacks.base import Draws, Replace
+from fedgen.attacks.base import AttackerDraws, Replace
 from fedgen.attacks.omniscient import RowGeometry, honest_mean
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
@@ -68,8 +68,8 @@ class Veiled(SearchingAttack):
             strength, shared = yield from self._search_strength(geometry, length, distance, attack_context)
         push = strength * distance * sqrt(shared) / length if length else 0.0  # as a fraction of the honest mean
         noise_std = strength * distance * sqrt((1 - shared) / updates.size)
-        draws = Draws.of(attack_context, "veiled")
-        replacement = NoisyMean(honest, mean_factor=1 - push, noise_std=noise_std, draws=draws)
+        draws = AttackerDraws.of(attack_context, "veiled")
+        replacement = NoisyHonestMean(honest, mean_factor=1 - push, noise_std=noise_std, draws=draws)
         return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
 
     def _search_strength(
@@ -88,13 +88,13 @@ class Veiled(SearchingAttack):
 
 
 @dataclass(frozen=True)
-class NoisyMean:
+class NoisyHonestMean:
     """chunk[n, c] -> [n, c]: a multiple of the honest mean, plus Gaussian noise in the rows of the attackers."""
 
     honest: Tensor
     mean_factor: float
     noise_std: float
-    draws: Draws
+    draws: AttackerDraws
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         pushed = (self.mean_factor * honest_mean(chunk, self.honest)).repeat(len(chunk), 1)

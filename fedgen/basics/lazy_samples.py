@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_map_only
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.arrays import Array
 from fedgen.basics.debugging import is_debugging
-from fedgen.basics.reading import Request, current_readers
+from fedgen.basics.sample_loading import SampleRequest, current_readers
 from fedgen.basics.scaling import Scaling
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, constant, on_host, to_without_waiting
@@ -90,10 +90,10 @@ class LazyRows:
     extra: Tensor | None = None
     byte_form: ByteForm = "pixels"
 
-    def request(self, numbers: Tensor, seeds: Array | None = None) -> Request:
+    def request(self, numbers: Tensor, seeds: Array | None = None) -> SampleRequest:
         """Return the request for these rows of a source that is a `SampleReader`."""
         own_seeds = () if seeds is None else tuple(seeds.ravel().tolist())
-        return Request(self.source, tuple(numbers.clamp_min(0).flatten().tolist()), own_seeds)
+        return SampleRequest(self.source, tuple(numbers.clamp_min(0).flatten().tolist()), own_seeds)
 
     def decoded(self, numbers: Tensor, fetched: Array | Tensor | None = None) -> Tensor:
         """Return these rows of the source as the model sees them, in new memory."""
@@ -119,7 +119,7 @@ class LazyRows:
         return x
 
 
-def fetch(request: Request) -> Array:
+def fetch(request: SampleRequest) -> Array:
     """Read samples of a `SampleReader` without using torch, so that another thread can do it."""
     source: SampleReader = request.source
     return source.read(np.array(request.numbers, np.int64), np.array(request.seeds) if request.seeds else None)
@@ -324,6 +324,6 @@ def read_ahead(x: Tensor, wanted: Iterable[tuple[Tensor, Array | None]]) -> Iter
         yield rows.decoded(numbers.flatten(), fetched).view(*numbers.shape, *x.shape[1:])
 
 
-def _await_or_fetch(ahead: Future[Array] | None, request: Request) -> Array:
+def _await_or_fetch(ahead: Future[Array] | None, request: SampleRequest) -> Array:
     """After a failure of the thread, read again here: some sources, such as SQLite, refuse other threads."""
     return fetch(request) if ahead is None or isinstance(ahead.exception(), Exception) else ahead.result()

@@ -31,7 +31,7 @@ class RemoteRef(Generic[T]):
 
 
 @dataclass(frozen=True)
-class Leaf:
+class LeafPlaceholder:
     """The placeholder of a leaf that was extracted from a record."""
 
     number: int
@@ -48,16 +48,16 @@ def with_leaves(record: R, kinds: type | tuple[type, ...], change: Callable[[Any
 
 
 def extract_leaves(record: R, kinds: type | tuple[type, ...], first: int = 0) -> tuple[R, list[Any]]:
-    """Return the record with `Leaf` placeholders, numbered from `first`, and the extracted leaves.
+    """Return the record with `LeafPlaceholder` placeholders, numbered from `first`, and the extracted leaves.
 
     >>> extract_leaves({"a": (1, "b"), "c": 2}, int)
     ({'a': (Leaf(number=0), 'b'), 'c': Leaf(number=1)}, [1, 2])
     """
     leaves: list[Any] = []
 
-    def take(leaf: object) -> Leaf:
+    def take(leaf: object) -> LeafPlaceholder:
         leaves.append(leaf)
-        return Leaf(first + len(leaves) - 1)
+        return LeafPlaceholder(first + len(leaves) - 1)
 
     return with_leaves(record, kinds, take), leaves
 
@@ -65,10 +65,10 @@ def extract_leaves(record: R, kinds: type | tuple[type, ...], first: int = 0) ->
 def restore_leaves(outline: R, leaves: Sequence[object]) -> R:
     """Replace the placeholders by their leaves.
 
-    >>> restore_leaves({"a": (Leaf(0), "b"), "c": Leaf(1)}, [1, 2])
+    >>> restore_leaves({"a": (LeafPlaceholder(0), "b"), "c": LeafPlaceholder(1)}, [1, 2])
     {'a': (1, 'b'), 'c': 2}
     """
-    return with_leaves(outline, Leaf, lambda leaf: leaves[leaf.number])
+    return with_leaves(outline, LeafPlaceholder, lambda leaf: leaves[leaf.number])
 
 
 def _map_leaves(value: Any, kinds: type | tuple[type, ...], change: Callable[[Any], object]) -> Any:

@@ -50,11 +50,11 @@ class Trace:
         return cls(places, origin, "".join(summary.format()) if places else "", full)
 
 
-_DESCRIBED: deque[Description] = deque(maxlen=64)
+_DESCRIBED: deque[ExceptionText] = deque(maxlen=64)
 """The newest descriptions that this process has made or received."""
 
 
-class Description(str):
+class ExceptionText(str):
     """The text of an exception with its traceback, which `trace_in` finds again in any message that quotes the text.
 
     Only pickle keeps the traceback. Logs, reports and the messages of sites get the plain text.
@@ -62,14 +62,14 @@ class Description(str):
 
     trace: Trace
 
-    def __new__(cls, text: str, trace: Trace) -> Description:
+    def __new__(cls, text: str, trace: Trace) -> ExceptionText:
         description = super().__new__(cls, text)
         description.trace = trace
         _DESCRIBED.appendleft(description)
         return description
 
-    def __reduce__(self) -> tuple[type[Description], tuple[str, Trace]]:
-        return Description, (str(self), self.trace)
+    def __reduce__(self) -> tuple[type[ExceptionText], tuple[str, Trace]]:
+        return ExceptionText, (str(self), self.trace)
 
 
 WRONG_DEVICE = (
@@ -89,14 +89,14 @@ DEVICE_ADVICE = (
 )
 
 
-def describe_exception(error: BaseException) -> Description:
+def describe_exception(error: BaseException) -> ExceptionText:
     """Describe an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
     text = ": ".join([*filter(None, [place_of(error)]), type(error).__name__, str(error)])
     if any(words in text for words in WRONG_DEVICE) and DEVICE_ADVICE not in text:
         text = f"{text.rstrip('.')}; {DEVICE_ADVICE}"
     if GPU_ASSERTION in text and GPU_ASSERTION_ADVICE not in text:
         text = f"{text.splitlines()[0]}; {GPU_ASSERTION_ADVICE}"
-    return Description(text, Trace.of(error))
+    return ExceptionText(text, Trace.of(error))
 
 
 def format_exception(error: BaseException) -> str:
@@ -124,7 +124,7 @@ def _places(error: BaseException) -> tuple[tuple[str, int], ...]:
 
 def trace_in(message: str) -> Trace | None:
     """Return the traceback of the exception whose description a message quotes, if any."""
-    if isinstance(message, Description):
+    if isinstance(message, ExceptionText):
         return message.trace
     return next((each.trace for each in tuple(_DESCRIBED) if each.partition("\n")[0] in message), None)
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
-from fedgen.data.chat_format import ChatFormat, Example
+from fedgen.data.chat_format import ChatFormat, TokenisedConversation
 from fedgen.data.conversations import Columns, Conversation
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import pin_revision
@@ -40,7 +40,7 @@ TOGETHER = 500
 class TokenisedFile(NamedTuple):
     """The examples of a file, the owner of each, and remarks on what was truncated or changed."""
 
-    examples: list[Example]
+    examples: list[TokenisedConversation]
     clients: list[str]
     remarks: tuple[str, ...]
 
@@ -163,15 +163,15 @@ class Chat(Source):
             remark += f", and {dropped:,} are left out because none of their answer remains"
         return TokenisedFile(examples, clients, (*remarks, f"{remark}; {remedy}") if truncated or dropped else remarks)
 
-    def _truncate(self, example: Example) -> Example | None:
+    def _truncate(self, example: TokenisedConversation) -> TokenisedConversation | None:
         tokens, scored, source, _ = example
         if len(source) > self.length:  # it keeps the token that ends it
             source = [*source[: self.length - 1], source[-1]]
         has_target = any(scored[0 if source else 1 : self.length])
-        return Example(tokens[: self.length], scored[: self.length], source) if has_target else None
+        return TokenisedConversation(tokens[: self.length], scored[: self.length], source) if has_target else None
 
 
-def _tensors(examples: Sequence[Example], width: int, padding: int) -> tuple[Tensor, Tensor]:
+def _tensors(examples: Sequence[TokenisedConversation], width: int, padding: int) -> tuple[Tensor, Tensor]:
     """Return x and y, padded on the right."""
     has_source = bool(examples[0].source)
     x = np.full((len(examples), 2, width) if has_source else (len(examples), width), padding, np.int64)

@@ -49,7 +49,7 @@ Generate = Callable[[Sequence[Sequence[int]], Decoding], list[list[int]]]
 """(the tokens of prompts, how to decode) -> the tokens that a model generates after each prompt."""
 
 
-class Example(NamedTuple):
+class TokenisedConversation(NamedTuple):
     """A tokenised conversation.
 
     tokens: The whole conversation, or only the answer for an encoder-decoder model.
@@ -98,7 +98,7 @@ class ChatFormat:
             text = "\n\n".join(message["content"] for message in messages)
         return list(backend(text, verbose=False)["input_ids"])
 
-    def examples(self, conversation: Conversation) -> list[Example]:
+    def examples(self, conversation: Conversation) -> list[TokenisedConversation]:
         """Tokenise a conversation into one example or, if its answers cannot share a sequence, one per answer."""
         parts = [*_up_to_each_answer(conversation)]
         if self.tokenizer.is_encoder_decoder:
@@ -120,7 +120,7 @@ class ChatFormat:
         changes += self._misread(conversation, examples[-1])
         return [example._replace(changes=tuple(changes)) for example in examples]
 
-    def _misread(self, conversation: Conversation, example: Example) -> list[str]:
+    def _misread(self, conversation: Conversation, example: TokenisedConversation) -> list[str]:
         """Describe the text of messages that the tokenizer does not read as text."""
         backend, (special, unknown) = self.tokenizer.backend, self._special
         found = ["text that the tokenizer lacks becomes its unknown token"] * (
@@ -140,14 +140,14 @@ class ChatFormat:
         is_own = backend.unk_token_id not in (backend.eos_token_id, backend.bos_token_id)
         return re.compile("|".join(map(re.escape, names)) or "(?!)"), backend.unk_token_id if is_own else None
 
-    def _source_and_target(self, conversation: Conversation) -> Example:
+    def _source_and_target(self, conversation: Conversation) -> TokenisedConversation:
         backend = self.tokenizer.backend
         target = list(backend(text_target=conversation.answer, verbose=False)["input_ids"])
         if backend.eos_token_id is not None and backend.eos_token_id not in target:
             target.append(backend.eos_token_id)
-        return Example(target, [True] * len(target), self.prompt_tokens(conversation))
+        return TokenisedConversation(target, [True] * len(target), self.prompt_tokens(conversation))
 
-    def _mask_by_template(self, conversation: Conversation) -> Example | None:
+    def _mask_by_template(self, conversation: Conversation) -> TokenisedConversation | None:
         """Apply the template's own mask. Return None if transformers gives that only for other tokens."""
         messages = conversation.messages
         options = {"tokenize": True, "return_dict": True, "return_assistant_tokens_mask": True}
@@ -158,7 +158,11 @@ class ChatFormat:
                 cuts = (self._cut(conversation, messages[:count]).tokens for count in (number, number + 1))
                 start, end = (_common_length(cut, tokens) for cut in cuts)
                 scored[start:end] = [False] * (end - start)
-        return Example(tokens, scored) if self.legacy or tokens == self._cut(conversation, messages).tokens else None
+        return (
+            TokenisedConversation(tokens, scored)
+            if self.legacy or tokens == self._cut(conversation, messages).tokens
+            else None
+        )
 
     def _before_and_after(self, conversation: Conversation) -> tuple[Cut, Cut]:
         """Return a conversation up to the start and up to the end of its last answer."""
@@ -276,7 +280,7 @@ def _left_out(messages: Sequence[Message], text: str) -> set[str]:
     return {each["role"] for each in messages if "".join(each["content"].split()) not in text}
 
 
-def _example(cuts: Sequence[Cut]) -> Example:
+def _example(cuts: Sequence[Cut]) -> TokenisedConversation:
     """Mark the answers, given the tokens up to the start and up to the end of each.
 
     A token that merges the end of a prompt with the start of its answer belongs to the answer.
@@ -286,7 +290,7 @@ def _example(cuts: Sequence[Cut]) -> Example:
     ends = [_common_length(cut.tokens, whole) for cut in cuts]
     for start, end in zip(ends[::2], ends[1::2], strict=True):
         scored[start:end] = [True] * (end - start)
-    return Example(whole, scored)
+    return TokenisedConversation(whole, scored)
 
 
 def _common_length(prefix: list[int], whole: list[int]) -> int:

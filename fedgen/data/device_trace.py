@@ -45,7 +45,7 @@ def out_of_range(name: str, values: Array) -> tuple[Array, str]:
 
 
 @dataclass(frozen=True)
-class Trace:
+class DeviceTrace:
     """Device properties {name: float64[N]} and optional online windows float64[m, 3] of (client, from, until).
 
     A client without a window is always online.
@@ -62,7 +62,7 @@ def read_trace(
     names: Sequence[str] = (),
     period_s: float | None = None,
     start_s: float | Literal["auto"] = "auto",
-) -> Trace:
+) -> DeviceTrace:
     """Read the devices of the first `clients` clients, which may have `names`. The run begins at `start_s`."""
     errors = ErrorCollector()
     content = read_text(path).content
@@ -104,7 +104,7 @@ def read_trace(
     remarks = tuple(remark.replace(IS_SAMPLE, "") for remark in frame.remarks)
     remarks += note_unused(f"{KEY} {path.name}", "columns and rows", unused)
     if FROM not in numbers:
-        return Trace(properties, None, remarks)
+        return DeviceTrace(properties, None, remarks)
     start, end = numbers[FROM], numbers[UNTIL]
     given = ~(np.isnan(start) & np.isnan(end))
     table.check(given & ~(start < end), UNTIL, f"a time after {FROM}")
@@ -120,7 +120,7 @@ def read_trace(
     start, end = start - origin, end - origin
     table.check(used & (end <= 0), UNTIL, f"a time after virtual_time.trace_start_s = {origin:.0f}")
     table.check(end > (period_s or np.inf), UNTIL, f"at most virtual_time.availability_period_s = {period_s}")
-    return Trace(properties, np.stack([owners, start.clip(min=0), end], axis=1)[used], remarks)
+    return DeviceTrace(properties, np.stack([owners, start.clip(min=0), end], axis=1)[used], remarks)
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from fedgen.registry import register
 
 @register("dataset", "text")
 @dataclass(frozen=True, kw_only=True)
-class Text(Sentences):
+class EmbeddedSentences(Sentences):
     """Sentences with labels from two text files, as embeddings of a frozen text encoder.
 
     Files are separated by commas or tabs, may be compressed by gzip, and may lack a header.  The encoder is a

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen.errors import SettingError
-from fedgen.machine.device import beside
+from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array
 from fedgen.training.loader import lockstep_batches
 from fedgen.training.task import Task, Trained
@@ -86,7 +86,7 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     gradients = [start.new_empty(len(start), optimizer_step.size) for optimizer_step in task.optimizer_steps]
     state = {name: reorder(value, order).clone() for name, value in task.optimizer_state.items()}
     sizes = task.batches.sizes if order is None else task.batches.sizes[order]
-    counts = beside(sizes, rows)  # once, as a GPU waits for every copy
+    counts = to_device_of(sizes, rows)  # once, as a GPU waits for every copy
     generators = _generators(task, order)
     draws = task.draws(range(len(rows)) if order is None else order.tolist())
     total = rows.new_zeros(len(rows), len(task.optimizer_steps))
@@ -116,10 +116,10 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
             optimizer_step.apply(trained, step.gradients, moments, task.without_gradient(task.model.reach.unused))
 
     seen = np.stack([optimizer_step.samples(sizes) for optimizer_step in task.optimizer_steps], axis=1)
-    losses = total / beside(seen, total)
+    losses = total / to_device_of(seen, total)
     if order is None:
         return Trained(rows, losses, state, task.batches.steps)
-    back = beside(order.argsort(), rows)
+    back = to_device_of(order.argsort(), rows)
     state = {name: reorder(value, order.argsort()) for name, value in state.items()}
     return Trained(rows[back], losses[back], state, task.batches.steps)
 
@@ -138,4 +138,4 @@ def _generators(task: Task, order: Array | None) -> list[torch.Generator]:
 
 
 def reorder(tensor: Tensor, order: Array | None) -> Tensor:
-    return tensor if order is None else tensor[beside(order, tensor)]
+    return tensor if order is None else tensor[to_device_of(order, tensor)]

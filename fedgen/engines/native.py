@@ -43,11 +43,11 @@ class Native:
     def train(self, task: Task) -> Trained:
         if task.optimizer_steps[0].objective.term:
             return Stacked().train(task)
-        count = _at_once(task)
+        count = _count_clients_per_call(task)
         return _train_rows(task) if count >= len(task.start) else train_in_parts(_train_rows, task, count)
 
     def add(self, task: Task, shares: Tensor) -> SummedUpdates | None:
-        if _at_once(task) < len(task.start):
+        if _count_clients_per_call(task) < len(task.start):
             return None
         n, d = task.start.shape
         total = Total(shares.numpy(), np.empty(d), np.empty(n))
@@ -134,7 +134,7 @@ def descent_of(optimizer: Optimizer, adjustment: Adjustment) -> Descent:
     raise SettingError(f"training.engine 'native' has sgd and adam, not {type(optimizer).__name__}; use 'auto'")
 
 
-def _at_once(task: Task) -> int:
+def _count_clients_per_call(task: Task) -> int:
     """Return the number of clients per kernel call."""
     perceptron = perceptron_of(task.model)
     widths = perceptron.layers.widths

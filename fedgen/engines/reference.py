@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedgen.machine.generator import own_generator
 from fedgen.models.model import Model
 from fedgen.models.objectives import weight_losses
-from fedgen.models.tensor_kinds import tensor_of, tensors_of
+from fedgen.models.tensor_kinds import list_module_tensors, tensor_of
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.training.loader import client_batches
@@ -37,7 +37,7 @@ class Reference:
 
 def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensors]:
     module = task.model.fresh()
-    tensors, kept = tensors_of(module), {name: value[client] for name, value in task.buffers.items()}
+    tensors, kept = list_module_tensors(module), {name: value[client] for name, value in task.buffers.items()}
     for name, value in (task.model.tensors_at(task.start[client]) | kept).items():
         tensors[name].copy_(value)
     networks = [_Network(task, optimizer_step, client, module) for optimizer_step in task.optimizer_steps]

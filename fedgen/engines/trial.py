@@ -18,7 +18,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.engines.reach import gradient_reach
 from fedgen.errors import FedgenError, SettingError
-from fedgen.machine.device import HOST, beside, computing_in, gpu_errors
+from fedgen.machine.device import HOST, computing_in, gpu_errors, to_device_of
 from fedgen.machine.generator import generator_state, own_generator, seed_generator
 from fedgen.models.attributes import first_changed_attribute, memory_of
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers, untrained_of
@@ -40,13 +40,13 @@ def measure_model(model: Model, x: Tensor, y: Tensor) -> Model:
     """Probe the module on x[s, ...], y[s], and record its properties in the model, unless the module fails."""
     model.policy.check_patterns(model.skeleton)
     if local := model.policy.local_names(model.skeleton):
-        model = model.but(kept=tuple(local))
+        model = model.replace(kept=tuple(local))
     try:
         model = _with_changes(model, *find_changing(model, x, y))
-        model = model.but(
+        model = model.replace(
             channels_last=takes_channels_last(model, x[:2], y[:2]), smallest_batch=smallest_batch(model, x, y)
         )
-        return model.but(reach=gradient_reach(model, x, y))
+        return model.replace(reach=gradient_reach(model, x, y))
     except SettingError:
         raise
     except Exception:
@@ -59,7 +59,7 @@ def _with_changes(model: Model, changing: Sequence[str], remembers: str) -> Mode
     policy = model.policy.with_found(model.skeleton, changing)
     aggregated = policy.aggregated_names(model.skeleton)
     kept = tuple(name for name in dict.fromkeys([*changing, *model.kept]) if name not in aggregated)
-    return model.but(policy=policy, kept=kept, remembers=remembers, settled=not (kept or aggregated or remembers))
+    return model.replace(policy=policy, kept=kept, remembers=remembers, settled=not (kept or aggregated or remembers))
 
 
 def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
@@ -145,7 +145,7 @@ def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
         return False
     try:
         with model.trial_module() as module, own_generator(), torch.no_grad():
-            _first_results(model.but(channels_last=True), module, x, y)
+            _first_results(model.replace(channels_last=True), module, x, y)
     except Exception:
         raise_if_bug()
         return False
@@ -240,7 +240,7 @@ def lockstep_fails(
                 x=torch.cat([real, padding]).expand(2, count + 1, *x.shape[1:]).contiguous(),
                 y=torch.cat([y[:2], y[-1:]]).expand(2, count + 1, *y.shape[1:]).contiguous(),
                 sizes=sizes,
-                counts=beside(sizes, rows),
+                counts=to_device_of(sizes, rows),
                 common=common,
                 drawn=drawn.expand(2, *drawn.shape).contiguous(),
                 generators=[torch.Generator().manual_seed(0) for _ in range(2)],

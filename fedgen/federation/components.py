@@ -54,8 +54,8 @@ from fedgen.rows import columns_of
 from fedgen.scheduling.selection import Selection
 from fedgen.settings.choice import Choice
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
+from fedgen.settings.display_names import OWN_F
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.in_words import OWN_F
 from fedgen.streams import Streams
 from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.learner import Learner
@@ -121,7 +121,7 @@ class Components:
         probe = probe or probe_for_gpu(experiment, example_data, self.streams)
         model = build_model(experiment, example_data, self.streams, probe, building_device(experiment, on_host))
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
-            model = model.but(metrics={})
+            model = model.replace(metrics={})
         self.alternates = model.alternates
         if self.alternates != self.declared.traits.alternating:  # nothing further can be built
             check_combinations(experiment, self)

@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 from fedgen import registry
 from fedgen.basics import lazy_samples
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import Readers
+from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Attack, Block, Samples
 from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
@@ -37,7 +37,7 @@ from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.gaps import gaps_of
+from fedgen.settings.privacy_gaps import gaps_of
 from fedgen.streams import Streams
 from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.fit import module_at

@@ -90,7 +90,7 @@ def build_model(
     section = experiment.model
     model = _for_custom_code(experiment, unprobed_model(experiment, dataset, streams, probe, device))
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
-        model = model.but(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
+        model = model.replace(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
@@ -113,7 +113,7 @@ def build_model(
     folder = data_folder(experiment.runtime.data_dir)
     frozen.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen, experiment.training.checkpoint_activations)
-    return model.but(metrics={}) if model.alternates else model
+    return model.replace(metrics={}) if model.alternates else model
 
 
 def _task_model(
@@ -121,7 +121,7 @@ def _task_model(
 ) -> Model:
     """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
     model = _for_custom_code(experiment, _without_measures(experiment, dataset, streams, probe))
-    model = as_task_model(experiment, dataset, model.but(device=device))
+    model = as_task_model(experiment, dataset, model.replace(device=device))
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
@@ -148,7 +148,7 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
         why_local = f"as training.method {experiment.training.method.name!r} does not send them"
     is_checked = ":" in section.name and section.aggregate_changes
     names = section.name, section.loss_name, *section.metric_names
-    return model.but(
+    return model.replace(
         policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
     )
@@ -181,7 +181,7 @@ def unprobed_model(
     """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
     section = experiment.model
     loss = _loss(section, example_data, device)
-    return _without_measures(experiment, example_data, streams, probe).but(
+    return _without_measures(experiment, example_data, streams, probe).replace(
         device=HOST if is_pretrained(section) else device,  # which is probed on the host, if need be without weights
         loss=loss,
         metrics={
@@ -417,7 +417,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     """Build the learner on the experiment's device, or on the host for a process that only coordinates."""
     training = experiment.training
     device = HOST if on_host else device_of(training.device)
-    model = model.but(device=device)
+    model = model.replace(device=device)
     has_gradients = registry.declared_class("method", training.method.name).gradients
     if device != HOST and not has_gradients and model.settled:
         model = as_single(model)

@@ -101,12 +101,12 @@ def with_form(section: ModelSection, model: Model, form: OutputForm | None, data
     metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
     labels = dataset.given_labels
     if given is not None and form is not None and form.binary and dataset.raw_test is not None:
-        model = model.but(given_targets=partial(as_given, given, labels=labels))
+        model = model.replace(given_targets=partial(as_given, given, labels=labels))
     elif given is not None and labels is not None:
         # With one output per class, a loop gets class indices as [b], even if the data set has them as [b, 1].
         like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else given
-        model = model.but(given_targets=partial(as_given, like, labels=labels))
-    return model if loss is model.loss and metrics == model.metrics else model.but(loss=loss, metrics=metrics)
+        model = model.replace(given_targets=partial(as_given, like, labels=labels))
+    return model if loss is model.loss and metrics == model.metrics else model.replace(loss=loss, metrics=metrics)
 
 
 def _padding(section: ModelSection, loss: PerSample) -> int | None:
@@ -129,7 +129,7 @@ def with_deferred_form(section: ModelSection, model: Model, dataset: Dataset) ->
 
     assumed = with_form(section, model, OutputForm(dataset.targets), dataset)  # for the traits
     measures = {name: defer(name, measure) for name, measure in assumed.measures.items()}
-    return model.but(loss=measures.pop("loss"), metrics=measures)
+    return model.replace(loss=measures.pop("loss"), metrics=measures)
 
 
 def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:

@@ -44,12 +44,12 @@ class Participants:
             elif size < len(chosen):
                 chosen = np.sort(self._sample_clients("cohort", round, size).numpy())
             if self._experiment.federation.mode == "star":
-                chosen = chosen[~self.gone(round)[chosen]]
+                chosen = chosen[~self.find_absent(round)[chosen]]
         return self.blocks(chosen, row_bytes)
 
-    def gone(self, round: int) -> Array:
+    def find_absent(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
-        return self._churn.gone(self._streams, len(self._all), round)
+        return self._churn.find_absent(self._streams, len(self._all), round)
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
         block = self._experiment.training.block

@@ -106,7 +106,7 @@ class ProbeResult:
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
-        known = with_form(section, model, self.form, dataset).but(
+        known = with_form(section, model, self.form, dataset).replace(
             form=self.form,
             kept=self.kept,
             remembers=self.remembers,
@@ -125,7 +125,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
     if isinstance(model, SavedModel):
         logits = None if dataset.kind == "masks" else OutputForm(dataset.targets)
         model, frozen = _probe_pretrained(with_form(section, model, logits, dataset), section, x, y, still)
-        return model.but(form=logits), frozen
+        return model.replace(form=logits), frozen
     form = None
     if model.alternates:
         check_objectives(section, model, dataset)
@@ -136,7 +136,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
         form = find_form(section, model, dataset, outputs)
         model = with_form(section, model, form, dataset)
         check_measures(section, model, outputs, y[:2])
-    model = measure_model(model, x, y).but(form=form)
+    model = measure_model(model, x, y).replace(form=form)
     if count_parameters(model) > MANY:
         gc.collect()
         free_heap()
@@ -170,14 +170,14 @@ def _probe_pretrained(
         if model.weightless and needs_values(error):  # as the routing of experts does; the first round checks the rest
             return model, FrozenLayers()
         if model.weightless:
-            return _probe_pretrained(model.but(weightless=False), section, x, y, still)
+            return _probe_pretrained(model.replace(weightless=False), section, x, y, still)
         outputs = outputs_of(section, model, few_x)
         caches, paths = False, ()
     outputs = check_outputs(section, outputs, few_x)
     with cuda_as_host():  # a custom loss may have its weights on a GPU
         check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
     normalises = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
-    model = model.but(
+    model = model.replace(
         channels_last=takes_channels_last(model, x[:2], y[:2]),
         smallest_batch=smallest_batch(model, x, y) if normalises else 1,
     )

@@ -29,7 +29,7 @@ from fedgen.privacy.noise import PerParticipant, PerSample
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.settings.choice import unset
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.gaps import asks_for_epsilon
+from fedgen.settings.privacy_gaps import asks_for_epsilon
 from fedgen.training.learner import Learner
 
 

@@ -32,7 +32,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.checks import supported_kinds
 from fedgen.federation.custom_training import function_of
-from fedgen.federation.own_model import OwnModel, has_custom_networks, has_own_encoder, has_own_model
+from fedgen.federation.input_trial import OwnModel, has_custom_networks, has_own_encoder, has_own_model
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder

@@ -96,9 +96,9 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
             f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
         )
     findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
-    tried = with_findings(model.but(task=task), section, findings)
+    tried = with_findings(model.replace(task=task), section, findings)
     model.drop_module()
-    return measure_model(tried, x[:TRIED], y[:TRIED]).but(task=model.task, channels_last=False)
+    return measure_model(tried, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
 
 
 def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -> Model:
@@ -111,7 +111,7 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
 
     scalars = {name: scalar(name, _direction(task, name)) for name in findings.evaluated}
     computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
-    return model.but(findings=findings, loss=scalar("loss", True), metrics={**computed, **scalars})
+    return model.replace(findings=findings, loss=scalar("loss", True), metrics={**computed, **scalars})
 
 
 def _with_metrics(

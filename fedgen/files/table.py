@@ -70,7 +70,7 @@ class Lines(Sequence[tuple[Path, int]]):
 
 
 @dataclass(frozen=True)
-class Table:
+class CellTable:
     """A table's text cells by column, with the file and line of each row and what was inferred about its format.
 
     Attributes:
@@ -140,7 +140,7 @@ class Table:
         cells = {name: form for name, form in {**self.formats, **self.number_forms}.items() if form}
         return FileForm(self.separator or ",", "," if mark == "," else ".", self.marked or by_spreadsheet, cells)
 
-    def named_like(self, known: Collection[str]) -> Table:
+    def named_like(self, known: Collection[str]) -> CellTable:
         """Give the columns the `known` names that they match, with all that is recorded about them."""
         names = {name: matching_name(name, known) for name in self.columns if name not in known}
         renamed: dict[str, Any] = {
@@ -150,7 +150,7 @@ class Table:
         hidden, typed = (frozenset(names.get(name, name) for name in each) for each in (self.hidden, self.typed))
         return replace(self, **renamed, hidden=hidden, typed=typed)
 
-    def select(self, rows: Sequence[int]) -> Table:
+    def select(self, rows: Sequence[int]) -> CellTable:
         columns = {name: [cells[row] for row in rows] for name, cells in self.columns.items()}
         return replace(self, columns=columns, places=[self.places[row] for row in rows])
 
@@ -173,7 +173,7 @@ def matching_name(name: str, known: Iterable[str]) -> str:
     return alike[0] if len(alike) == 1 and name not in names else name
 
 
-def concat_tables(first: Table, second: Table, needed: Sequence[str]) -> Table:
+def concat_tables(first: CellTable, second: CellTable, needed: Sequence[str]) -> CellTable:
     """Concatenate two tables. The second must have the `needed` columns, and others are filled with empty cells."""
     columns = {matching_name(name, first.columns): cells for name, cells in second.columns.items()}
     second = replace(second, columns=columns)
@@ -214,7 +214,7 @@ def read_table(
     blank_rows: bool = False,
     every_row: bool = False,
     version: int = READING,
-) -> Table:
+) -> CellTable:
     """Read a table with columns named by its header, or numbered from 0 without one.
 
     Invalid lines are left out and reported to `errors`, or raised without it. See `extract_table` for `blank_rows` and
@@ -231,7 +231,7 @@ def read_table(
         columns, hidden, fractions = read_parquet(path)
         rows = len(next(iter(columns.values())))
         places = Lines(path, range(1, rows + 1))
-        return Table(columns, places, hidden, separator="", typed=fractions)
+        return CellTable(columns, places, hidden, separator="", typed=fractions)
     return table_of(read_text(path), path, header, errors, blank_rows=blank_rows, every_row=every_row, version=version)
 
 
@@ -245,7 +245,7 @@ def table_of(
     spare: bool | None = None,
     every_row: bool = False,
     version: int = READING,
-) -> Table:
+) -> CellTable:
     """Parse a file's text, or a piece of it that follows `lines_before` lines, as `read_table` does."""
     if re.match(r"\s*[\[{]\s*(\"|{)", text.content):
         raise SettingError(f"{path} is JSON, and no table; save it as CSV, as pandas' read_json and to_csv do")
@@ -268,7 +268,7 @@ def _framed_table(
     remark: str,
     separator: str,
     every_row: bool,
-) -> Table:
+) -> CellTable:
     of_lines = ErrorCollector()
     frame = extract_table(rows, header, path, of_lines, blank_rows, every_row)
     if errors is None:
@@ -282,7 +282,7 @@ def _framed_table(
     named = dict(zip(frame.names, cells, strict=True))
     unnamed = frozenset({""} if "" in named and len({*named[""]}) == len(frame.rows) else ())
     places = Lines(path, lines_of(frame.rows))
-    return Table(named, places, unnamed, remarks, frame.units, separator=separator)
+    return CellTable(named, places, unnamed, remarks, frame.units, separator=separator)
 
 
 def _columns(rows: Sequence[Row], width: int) -> list[list[str]]:
@@ -491,14 +491,14 @@ def table_blocks(
     blank_rows: bool = False,
     every_row: bool = False,
     version: int = READING,
-) -> Iterator[Table]:
+) -> Iterator[CellTable]:
     """Yield the rows of `read_table` in blocks of about `size` bytes. Errors are raised when their rows are read."""
     if path.suffix.lower() in SUFFIXES and path.is_file():
         before = 0
         for columns, fractions in parquet_blocks(path, ROWS):
             rows = len(next(iter(columns.values())))
             places = [(path, before + row) for row in range(1, rows + 1)]
-            yield Table(columns, places, separator="", typed=fractions)
+            yield CellTable(columns, places, separator="", typed=fractions)
             before += rows
     elif path.is_dir() or is_workbook(path) or not is_long(path, size):
         yield read_table(path, header, errors, blank_rows, every_row, version)
@@ -508,7 +508,7 @@ def table_blocks(
 
 def _of_text(
     path: Path, header: bool, size: int, errors: ErrorCollector | None, blank_rows: bool, every_row: bool, version: int
-) -> Iterator[Table]:
+) -> Iterator[CellTable]:
     """Yield a text file's blocks. Each is parsed with the header lines prepended, so that all are read alike."""
     above = ""
     before = 0  # lines

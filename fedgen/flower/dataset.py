@@ -12,7 +12,7 @@ from fedgen.data.dataset import Source
 from fedgen.registry import register
 
 
-class Placeholder(Dataset):
+class PlaceholderData(Dataset):
     """Two samples from which a federation can be built. Nothing is trained on them or compared with them."""
 
     baseline = None
@@ -24,4 +24,4 @@ class AppData(Source):
     """The data of a whole Flower app, which loads it itself."""
 
     def load(self, folder: Path) -> Dataset:
-        return Placeholder("app", torch.eye(2), torch.arange(2), -torch.eye(2), torch.arange(2), classes=("0", "1"))
+        return PlaceholderData("app", torch.eye(2), torch.arange(2), -torch.eye(2), torch.arange(2), classes=("0", "1"))

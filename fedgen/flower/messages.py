@@ -123,7 +123,7 @@ def train_metric(name: str) -> str:
     return name if name.startswith("train_") else f"train_{name}"
 
 
-class Reply(NamedTuple):
+class TrainingReply(NamedTuple):
     """A client's tensors after training, its number of examples, its metrics and its new state."""
 
     tensors: Tensors
@@ -132,7 +132,7 @@ class Reply(NamedTuple):
     state: dict[str, Any]
 
 
-def train(app: ClientApp, tensors: Tensors, config: dict[str, Any], context: Context, seed: int) -> Reply:
+def train(app: ClientApp, tensors: Tensors, config: dict[str, Any], context: Context, seed: int) -> TrainingReply:
     """Send the "train" message of Flower's FedAvg.
 
     Raises:
@@ -162,7 +162,7 @@ def train(app: ClientApp, tensors: Tensors, config: dict[str, Any], context: Con
         trained = _name_arrays([*trained.values()], tensors)
     examples = metrics.pop(WEIGHTS[0])
     named = {train_metric(name): metrics[name] for name in sorted(metrics, key=lambda name: name.startswith("train_"))}
-    return Reply(trained, float(examples), named, _tree(context.state))
+    return TrainingReply(trained, float(examples), named, _tree(context.state))
 
 
 def _is_missing_from(run_config: object, error: KeyError) -> bool:
@@ -200,6 +200,6 @@ def _tree(records: RecordDict) -> dict[str, Any]:
 
 
 def records_of(tree: Mapping[str, Any]) -> RecordDict:
-    """Rebuild `Context.state` from `Reply.state`."""
+    """Rebuild `Context.state` from `TrainingReply.state`."""
     kinds: dict[str, Any] = {"arrays": _arrays, "metrics": MetricRecord, "config": ConfigRecord}
     return RecordDict({name: kinds[kind](entries) for name, (kind, entries) in tree.items()})

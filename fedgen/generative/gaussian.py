@@ -15,7 +15,7 @@ OVERSHOOT, COLOUR = 3.0, 100.0
 """The weights of the losses for an excess over the range, and for a residual that changes colours."""
 
 
-class Standardise(nn.Module):
+class StandardisePixels(nn.Module):
     """x -> (x - centre) / scale, with one centre and scale for all pixels, so that the data may have any units."""
 
     moments: Tensor
@@ -41,7 +41,7 @@ class GaussianGenerator(nn.Module):
     def __init__(self, latent: int, classes: int, shape: Shape, residual: nn.Module, anchor: float) -> None:
         super().__init__()
         self.shape, self.anchor = shape, anchor
-        self.standardise = Standardise()
+        self.standardise = StandardisePixels()
         self.residual = residual
         coarse = torch.randn(latent, shape[0], 4, 4, generator=torch.Generator().manual_seed(0))
         axes = interpolate(coarse, shape[1:], mode="bilinear").flatten(1) * 0.3 / latent**0.5
@@ -81,7 +81,7 @@ def gaussian_buffer_names(module: nn.Module) -> list[str]:
     return [
         ".".join(filter(None, (path, name)))
         for path, part in module.named_modules()
-        if isinstance(part, GaussianGenerator | Standardise)
+        if isinstance(part, GaussianGenerator | StandardisePixels)
         for name, _ in part.named_buffers(recurse=False)
     ]
 

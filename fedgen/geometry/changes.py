@@ -21,7 +21,7 @@ DRAWN_CLIENTS, DRAWN_SAMPLES = 12, 40
 
 
 @dataclass(frozen=True)
-class Changes:
+class AugmentationEffects:
     """N clients with C classes before and after augmentation.
 
     Attributes:
@@ -44,7 +44,7 @@ class Changes:
     generated: Tensor
 
 
-def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: int) -> Changes:
+def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: int) -> AugmentationEffects:
     """Measure the changes from each client's samples and domains, holding one client at a time."""
     counts, means, squares, shown = [], [], [], []
     holders: dict[int, Statistics] = {}
@@ -67,7 +67,7 @@ def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: i
     pooled = counts_of[0].sum(0) / sizes.sum()
     points, labels, generated = (torch.cat(parts) for parts in zip(*shown, strict=True))
     alike, same, different = _compare_shapes([*on_all_cores(_shapes, [*map(holders.get, range(max(holders) + 1))])])
-    return Changes(
+    return AugmentationEffects(
         counts=counts_of,
         label_distance=(shares - pooled).abs().sum(2) / 2,
         embedding_distance=(mean - centre).norm(dim=2) / spread,

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.geometry.shapes import Geometry
 from fedgen.geometry.statistics import checked_samples
 from fedgen.machine.device import HOST, on_host
-from fedgen.machine.generator import Noise
+from fedgen.machine.generator import DeviceNoise
 from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import canonical
 
@@ -103,7 +103,7 @@ def augment(
             batches.append((prototype[None], per_prototype if is_given else 0))
         for (centres, count), batch_seed in zip(batches, seeds[label], strict=True):
             if count:
-                generator = Noise(int(batch_seed >> np.uint64(1)), x.device)
+                generator = DeviceNoise(int(batch_seed >> np.uint64(1)), x.device)
                 draw(all_x[end : end + count], centres, *geometry.root(label), generator)
                 all_y[end : end + count] = label
                 end += count
@@ -123,7 +123,7 @@ def to_draw(counts: Sequence[int], geometry: Geometry, target: int | Sequence[in
     return missing_counts
 
 
-def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator: Noise) -> None:
+def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator: DeviceNoise) -> None:
     """Write centres[h mod k] + noise of covariance root^T root + remainder^2 I into each row h of out[m, d]."""
     out.copy_(centres[torch.arange(len(out), device=out.device) % len(centres)])
     root = _trim_zero_rows(root)
@@ -160,7 +160,7 @@ class _CacheEntry:
 
 
 @dataclass(frozen=True)
-class Recall:
+class AugmentationCache:
     """A cache of each client's last augmentation, which evicts the oldest beyond `MAX_CACHE_BYTES`."""
 
     _entries: OrderedDict[int, _CacheEntry] = field(default_factory=OrderedDict)

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.contracts import ReportContext
 from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, Text
-from fedgen.geometry.changes import Changes
+from fedgen.geometry.changes import AugmentationEffects
 
 SECTION = "Generated samples"
 MAX_REPORTED_CLIENTS = 100
@@ -47,7 +47,9 @@ class UploadSummary:
     has_repeatable_noise: bool = False
 
 
-def build_report_items(changes: Changes, uploads: UploadSummary, context: ReportContext) -> list[ReportItem]:
+def build_report_items(
+    changes: AugmentationEffects, uploads: UploadSummary, context: ReportContext
+) -> list[ReportItem]:
     """Return the items of the report's section on generated samples, in their order."""
     return [
         Text("augmentation-words", "Generated samples", _summarise(changes, uploads, context), section=SECTION),
@@ -59,7 +61,7 @@ def build_report_items(changes: Changes, uploads: UploadSummary, context: Report
     ]
 
 
-def _plot_counts(changes: Changes, context: ReportContext) -> Heatmap:
+def _plot_counts(changes: AugmentationEffects, context: ReportContext) -> Heatmap:
     counts_before, counts_after = changes.counts
     return Heatmap(
         "augmentation",
@@ -73,7 +75,7 @@ def _plot_counts(changes: Changes, context: ReportContext) -> Heatmap:
     )
 
 
-def _plot_distances(changes: Changes) -> Curves:
+def _plot_distances(changes: AugmentationEffects) -> Curves:
     clients = torch.arange(changes.counts.shape[1]).double().numpy()
     curves = []
     for name, (before, after) in {"labels": changes.label_distance, "embeddings": changes.embedding_distance}.items():
@@ -90,7 +92,7 @@ def _plot_distances(changes: Changes) -> Curves:
     )
 
 
-def _plot_shapes(changes: Changes, context: ReportContext) -> list[ReportItem]:
+def _plot_shapes(changes: AugmentationEffects, context: ReportContext) -> list[ReportItem]:
     """Plot the similarity of the covariances, if two clients or domains have enough samples of one class."""
     if not isfinite(changes.same):
         return []
@@ -121,7 +123,7 @@ def _plot_shapes(changes: Changes, context: ReportContext) -> list[ReportItem]:
     return [heatmap, Text("augmentation-shapes-words", "Shapes", f"{sentence} (1: equal axes).", section=SECTION)]
 
 
-def _plot_samples(changes: Changes, context: ReportContext) -> Points:
+def _plot_samples(changes: AugmentationEffects, context: ReportContext) -> Points:
     class_names = context.dataset.classes
     title = "Real and generated samples of the first clients, coloured by class"
     if len(class_names) > PLOT_COLOURS:
@@ -140,7 +142,7 @@ def _plot_samples(changes: Changes, context: ReportContext) -> Points:
     )
 
 
-def _tabulate_clients(changes: Changes, context: ReportContext) -> Table:
+def _tabulate_clients(changes: AugmentationEffects, context: ReportContext) -> Table:
     """Tabulate the sample counts before and after, per class if there are few."""
     counts_before, counts_after = changes.counts
     clients, classes = counts_before.shape
@@ -169,7 +171,7 @@ def _format_counts(before: Tensor, after: Tensor) -> str:
     return f"{int(before):,} → {int(after):,}"
 
 
-def _summarise(changes: Changes, uploads: UploadSummary, context: ReportContext) -> str:
+def _summarise(changes: AugmentationEffects, uploads: UploadSummary, context: ReportContext) -> str:
     """Describe in sentences what was sent and generated, and how near it brought the clients to the pooled data."""
     samples_before, samples_after = changes.counts.sum((1, 2)).tolist()
     reported_clients = changes.counts.shape[1]
@@ -207,7 +209,7 @@ def _describe_upload(uploads: UploadSummary, context: ReportContext) -> str:
     return f"{upload}, {compression:.3g} times less than counts, means and whole covariances in float64."
 
 
-def _describe_distances(changes: Changes) -> str:
+def _describe_distances(changes: AugmentationEffects) -> str:
     labels_before, labels_after = changes.label_distance.mean(1).tolist()
     embeddings_before, embeddings_after = changes.embedding_distance.mean(1).tolist()
     return (

@@ -20,7 +20,7 @@ from fedgen.contracts import Block, Broadcast, Inbox, PrivacyCost, ReportContext
 from fedgen.exhibits import ReportItem
 from fedgen.geometry.changes import changes_of
 from fedgen.geometry.heads import Head, lda, nearest_mean, ridge, row_of
-from fedgen.geometry.sampler import AugmentedSet, Centre, Recall, augment
+from fedgen.geometry.sampler import AugmentationCache, AugmentedSet, Centre, augment
 from fedgen.geometry.shapes import Geometry, Scale, geometry_of
 from fedgen.geometry.statistics import Statistics
 from fedgen.geometry.uploads import SumsUpload, Upload, dense_bytes, size_bytes, upload_of
@@ -89,7 +89,7 @@ class Ggeur(GgeurParameters):
     by the participants.
     """
 
-    recall: Recall = field(default_factory=Recall, init=False, repr=False, compare=False)
+    recall: AugmentationCache = field(default_factory=AugmentationCache, init=False, repr=False, compare=False)
 
     display_name = "GGEUR"
 

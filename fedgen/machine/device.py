@@ -238,7 +238,7 @@ def to_without_waiting(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor.to(device, non_blocking=True)
 
 
-def beside(values: Array, tensor: Tensor) -> Tensor:
+def to_device_of(values: Array, tensor: Tensor) -> Tensor:
     """Convert an array to a tensor on the device of `tensor`."""
     return to_without_waiting(torch.from_numpy(values), tensor.device)
 

@@ -88,7 +88,7 @@ _ON_HOST: ContextVar[bool] = ContextVar("on_host", default=False)
 
 @contextmanager
 def drawing_on_host() -> Iterator[None]:
-    """Make `Noise` draw the CPU's numbers on a GPU too, so that results can be compared."""
+    """Make `DeviceNoise` draw the CPU's numbers on a GPU too, so that results can be compared."""
     token = _ON_HOST.set(True)
     try:
         yield
@@ -96,7 +96,7 @@ def drawing_on_host() -> Iterator[None]:
         _ON_HOST.reset(token)
 
 
-class Noise:
+class DeviceNoise:
     """Seeded, non-secret random numbers on a device. Those of a GPU differ from the CPU's."""
 
     def __init__(self, seed: int, device: torch.device = HOST) -> None:

@@ -21,7 +21,7 @@ from fedgen.errors import FedgenError
 from fedgen.machine.faults import check_machine
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.models.model import Model
-from fedgen.models.tensor_kinds import tensors_of
+from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
 from fedgen.training.fit import RECEIVED, FunctionContext, checked_row, frozen_module_at, module_at, scalars_of
@@ -156,7 +156,7 @@ class ServerStep:
             with watcher or nullcontext():
                 returned = _call(function, module, replies, context)
         metrics = scalars_of(returned, "training.server", "train_server_")
-        weights = checked_row(model, tensors_of(module), "training.server").to(aggregated)
+        weights = checked_row(model, list_module_tensors(module), "training.server").to(aggregated)
         if not (self.sends_weights or torch.equal(weights, aggregated)):
             raise FedgenError(
                 "training.server changes `model`, which no client receives with training.send_weights = false; train "

@@ -16,7 +16,7 @@ from torch.func import functional_call
 from torch.utils.data import default_collate
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import Request, Uncollated, current_readers
+from fedgen.basics.sample_loading import SampleRequest, Uncollated, current_readers
 from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.moving import to_device, to_host
@@ -49,12 +49,12 @@ class CustomTask:
             x, y = x.clone(), y.clone()  # which the user's code may change in place
             batch = [x, y] if self.collate is None else self._collated([*zip(x, y, strict=True)])
         else:
-            request = Request(self.samples, tuple(x.tolist()), (_draw_seed(),))
+            request = SampleRequest(self.samples, tuple(x.tolist()), (_draw_seed(),))
             batch = current_readers().read(request, partial(self._read, request))
             batch = self._collated(batch.samples) if isinstance(batch, Uncollated) else batch
         return to_host(batch) if y.device == HOST else to_device(batch, y.device)
 
-    def _read(self, request: Request) -> Any:
+    def _read(self, request: SampleRequest) -> Any:
         store, numbers, (seed,) = request.source, [*request.numbers], request.seeds
         is_custom = isinstance(store, CustomSamples)
         return self._collated(store.read_for(self.collate, numbers, seed) if is_custom else store.read(numbers, seed))
@@ -63,11 +63,11 @@ class CustomTask:
         with without_autocast():
             return (self.collate or default_collate)(samples)
 
-    def requests_of_batches(self, batches: Iterable[Tensor], generator: torch.Generator) -> Iterator[Request]:
+    def requests_of_batches(self, batches: Iterable[Tensor], generator: torch.Generator) -> Iterator[SampleRequest]:
         """Yield what calls of `batch` with these numbers will read, if only they draw from torch's `generator`."""
-        return (Request(self.samples, tuple(x.tolist()), (_draw_seed(generator),)) for x in batches)
+        return (SampleRequest(self.samples, tuple(x.tolist()), (_draw_seed(generator),)) for x in batches)
 
-    def requests_of_calls(self, batches: Iterable[Tensor], seed: int) -> Iterator[Request]:
+    def requests_of_calls(self, batches: Iterable[Tensor], seed: int) -> Iterator[SampleRequest]:
         """Yield what calls of this task with these numbers will read, once torch's generator has got the seed."""
         generator = torch.Generator().manual_seed(seed)
         for x in batches:

@@ -26,7 +26,7 @@ CLASSIFIERS = ("classifier", "score", "pre_classifier")
 """The layers that peft trains whole in a classifier."""
 
 
-class LowRank(nn.Module):
+class LowRankUpdate(nn.Module):
     """weight + scale * b @ a, where the weight is seen as a matrix of its first dimension."""
 
     def __init__(self, a: nn.Parameter, b: nn.Parameter, scale: float) -> None:
@@ -78,7 +78,7 @@ def _adapt(module: nn.Module, adapters: Mapping[int, nn.Module]) -> None:
             owner = module.get_submodule(path)
             kind = f"{type(owner).__module__}.{type(owner).__name__}"
             register_parametrization(owner, own, adapter, unsafe=True)  # its checks would read the whole weight
-            if isinstance(adapter, LowRank) and kind in BESIDE and getattr(owner, "max_norm", None) is None:
+            if isinstance(adapter, LowRankUpdate) and kind in BESIDE and getattr(owner, "max_norm", None) is None:
                 type(owner).forward = BESIDE[kind]  # the class is this layer's own until the adapter is taken away
 
 
@@ -181,7 +181,7 @@ class Lora(Subset):
                 f"model.trained.target_modules = {target!r} is not a regular expression ({error}); give a list of names"
             ) from None
 
-    def _adapter(self, weight: Tensor, layer: nn.Module, as_peft: bool) -> LowRank:
+    def _adapter(self, weight: Tensor, layer: nn.Module, as_peft: bool) -> LowRankUpdate:
         """One factor is random and one is zero. FFA-LoRA freezes the random one."""
         rows, columns = weight.flatten(1).shape
         rank, scale = self.rank if as_peft else min(self.rank, rows, columns), self.alpha / self.rank
@@ -191,10 +191,12 @@ class Lora(Subset):
             random = torch.randn(rank, columns)
         elif is_transposed(layer):
             random = torch.empty(rows, rank).uniform_(-(rows**-0.5), rows**-0.5)
-            return LowRank(nn.Parameter(torch.zeros(rank, columns)), nn.Parameter(random, not self.freeze_a), scale)
+            return LowRankUpdate(
+                nn.Parameter(torch.zeros(rank, columns)), nn.Parameter(random, not self.freeze_a), scale
+            )
         else:
             random = torch.empty(rank, columns).uniform_(-(columns**-0.5), columns**-0.5)
-        return LowRank(nn.Parameter(random, not self.freeze_a), nn.Parameter(torch.zeros(rows, rank)), scale)
+        return LowRankUpdate(nn.Parameter(random, not self.freeze_a), nn.Parameter(torch.zeros(rows, rank)), scale)
 
 
 class Spread(nn.Module):
@@ -265,6 +267,6 @@ def _adapted_weights(module: nn.Module) -> list[tuple[nn.Module, str]]:
     for part in filter(is_parametrized, module.modules()):
         assert isinstance(part.parametrizations, nn.ModuleDict)
         for name, parametrizations in part.parametrizations.items():
-            if any(isinstance(each, LowRank | Spread) for each in parametrizations.children()):
+            if any(isinstance(each, LowRankUpdate | Spread) for each in parametrizations.children()):
                 adapted.append((part, name))
     return adapted

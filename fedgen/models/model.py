@@ -35,7 +35,7 @@ from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel
-from fedgen.models.tensor_kinds import measured_by, running_statistics, scale_free, tensor_of, tensors_of
+from fedgen.models.tensor_kinds import list_module_tensors, measured_by, running_statistics, scale_free, tensor_of
 from fedgen.models.tensor_kinds import trained_of as trained_of
 from fedgen.old_names import warn, with_old_members
 from fedgen.parameters import Layout, Tensors
@@ -216,7 +216,7 @@ class Model:
         """The locations of the tensors of `scratch`."""
         return TensorPlaces.of(self.scratch)
 
-    def but(self, **fields: Any) -> Model:
+    def replace(self, **fields: Any) -> Model:
         """Return a copy with other fields. It shares a `settled` module, as large ones take seconds to initialise."""
         if fields.get("device", self.device) != self.device:
             return replace(self, frozen=self.frozen.unused(), **fields)  # outputs of two devices must not mix
@@ -240,7 +240,7 @@ class Model:
 
     def with_caches(self, frozen: FrozenLayers, checkpoints: bool) -> Model:
         """The model whose modules cache these frozen layers, and checkpoint their activations if asked to."""
-        other = self.but(frozen=frozen, checkpoints=checkpoints)
+        other = self.replace(frozen=frozen, checkpoints=checkpoints)
         if "module" in vars(other):
             other._equip(other.module)
         return other
@@ -268,7 +268,7 @@ class Model:
         return self._load_row(self.fresh(), row)
 
     def _load_row(self, module: nn.Module, row: Tensor) -> nn.Module:
-        tensors = tensors_of(module)
+        tensors = list_module_tensors(module)
         values = {name: value.to(tensors[name].device) for name, value in self.tensors_at(row).items()}
         for name, value in {**values, **singular_vectors(module, values)}.items():
             tensors[name].copy_(value)
@@ -428,7 +428,7 @@ class Model:
 
     def row_of(self, module: nn.Module) -> Tensor:
         """Flatten a module's trained parameters and statistics to row[d]."""
-        return self.flatten(tensors_of(module))
+        return self.flatten(list_module_tensors(module))
 
     def state_dict(self, row: Tensor) -> Tensors:
         """Return the module's `state_dict()` with the tensors of row[d], for `load_state_dict`."""

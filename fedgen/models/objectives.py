@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import Noise
+from fedgen.machine.generator import DeviceNoise
 from fedgen.parameters import Layout
 
 Call = Callable[..., Tensor]
@@ -108,7 +108,7 @@ class ObjectiveDraws:
 
     def __init__(self, seeds: list[int], device: torch.device = HOST) -> None:
         self._device = device
-        self._generators = [Noise(seed, device) for seed in seeds]
+        self._generators = [DeviceNoise(seed, device) for seed in seeds]
 
     def take(self, objective: TrainingObjective, sizes: list[int], width: int) -> Tensor:
         """Draw [k, width, normals + uniforms] for the first k clients, with zeros beyond each one's `sizes`."""

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from fedgen.basics.json_types import Json
 from fedgen.data.adapter_files import PREFIX, Adapter
 from fedgen.errors import SettingError
-from fedgen.models.low_rank import CLASSIFIERS, LowRank, is_named, is_ordinary, is_transposed
+from fedgen.models.low_rank import CLASSIFIERS, LowRankUpdate, is_named, is_ordinary, is_transposed
 from fedgen.models.pretrained import class_order, have_names, head_of
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.parameters import Tensors
@@ -72,10 +72,10 @@ def _weight_of(layer: Any) -> Tensor | None:
     return weight
 
 
-def _low_rank_of(layer: nn.Module) -> LowRank | None:
+def _low_rank_of(layer: nn.Module) -> LowRankUpdate | None:
     parametrizations: Any = layer._modules.get("parametrizations", {})
     applied = parametrizations["weight"] if "weight" in parametrizations else ()  # noqa: SIM401, a ModuleDict
-    return next((each for each in applied if isinstance(each, LowRank)), None)
+    return next((each for each in applied if isinstance(each, LowRankUpdate)), None)
 
 
 def _factors(module: nn.Module, adapter: Adapter) -> Iterator[tuple[str, nn.Module, Tensor, Tensor]]:

@@ -54,7 +54,7 @@ class SavedTokenizer(PretrainedTokenizer):
 
 @register("tokenizer", "transformers")
 @dataclass(frozen=True, kw_only=True)
-class Transformers(SavedTokenizer):
+class TransformersTokenizer(SavedTokenizer):
     """The tokenizer in the folder of a Hugging Face model, with the special tokens that the model expects.
 
     A text without a last mark gets the one that ends texts, if there is one.

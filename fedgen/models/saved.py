@@ -112,8 +112,8 @@ class SavedModel(SingleModel):
     def constant(self, name: str) -> Tensor:
         return self._constants[name]
 
-    def but(self, **fields: Any) -> Model:
-        other = super().but(**fields)
+    def replace(self, **fields: Any) -> Model:
+        other = super().replace(**fields)
         shared = ("skeleton", "working_row") if "module" in vars(other) else ("skeleton",)
         vars(other).update({name: vars(self)[name] for name in shared if name in vars(self)})
         return other

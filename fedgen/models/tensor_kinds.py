@@ -74,7 +74,7 @@ def measured_by(module: nn.Module) -> Tensors:
     return {name: buffer for name, buffer in buffers.items() if buffer.is_floating_point()}
 
 
-def tensors_of(module: nn.Module) -> Tensors:
+def list_module_tensors(module: nn.Module) -> Tensors:
     """Return all parameters and buffers of a module."""
     named = (*module.named_parameters(), *module.named_buffers(remove_duplicate=False))
     return {name: tensor.detach() for name, tensor in named}

@@ -20,7 +20,7 @@ from fedgen.registry import register
 
 @register("text_encoder", "minilm")
 @dataclass(frozen=True, kw_only=True)
-class MiniLm(TruncatingEncoder):
+class MiniLmEncoder(TruncatingEncoder):
     """all-MiniLM-L6-v2: sentence embeddings of dimension 384 and unit norm.
 
     Six layers of BERT, 12 heads, the mean over the tokens, divided by its length.

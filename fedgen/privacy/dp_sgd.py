@@ -16,7 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise, clipping_factors
-from fedgen.machine.generator import Noise, system_uniform
+from fedgen.machine.generator import DeviceNoise, system_uniform
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
@@ -156,8 +156,8 @@ class _Randomness:
     """Draws random numbers from the system's entropy, or from seeds[n] if they must be repeatable."""
 
     def __init__(self, seeds: Tensor | None, device: torch.device) -> None:
-        self._generators = None if seeds is None else [Noise(seed, device) for seed in seeds.tolist()]
-        self._latent = Noise(int(system_uniform(1) * 2**52), device)
+        self._generators = None if seeds is None else [DeviceNoise(seed, device) for seed in seeds.tolist()]
+        self._latent = DeviceNoise(int(system_uniform(1) * 2**52), device)
 
     def uniform(self, *shape: int) -> Tensor:
         """Return uniform numbers [n, ...] between 0 and 1."""

@@ -17,7 +17,7 @@ from fedgen.registry import register
 
 @register("release", "local")
 @dataclass(frozen=True, kw_only=True)
-class Local(PrivacyMechanism):
+class LocalNoise(PrivacyMechanism):
     """Clips each update, and adds Gaussian noise before it is sent.
 
     g_i <- g_i min(1, clip / |g_i|) + multiplier clip z_i, where z_i is standard normal.

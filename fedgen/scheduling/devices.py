@@ -10,7 +10,7 @@ import torch
 
 from fedgen import registry
 from fedgen.basics.arrays import Array
-from fedgen.data.device_trace import KEY, PROPERTIES, Trace, out_of_range, read_trace
+from fedgen.data.device_trace import KEY, PROPERTIES, DeviceTrace, out_of_range, read_trace
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
 from fedgen.scheduling.availability import Windows, draw_windows, windows_of_trace
@@ -53,7 +53,7 @@ class Devices:
         """Draw or read the devices of clients that take steps[N] per round. Raises SettingError for invalid values."""
         section = experiment.virtual_time
         clients = len(steps)
-        trace = Trace({})
+        trace = DeviceTrace({})
         if section.trace is not None:
             path = locate(data_folder(experiment.runtime.data_dir), section.trace, KEY)
             trace = read_trace(path, clients, names, section.availability_period_s, section.trace_start_s)
@@ -115,7 +115,9 @@ class Devices:
         return seconds
 
 
-def _draw_properties(section: VirtualTimeSection, trace: Trace, clients: int, streams: Streams) -> dict[str, Array]:
+def _draw_properties(
+    section: VirtualTimeSection, trace: DeviceTrace, clients: int, streams: Streams
+) -> dict[str, Array]:
     """Draw a value per client for each property of which [virtual_time] gives a distribution, such as `step_s`."""
     properties = {}
     for name in PROPERTIES:

@@ -33,7 +33,7 @@ class NotGiven:
 
 @register("distribution", "constant")
 @dataclass(frozen=True, kw_only=True)
-class Constant:
+class ConstantDistribution:
     """One value for every client; a plain number stands for it."""
 
     value: Annotated[float, Field(ge=0, allow_inf_nan=False, description="value of every client")] = 1.0
@@ -44,7 +44,7 @@ class Constant:
 
 @register("distribution", "uniform")
 @dataclass(frozen=True, kw_only=True)
-class Uniform:
+class UniformDistribution:
     """Uniform between two values."""
 
     low: Annotated[float, Field(ge=0, allow_inf_nan=False, description="smallest value")] = 0.0
@@ -71,7 +71,7 @@ class HalfNormal:
 
 @register("distribution", "exponential")
 @dataclass(frozen=True, kw_only=True)
-class Exponential:
+class ExponentialDistribution:
     """Exponential with a given mean."""
 
     mean: Mean = 1.0

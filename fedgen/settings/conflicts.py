@@ -11,8 +11,8 @@ from typing import Any
 from fedgen.errors import SettingError
 from fedgen.settings.combinations import TABLE, Stage
 from fedgen.settings.features import SELECTION, USES_LOSSES, ExperimentSetup
-from fedgen.settings.gaps import refused_gaps
 from fedgen.settings.idle import without_effect
+from fedgen.settings.privacy_gaps import refused_gaps
 
 
 def find_conflicts(experiment: Any, built: object = None, stage: Stage = Stage.NEW_RUN) -> list[str]:

@@ -267,7 +267,7 @@ Keys = Mapping[str, Any]
 """The keys and values of one table of the experiment file."""
 
 
-class Samples(Protocol):
+class DatasetLike(Protocol):
     """A data set, or a list of them."""
 
     def __getitem__(self, index: Any, /) -> Any: ...
@@ -326,7 +326,7 @@ class Experiment(SettingsInUse, Section):
         self,
         *,
         experiment: ExperimentSection | Keys | None = None,
-        data: DataSection | Keys | Samples | None = None,
+        data: DataSection | Keys | DatasetLike | None = None,
         model: ModelSection | Keys | Callable[..., Any] | None = None,
         training: TrainingSection | Keys | None = None,
         federation: FederationSection | Keys | None = None,

@@ -87,7 +87,7 @@ def _extends(member: object, bases: tuple[Any, ...]) -> bool:
     return isinstance(member, type) and issubclass(member, bases)
 
 
-class Match(NamedTuple):
+class FeatureMatch(NamedTuple):
     """The phrase by which messages name a feature of an experiment, and the keys that ask for it."""
 
     phrase: str
@@ -99,9 +99,9 @@ class Feature:
     """A feature's title in the reference, and a function that finds it in a setup or raises Undecided."""
 
     title: str
-    find: Callable[[ExperimentSetup], Match | None]
+    find: Callable[[ExperimentSetup], FeatureMatch | None]
 
-    def match(self, setup: ExperimentSetup) -> Match | None:
+    def match(self, setup: ExperimentSetup) -> FeatureMatch | None:
         """Return the feature as the experiment has it, or None if it is absent or undecided."""
         try:
             return self.find(setup)
@@ -115,8 +115,8 @@ class Feature:
 def feature(title: str, holds: Callable[[ExperimentSetup], object], *keys: str) -> Feature:
     """Define a feature by a predicate. Messages name it by these keys and their values, or else by its title."""
 
-    def find(setup: ExperimentSetup) -> Match | None:
-        return Match(", ".join(map(setup.named, keys)) or title.replace("`", ""), keys) if holds(setup) else None
+    def find(setup: ExperimentSetup) -> FeatureMatch | None:
+        return FeatureMatch(", ".join(map(setup.named, keys)) or title.replace("`", ""), keys) if holds(setup) else None
 
     return Feature(title, find)
 
@@ -124,10 +124,10 @@ def feature(title: str, holds: Callable[[ExperimentSetup], object], *keys: str) 
 def any_set(*keys: str, with_sites: bool = True) -> Feature:
     """Define the feature that any of these keys is set. Unless `with_sites`, skip those that `--sites` refuses."""
 
-    def find(setup: ExperimentSetup) -> Match | None:
+    def find(setup: ExperimentSetup) -> FeatureMatch | None:
         skipped = () if with_sites or setup["runtime.sites"] is None else SIMULATED
         found = tuple(key for key in keys if key not in skipped and setup.is_set(key))
-        return Match(", ".join(map(setup.phrase, found)), found) if found else None
+        return FeatureMatch(", ".join(map(setup.phrase, found)), found) if found else None
 
     return Feature(", ".join(f"`{key}`" for key in keys), find)
 
@@ -136,9 +136,9 @@ def part_is(key: str, *names: str, having: str = "", holds: Callable[[Any], obje
     """Define the feature that a key names one of these components, with parameters as `having` describes."""
     suffix = f" with {having}" if having else ""
 
-    def find(setup: ExperimentSetup) -> Match | None:
+    def find(setup: ExperimentSetup) -> FeatureMatch | None:
         found = next((each for each in setup.choices(key, *names) if holds(each.params)), None)
-        return None if found is None else Match(f"{key} {found.name!r}{suffix.replace('`', '')}", (key,))
+        return None if found is None else FeatureMatch(f"{key} {found.name!r}{suffix.replace('`', '')}", (key,))
 
     return Feature(f"`{key}` {', '.join(f'`{name}`' for name in names)}{suffix}", find)
 
@@ -162,10 +162,12 @@ def _trait(title: str, name: str, value: bool = True) -> Feature:
 
 
 def _of_wrapped_method(title: str, holds: Callable[[ExperimentSetup], object]) -> Feature:
-    def find(s: ExperimentSetup) -> Match | None:
+    def find(s: ExperimentSetup) -> FeatureMatch | None:
         if not holds(s):
             return None
-        return NO_WEIGHTS.find(s) or Match(f"training.method {within(s['training.method'], s['training.wrappers'])}")
+        return NO_WEIGHTS.find(s) or FeatureMatch(
+            f"training.method {within(s['training.method'], s['training.wrappers'])}"
+        )
 
     return Feature(title, find)
 
@@ -224,12 +226,12 @@ def _has_plain_sgd(setup: ExperimentSetup) -> bool:
     return any(not each.params.get("momentum") for each in setup.choices("training.optimizer", "sgd"))
 
 
-def _contradicts_method(setup: ExperimentSetup) -> Match | None:
+def _contradicts_method(setup: ExperimentSetup) -> FeatureMatch | None:
     implied = setup.declared("training.method").traits.implied
     tables = implied(setup["training.method"].params) if implied else {}
     values = {f"{table}.{key}": value for table, keys in tables.items() for key, value in keys.items()}
     found = tuple(key for key, value in values.items() if getattr(setup[key], "name", setup[key]) != value)
-    return Match(", ".join(map(setup.phrase, found)), found) if found else None
+    return FeatureMatch(", ".join(map(setup.phrase, found)), found) if found else None
 
 
 FLOWER, FLOWER_APP, SPSA = method("flower", "flower_app"), method("flower_app"), method("spsa")
@@ -358,11 +360,11 @@ NO_LABELLED_IMAGES = feature(
 def _of_masks(title: str, holds: Callable[[Any], bool]) -> Feature:
     """Define the feature that the `target_types` of an augmentation or of the feature skew are as `holds` says."""
 
-    def find(setup: ExperimentSetup) -> Match | None:
+    def find(setup: ExperimentSetup) -> FeatureMatch | None:
         chosen = [("data.augment", "augmentation", each) for each in setup["data.augment"]]
         for key, kind, choice in [*chosen, ("data.feature_skew", "feature_skew", setup["data.feature_skew"])]:
             if setup.built("dataset") and holds(getattr(registry.find(kind, choice.name), "target_types", None)):
-                return Match(f"{key} {choice.name!r}", (key,))
+                return FeatureMatch(f"{key} {choice.name!r}", (key,))
         return None
 
     return Feature(title, find)
@@ -460,10 +462,10 @@ RAY_TLS = feature(
 # Scheduling.
 
 
-def _resampling(setup: ExperimentSetup) -> Match | None:
+def _resampling(setup: ExperimentSetup) -> FeatureMatch | None:
     key = setup.experiment.resampled_by
     always_online = key.startswith("virtual_time.") and setup.built("devices").windows is None
-    return Match(setup.named(key), (key,)) if key and not always_online else None
+    return FeatureMatch(setup.named(key), (key,)) if key and not always_online else None
 
 
 BUFFER = feature("`federation.buffer`", lambda s: s["federation.buffer"] and STAR.find(s), "federation.buffer")

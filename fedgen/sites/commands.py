@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from fedgen.basics.amounts import format_count
 from fedgen.files.local_path import local_path
+from fedgen.server.commands.studies import Add
 from fedgen.server.store.file_names import EXHIBITS
-from fedgen.server.study_commands import Add
 
 if TYPE_CHECKING:
     from fedgen.sites.client.check import Trial
@@ -144,7 +144,7 @@ def _sites_ask(parsed: argparse.Namespace) -> int:
 
 
 def _sites_demo(parsed: argparse.Namespace) -> int:
-    from fedgen.server.starters import PATIENTS, TEMPLATES
+    from fedgen.server.commands.starters import PATIENTS, TEMPLATES
     from fedgen.sites.server.demo import run_demo
 
     run_demo(local_path(parsed.folder, "FOLDER"), TEMPLATES / PATIENTS)

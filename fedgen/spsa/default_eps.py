@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.models.low_rank import LowRank, Spread
+from fedgen.models.low_rank import LowRankUpdate, Spread
 from fedgen.training.trainer import Trainer
 
 FLOAT32_EPS = 1e-3
@@ -48,7 +48,7 @@ def _list_gains(module: nn.Module) -> Iterator[float]:
     """Yield the gain of each trained layer in a module."""
     if not any(weight.requires_grad for weight in module.parameters()):
         return
-    if isinstance(module, LowRank):
+    if isinstance(module, LowRankUpdate):
         yield _compute_adapter_gain(module.scale, rank=len(module.a))
     elif isinstance(module, Spread):
         yield _compute_weight_gain(module.signs)

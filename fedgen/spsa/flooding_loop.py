@@ -16,17 +16,18 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.clients.cohort import honest_among
+from fedgen.clients.attacking import find_honest_mean
 from fedgen.errors import FedgenError, SettingError
 from fedgen.exhibits import Table
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Array, Tensors
+from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import note_rejected
-from fedgen.server.rounds.exchange import NOBODY, exchange
+from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.gossip import Gossip, present, summarise_peers
+from fedgen.server.rounds.gossip import Gossip, remove_absent_peers, summarise_peers
 from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
@@ -36,7 +37,7 @@ from fedgen.server.rounds.measures import (
     own_metrics,
 )
 from fedgen.server.rounds.peer_clock import PeerClock
-from fedgen.server.rounds.star import note_redrawn
+from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import LINKS
 from fedgen.spsa.commutative import add_units, compute_units
@@ -44,7 +45,7 @@ from fedgen.spsa.exhibits import SECTION
 from fedgen.spsa.flooding import SIGNATURE_BYTES, Flood, Hop, Moves
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.method import Spsa, unwrap_spsa
-from fedgen.spsa.replica import Messages
+from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared import decode
 from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decide_round, find_replacing_moves
 from fedgen.spsa.star_loop import note_rounding_noise
@@ -103,9 +104,9 @@ class Flooding(Gossip):
         stopwatch = Stopwatch()
         # 1. The peers that are online measure derivatives at their own weights; attacks and admission act on them.
         peer_clock = PeerClock(session)
-        is_offline = peer_clock.absent_from_round(federation.network.gone(round))
-        blocks = present(federation.cohort(round, everyone=True), is_offline)
-        note_redrawn(session, blocks)
+        is_offline = peer_clock.absent_from_round(federation.network.find_absent(round))
+        blocks = remove_absent_peers(federation.cohort(round, everyone=True), is_offline)
+        log_resampled_attackers(session, blocks)
         without_model = {**state, "model": torch.empty(0, device=federation.learner.device)}
         broadcast = federation.method.broadcast(without_model, round)
         if method.shared and blocks:
@@ -145,7 +146,7 @@ class Flooding(Gossip):
             in_flight = flood.without_finished(_mark_served_peers(federation), whole_steps=method.shared)
             run_state.loop_state = run_state.loop_state | in_flight.to_tensors()
 
-        asked_peers = torch.cat([NOBODY, *blocks])
+        asked_peers = torch.cat([NO_CLIENTS, *blocks])
         result = RoundResult(
             state, broadcast, outcome.inbox, asked_peers, outcome.reports, outcome.counts, client_metrics, commit
         )
@@ -169,8 +170,8 @@ def _get_spsa(components: Components) -> Spsa:
 
 
 def _with_messages(
-    federation: Federation, flood: Flood, grid: Grid, round: int, received: Messages
-) -> tuple[Flood, Messages]:
+    federation: Federation, flood: Flood, grid: Grid, round: int, received: SpsaMessages
+) -> tuple[Flood, SpsaMessages]:
     """Add the messages of a round. Also return those that will count in the end, which excludes conflicting ones.
 
     With `byzantine.per_neighbour`, a Byzantine peer also signs the opposite numbers, for half of its neighbours.
@@ -187,10 +188,10 @@ def _with_messages(
     signs = np.where(is_negation, -1, 1)
     partners = np.where(equivocates[rows], signs, 0)
     flood = flood.with_messages(round, clients[rows], partners, signs[:, None] * contents[rows])
-    return flood, Messages(clients[~equivocates], numbers[~equivocates])
+    return flood, SpsaMessages(clients[~equivocates], numbers[~equivocates])
 
 
-def _aggregate(session: Session, valid_messages: Messages) -> tuple[Messages, dict[str, float]]:
+def _aggregate(session: Session, valid_messages: SpsaMessages) -> tuple[SpsaMessages, dict[str, float]]:
     """Return the aggregate that every honest peer has once all messages of the round have arrived, and its metrics."""
     federation = session.federation
     round = session.run_state.round
@@ -206,7 +207,7 @@ def _aggregate(session: Session, valid_messages: Messages) -> tuple[Messages, di
         session.journal.event("skipped", round, reason=reason)
         return message, {}
     rule_metrics = note_trust(session, decision.context.clients, decision.aggregation)
-    honest = honest_among(federation, decision)
+    honest = find_honest_mean(federation, decision)
     return message, rule_metrics | (honest.deviation(decision.aggregation.aggregate) if honest else {})
 
 
@@ -224,7 +225,7 @@ def _draw_hop(federation: Federation, round: int, number: int, is_offline: Array
     return Hop(
         receivers=receivers,
         senders=senders,
-        fails=network.draw_values(f"flood.{number}", failure_probability, round, receivers, senders),
+        fails=network.draw_edge_events(f"flood.{number}", failure_probability, round, receivers, senders),
         forged=is_byzantine & bool(federation.attack.forger()),
         message_bytes=_count_message_bytes(federation),
     )

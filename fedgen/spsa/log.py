@@ -17,7 +17,7 @@ import numpy as np
 from fedgen.errors import FedgenError
 from fedgen.parameters import Array
 from fedgen.spsa.codes import CODES, Code
-from fedgen.spsa.replica import Messages
+from fedgen.spsa.replica import SpsaMessages
 
 LOG_KIND = "numbers of clients"
 VERSION = 1
@@ -36,7 +36,7 @@ class LogRecord:
     """The received messages of a step, and the SHA-256 of the resulting weights if one was due."""
 
     step: int
-    received: Messages
+    received: SpsaMessages
     digest: bytes = b""
 
 
@@ -109,7 +109,7 @@ class LogFormat:
         clients = self._read_senders(data)
         end = self._numbers_offset + self.count_payload_bytes(len(clients))
         numbers = self._code.unpack(data[self._numbers_offset : end], len(clients) * self.samples)
-        received = Messages(clients=clients, numbers=numbers.reshape(len(clients), self.samples))
+        received = SpsaMessages(clients=clients, numbers=numbers.reshape(len(clients), self.samples))
         return LogRecord(step=_read_step(data), received=received, digest=data[end:])
 
     def _read_senders(self, data: bytes) -> Array:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import Request
+from fedgen.basics.sample_loading import SampleRequest
 from fedgen.contracts import Block, Broadcast, Derived, Inbox, Method, ReportContext, RunInfo, Update
 from fedgen.contracts.exchange import Reduce
 from fedgen.contracts.method import Log, Traits
@@ -43,7 +43,7 @@ from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe
 from fedgen.spsa.recipe import Distribution, Recipe
-from fedgen.spsa.replica import Messages, Replica
+from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.shared import build_derivatives_layout, convert_to_numbers, decode, encode_aggregate, read_derivatives
 from fedgen.spsa.trust import Trust
 from fedgen.training.batches import Batches, draw_batches
@@ -374,7 +374,7 @@ class Spsa(Method):
         batches = draw_batches(block, trainer.batch_size, epochs=None, steps=1)
         return batches if trainer.augmenter is None else batches.with_draws(block, trainer.augmenter)
 
-    def _list_custom_requests(self, block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+    def _list_custom_requests(self, block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
         """Return the requests of a client's losses, each of which reads its batch of custom samples again."""
         model = self.learner.model
         assert isinstance(model, TaskModel)
@@ -421,17 +421,17 @@ class Spsa(Method):
             updates=LocalRows(torch.from_numpy(message.numbers)),
         )
 
-    def read_inbox(self, inbox: Inbox) -> Messages:
+    def read_inbox(self, inbox: Inbox) -> SpsaMessages:
         """Return the numbers of an inbox as the wire carries them, in the order of their senders."""
         assert inbox.updates is not None
         if not len(inbox.clients):
             no_numbers = torch.zeros(0, self.samples, dtype=self.recipe.code.dtype).numpy()
-            return Messages(clients=np.zeros(0, np.int64), numbers=no_numbers)
+            return SpsaMessages(clients=np.zeros(0, np.int64), numbers=no_numbers)
         order = inbox.clients.argsort()
         rows = on_host(inbox.updates.collect())[order]
-        return Messages(clients=inbox.clients[order].numpy(), numbers=convert_to_numbers(self.recipe, rows))
+        return SpsaMessages(clients=inbox.clients[order].numpy(), numbers=convert_to_numbers(self.recipe, rows))
 
-    def with_record(self, state: Tensors, round: int, received: Messages) -> Tensors:
+    def with_record(self, state: Tensors, round: int, received: SpsaMessages) -> Tensors:
         """Return the state with the log record of a round, for peers that apply its messages themselves."""
         if not len(received.clients):
             return state

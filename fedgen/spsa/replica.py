@@ -32,7 +32,7 @@ CHUNK_SIZE = 1 << 20
 
 
 @dataclass(frozen=True)
-class Messages:
+class SpsaMessages:
     """The messages that all clients received in a step: numbers[n, s] of clients[n], which are in ascending order."""
 
     clients: Array
@@ -137,7 +137,7 @@ class Replica:
             table = times * self.grid.snap(torch.from_numpy(NORMAL_VALUES * eps)).float()
             add_bytes(weights, recipe.seed, stream_step, direction, table)
 
-    def apply(self, step: int, received: Messages) -> None:
+    def apply(self, step: int, received: SpsaMessages) -> None:
         """Apply w <- w - lr (mean of derivative * direction + weight_decay w), unless nothing was received."""
         if len(received.clients) == 0:
             return
@@ -165,7 +165,7 @@ class Replica:
             self._grow_grid_if_needed()
         self.level = recipe.code.choose_next_level(received.numbers, self.level)
 
-    def _apply_commutatively(self, step: int, received: Messages) -> None:
+    def _apply_commutatively(self, step: int, received: SpsaMessages) -> None:
         """Apply every message by itself, so that any order gives the same weights."""
         directions = self.recipe.choose_directions(step, received.clients).reshape(-1)
         units = compute_units(self.recipe, self.grid, step, received.clients, received.numbers).reshape(-1)

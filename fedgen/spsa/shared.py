@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout
 from fedgen.spsa.recipe import Recipe
-from fedgen.spsa.replica import Messages
+from fedgen.spsa.replica import SpsaMessages
 
 
 def build_derivatives_layout(recipe: Recipe) -> Layout:
@@ -47,10 +47,10 @@ def read_derivatives(recipe: Recipe, rows: Tensor) -> Tensor:
     return torch.from_numpy(decode(recipe, convert_to_numbers(recipe, rows))).to(rows.device)
 
 
-def encode_aggregate(recipe: Recipe, aggregate: Tensor, share: float) -> Messages:
+def encode_aggregate(recipe: Recipe, aggregate: Tensor, share: float) -> SpsaMessages:
     """Quantise the aggregate[k] of clients that have this share of the weight of all clients.
 
     Commutative steps are scaled by the share, so that a peer with few of a round's messages takes a short step.
     """
     factor = share if recipe.commutative else 1.0
-    return Messages(clients=np.zeros(1, np.int64), numbers=encode(recipe, factor * aggregate[None]))
+    return SpsaMessages(clients=np.zeros(1, np.int64), numbers=encode(recipe, factor * aggregate[None]))

@@ -19,7 +19,7 @@ from fedgen.spsa.commutative import compute_units
 from fedgen.spsa.flooding import Flood, Moves
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.recipe import Recipe
-from fedgen.spsa.replica import Messages
+from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared import build_derivatives_layout, encode_aggregate
 
 
@@ -44,10 +44,10 @@ def decide_round(components: Components, recipe: Recipe, round: int, origins: Ar
     return decide(components.rule, rows, components.run_info.weights[senders], context, components.limits())
 
 
-def build_round_message(components: Components, recipe: Recipe, decision: Decision) -> Messages:
+def build_round_message(components: Components, recipe: Recipe, decision: Decision) -> SpsaMessages:
     """Return the quantised aggregate of a round, or no message if the rule has too few rows."""
     if not decision.quorum.met:
-        return Messages(clients=np.zeros(0, np.int64), numbers=np.zeros((0, recipe.samples), np.int8))
+        return SpsaMessages(clients=np.zeros(0, np.int64), numbers=np.zeros((0, recipe.samples), np.int8))
     if decision.aggregation.memory:
         raise FedgenError(
             f"{type(components.rule).__name__}.aggregate returns a memory, but peers aggregate a round again whenever "

@@ -16,7 +16,7 @@ from fedgen.data.archive import Arrays, read_user_arrays
 from fedgen.data.dataset import Source
 from fedgen.data.published import fetch, find_training_split, store
 from fedgen.errors import SettingError
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.tables.draft import draft_of
@@ -60,7 +60,7 @@ class Adult(Source):
     def _draft(self, folder: Path) -> str:
         return str(draft_of(self._table(folder), Path("adult"), "income"))
 
-    def _table(self, folder: Path) -> Table:
+    def _table(self, folder: Path) -> CellTable:
         path = folder / "adult" / "adult.npz"
         if path.exists():
             arrays = read_user_arrays(path, PARTS, key="runtime.data_dir")
@@ -76,7 +76,7 @@ class Adult(Source):
         columns = {name: [*first, *second] for name, first, second in zip(COLUMNS, *cells, strict=True)}
         columns["part"] = [part for part, part_rows in zip(PARTS, rows, strict=True) for _ in part_rows]
         places = [(path, row) for row in range(1, 1 + len(columns["part"]))]
-        return Table(columns, places)
+        return CellTable(columns, places)
 
 
 def _read(path: Path) -> Array:

@@ -15,14 +15,14 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, answers, reading, spellings
 from fedgen.files.folders import locate
 from fedgen.files.numerals import DIGIT, MANY
-from fedgen.files.table import Table, are_numbers, concat_tables, number
+from fedgen.files.table import CellTable, are_numbers, concat_tables, number
 from fedgen.files.toml_json import toml_value
 from fedgen.tables.roles import ENTRY, Roles, TableSettings
 from fedgen.tables.schema import FILLED, OWN_CATEGORY, Missing, empty_line
 
 
 def usable_rows(
-    table: Table, roles: Roles, test: NDArray[np.bool_], missing: Missing, empty: Collection[str]
+    table: CellTable, roles: Roles, test: NDArray[np.bool_], missing: Missing, empty: Collection[str]
 ) -> list[int]:
     """Return the indices of the usable rows, or raise SettingError for missing values that are not allowed."""
     dropped = set[int]()
@@ -67,7 +67,7 @@ def usable_rows(
     return [row for row in range(len(table.places)) if row not in dropped]
 
 
-def without_blank_columns(table: Table, roles: Roles, training: NDArray[np.bool_], empty: Collection[str]) -> Roles:
+def without_blank_columns(table: CellTable, roles: Roles, training: NDArray[np.bool_], empty: Collection[str]) -> Roles:
     """Drop the features that have no value in any training row, unless the experiment names them."""
     rows = np.flatnonzero(training).tolist()
     blank = {
@@ -81,7 +81,7 @@ def without_blank_columns(table: Table, roles: Roles, training: NDArray[np.bool_
     return replace(roles, features=features, left={**roles.left, **blank})
 
 
-def lost_owners(whole: Table, used: Table, roles: Roles, column: str, settings: TableSettings) -> Iterator[str]:
+def lost_owners(whole: CellTable, used: CellTable, roles: Roles, column: str, settings: TableSettings) -> Iterator[str]:
     """Yield a remark on each client whose rows were all dropped. `column` is the partition column, if any."""
     column = roles.client or column
     empty = settings.empty
@@ -106,14 +106,14 @@ def lost_owners(whole: Table, used: Table, roles: Roles, column: str, settings: 
         )
 
 
-def _lacks(table: Table, name: str, row: int, empty: Collection[str]) -> bool:
+def _lacks(table: CellTable, name: str, row: int, empty: Collection[str]) -> bool:
     cell = table.columns[name][row]
     return cell.lower() in empty or cell in table.no_answers.get(name, ())
 
 
 def unify_categories(
-    table: Table, roles: Roles, test: NDArray[np.bool_], missing: Missing, empty: Collection[str]
-) -> Table:
+    table: CellTable, roles: Roles, test: NDArray[np.bool_], missing: Missing, empty: Collection[str]
+) -> CellTable:
     """Give each category one spelling, preferring that of the training rows."""
     changed = {}
     for name, cells in table.columns.items():
@@ -135,7 +135,7 @@ def unify_categories(
     return replace(table, columns={**table.columns, **changed}) if changed else table
 
 
-def unify_yes_no(table: Table, name: str) -> tuple[Table, tuple[str, ...]]:
+def unify_yes_no(table: CellTable, name: str) -> tuple[CellTable, tuple[str, ...]]:
     """Unify the spellings of a yes/no column, and return the table and (no, yes), or () for other columns."""
     is_yes_by_cell = answers(table.distinct(name))
     if is_yes_by_cell is None:
@@ -147,7 +147,7 @@ def unify_yes_no(table: Table, name: str) -> tuple[Table, tuple[str, ...]]:
     return replace(table, columns={**table.columns, name: cells}), spelled
 
 
-def partition_columns(table: Table, roles: Roles, training: NDArray[np.bool_]) -> dict[str, Array]:
+def partition_columns(table: CellTable, roles: Roles, training: NDArray[np.bool_]) -> dict[str, Array]:
     """Return the columns by which training rows can be partitioned: not numeric features, nor free text."""
     return {
         name: np.array(cells)[training]
@@ -190,8 +190,8 @@ PARTS = {"train": False, "training": False, "0": False, "false": False, "test": 
 
 
 def with_test_file(
-    table: Table, name: str, folder: Path, path: str, needed: Sequence[str], read: Callable[[Path], Table]
-) -> tuple[Table, NDArray[np.bool_]]:
+    table: CellTable, name: str, folder: Path, path: str, needed: Sequence[str], read: Callable[[Path], CellTable]
+) -> tuple[CellTable, NDArray[np.bool_]]:
     """Append the rows of the test file `name`, and return the table and its test mask."""
     try:
         file = locate(folder, name, "data.dataset.test")
@@ -201,7 +201,7 @@ def with_test_file(
     return both, np.arange(len(both.places)) >= len(table.places)
 
 
-def split_mask(table: Table, column: str) -> NDArray[np.bool_]:
+def split_mask(table: CellTable, column: str) -> NDArray[np.bool_]:
     """Return the test mask bool[s] that a split column defines."""
     is_test = [PARTS.get(reading(cell).lower()) for cell in table.columns[column]]
     if None in is_test:

@@ -16,7 +16,7 @@ from fedgen.data.images import visible
 from fedgen.errors import SettingError
 from fedgen.files.categories import reading
 from fedgen.files.folders import locate
-from fedgen.files.table import Table, concat_tables, matching_name
+from fedgen.files.table import CellTable, concat_tables, matching_name
 from fedgen.tables.roles import TableSettings, has_identifier_name
 
 PANDAS_INDEX = re.compile(r"Unnamed: \d+")
@@ -51,9 +51,11 @@ class ClientTables:
         others = sorted({entry.name for entry in entries} - {table.name for table in tables})
         return cls(client_paths(folder, [*map(str, tables)]), note_unused(home.name, "files", others))
 
-    def read(self, read: Callable[[Path, Table | None], Table], column: str, settings: TableSettings) -> Table:
+    def read(
+        self, read: Callable[[Path, CellTable | None], CellTable], column: str, settings: TableSettings
+    ) -> CellTable:
         """Read each file with read(path, the first table), and store its client's name in `column`."""
-        tables: list[Table] = []
+        tables: list[CellTable] = []
         remarks = self.remarks
         for client, path in self.files.items():
             table = read(path, tables[0] if tables else None)
@@ -68,7 +70,7 @@ class ClientTables:
         return replace(joined, remarks=tuple(dict.fromkeys(remarks)), file_rows=tuple(len(t.places) for t in tables))
 
 
-def _with_common_columns(tables: Sequence[Table], ignore: Collection[str]) -> list[Table]:
+def _with_common_columns(tables: Sequence[CellTable], ignore: Collection[str]) -> list[CellTable]:
     """Spell each column as the first table does, and give every table the columns that are ignored or an index."""
     names: dict[str, None] = {}
     renamed = []
@@ -91,7 +93,7 @@ def _with_common_columns(tables: Sequence[Table], ignore: Collection[str]) -> li
     ]
 
 
-def _note_repeated_rows(table: Table, owner: str, ignore: Collection[str]) -> Iterator[str]:
+def _note_repeated_rows(table: CellTable, owner: str, ignore: Collection[str]) -> Iterator[str]:
     """Yield a note on the two clients that share most rows, if chance does not explain their number."""
     unused = {owner, *table.hidden, *(matching_name(name, table.columns) for name in ignore)}
     compared = [name for name, cells in table.columns.items() if name not in unused and not has_identifier_name(name)]
@@ -118,7 +120,7 @@ def _note_repeated_rows(table: Table, owner: str, ignore: Collection[str]) -> It
             )
 
 
-def _concatenate(tables: Sequence[Table]) -> Table:
+def _concatenate(tables: Sequence[CellTable]) -> CellTable:
     """Join tables with the same columns. Halving keeps the work near linear in the number of files."""
     if len(tables) == 1:
         return tables[0]

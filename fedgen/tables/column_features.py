@@ -16,7 +16,7 @@ from fedgen.basics.arrays import Array, coarse
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, nearest, suggest
 from fedgen.files.categories import parse_yes_no, reading
 from fedgen.files.progress import report_reading
-from fedgen.files.table import Table, are_numbers, number
+from fedgen.files.table import CellTable, are_numbers, number
 from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.tables.columns import MINUTES, kind_of
 from fedgen.tables.dates import YEAR
@@ -123,7 +123,7 @@ def with_gap_categories(column: DeclaredColumn, empty: Collection[str]) -> Decla
     return replace(column, categories=names)
 
 
-def code_column(table: Table, column: DeclaredColumn, empty: Collection[str], schema: Path) -> CodedColumn:
+def code_column(table: CellTable, column: DeclaredColumn, empty: Collection[str], schema: Path) -> CodedColumn:
     """Encode a column, or raise SettingError at a cell that the file `schema` does not allow."""
     cells = table.columns[column.name]
     report_reading(table.places[0][0].name, f"{len(cells):,} rows, column {column.name!r}")
@@ -178,7 +178,7 @@ def undeclared_remark(column: DeclaredColumn, cells: Sequence[str], beyond: Coll
     return f"{remark}; where {most_common!r} is {known!r}, declare that in the schema with {line}"
 
 
-def _parse_unconstrained(table: Table, column: DeclaredColumn, empty: Collection[str]) -> Values | None:
+def _parse_unconstrained(table: CellTable, column: DeclaredColumn, empty: Collection[str]) -> Values | None:
     """Parse an unconstrained, complete numeric column at once, or return None if each cell must be checked."""
     if column.kind in ("category", "yes/no") or column.type in ("whole number", "date"):
         return None
@@ -298,7 +298,7 @@ class FeatureRows:
     the label column.
     """
 
-    table: Table
+    table: CellTable
     file_rows: NDArray[np.int64]
     x: Array
     labels: Array

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.files.categories import answers, reading
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, are_numbers
+from fedgen.files.table import CellTable, are_numbers
 from fedgen.files.toml_json import toml_key
 from fedgen.tables.reader import CURRENT_READER, TableReader
 from fedgen.tables.same import Same
@@ -31,7 +31,7 @@ class ReadingHints:
 
     empty: Collection[str]
     decimal: Mark | None = None
-    like: Table | None = None
+    like: CellTable | None = None
     reader: TableReader = CURRENT_READER
     same: Mapping[str, Same] = field(default_factory=dict)
 
@@ -56,7 +56,7 @@ class ColumnKind(ABC):
     plural: ClassVar[str] = "numbers"
     parses_all_columns: ClassVar[bool] = False
 
-    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+    def read(self, table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
         """Convert the cells of this type in the named columns to Python number literals."""
         return table
 
@@ -82,7 +82,7 @@ class NotationKind(ColumnKind):
 
     @abstractmethod
     def numbers(
-        self, table: Table, name: str, cells: Collection[str], hints: ReadingHints
+        self, table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
     ) -> tuple[Mapping[str, float], str]:
         """Parse distinct cells to ({cell: number}, unit), or ({}, "") for another type. Omitted cells are errors."""
 
@@ -106,7 +106,7 @@ class NotationKind(ColumnKind):
         """Return the implausible cells of a column."""
         return ()
 
-    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+    def read(self, table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
         columns = dict(table.columns)
         units = dict(table.units)
         kinds = dict(table.kinds)

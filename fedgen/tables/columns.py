@@ -17,7 +17,7 @@ from fedgen.basics.arrays import Array
 from fedgen.errors import SettingError
 from fedgen.files.categories import are_codes, most_categories
 from fedgen.files.numerals import Mark, Numerals
-from fedgen.files.table import Table, are_numbers, number
+from fedgen.files.table import CellTable, are_numbers, number
 from fedgen.files.toml_json import toml_key
 from fedgen.tables.column_kind import Category, CellForm, ColumnKind, NotationKind, ReadingHints, YesNo
 from fedgen.tables.dates import (
@@ -62,7 +62,7 @@ class Number(ColumnKind):
     name = "number"
     parses_all_columns = True
 
-    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+    def read(self, table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
         return plain_numbers(table, names, hints)
 
     def form(self, cells: Collection[str], unit: str) -> CellForm | None:
@@ -116,7 +116,7 @@ def are_plain(cells: Collection[str]) -> bool:
     return are_numbers(cells) and not may_have_thousands
 
 
-def plain_numbers(table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+def plain_numbers(table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
     """Convert the numbers of the named columns to Python literals, or fail at an ambiguous decimal mark."""
     numerals_by_column: dict[str, Numerals] = {}
     marks: dict[str, Mark] = {}
@@ -169,7 +169,7 @@ def _number_form(cells: Iterable[str], unit: str) -> str:
     return f"#{' ' * before[-1:].isspace()}{unit}"
 
 
-def _censoring_remark(table: Table, name: str, numbers: Mapping[str, str]) -> str:
+def _censoring_remark(table: CellTable, name: str, numbers: Mapping[str, str]) -> str:
     """Return a remark on censored cells such as "<5", given {cell: number read}."""
     bound = min(numbers)
     rows = sum(cell in numbers for cell in table.columns[name])
@@ -196,7 +196,7 @@ def invalid_numbers(cells: Iterable[str], hints: ReadingHints) -> set[str]:
     return {cell for cell, numerals in read.items() if numerals is None or numerals.unit != usual}
 
 
-def _decimal_mark_of_file(table: Table, marks: Mapping[str, Mark], hints: ReadingHints) -> Mark | None:
+def _decimal_mark_of_file(table: CellTable, marks: Mapping[str, Mark], hints: ReadingHints) -> Mark | None:
     """Return the decimal mark that was given, that the columns' `marks` share, or that a related table had."""
     like = hints.like
     common = {*marks.values()}
@@ -205,7 +205,9 @@ def _decimal_mark_of_file(table: Table, marks: Mapping[str, Mark], hints: Readin
     return hints.decimal or (next(iter(common)) if len(common) == 1 else None)
 
 
-def _decimal_mark(table: Table, name: str, numerals: Numerals, marks: Mapping[str, Mark], hints: ReadingHints) -> Mark:
+def _decimal_mark(
+    table: CellTable, name: str, numerals: Numerals, marks: Mapping[str, Mark], hints: ReadingHints
+) -> Mark:
     """Decide a column's decimal mark, using the `marks` of the unambiguous columns."""
     if len(numerals.readings) == 1:
         return next(iter(numerals.readings))
@@ -237,7 +239,7 @@ def _decimal_mark(table: Table, name: str, numerals: Numerals, marks: Mapping[st
     )
 
 
-def _is_separated_alike(table: Table, like: Table | None) -> bool:
+def _is_separated_alike(table: CellTable, like: CellTable | None) -> bool:
     """Return whether the separators are consistent with both tables coming from one source."""
     return like is not None and (table.separator == like.separator or "" in (table.separator, like.separator))
 
@@ -247,7 +249,7 @@ ISO = re.compile(r"[0-9]{4}-|[0-9]+:|[0-9]{5}(\.|$)|(19|20)[0-9]{6}")
 
 
 def date_numbers(
-    table: Table, name: str, cells: Collection[str], hints: ReadingHints
+    table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
 ) -> tuple[Mapping[str, float], str]:
     """Parse a column's distinct dates or times to ({cell: number}, unit). Raises SettingError if they are ambiguous."""
     is_date_column = hints.like is not None and hints.like.units.get(name) == SINCE
@@ -271,7 +273,7 @@ def date_numbers(
     return (dates.values, dates.unit) if dates else ({}, "")
 
 
-def _late_births(table: Table) -> Iterator[str]:
+def _late_births(table: CellTable) -> Iterator[str]:
     """Yield a remark on each column with past birth dates over a year after all other dates of the table."""
     dated = [name for name, unit in table.units.items() if unit == SINCE and name in table.columns]
     births = [name for name in dated if is_birth_date_name(name)]
@@ -292,11 +294,11 @@ class Date(NotationKind):
     plural = "dates"
 
     def numbers(
-        self, table: Table, name: str, cells: Collection[str], hints: ReadingHints
+        self, table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
     ) -> tuple[Mapping[str, float], str]:
         return date_numbers(table, name, cells, hints)
 
-    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+    def read(self, table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
         table = super().read(table, names, hints)
         return replace(table, warnings=(*table.warnings, *_late_births(table))) if hints.reader.extra_checks else table
 
@@ -341,7 +343,7 @@ MINUTES = {SINCE: 1440 * YEAR, HOURS: 60, SPAN_HOURS: 60}
 
 
 def span_numbers(
-    table: Table, name: str, cells: Collection[str], hints: ReadingHints
+    table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
 ) -> tuple[Mapping[str, float], str]:
     """Parse a column's distinct durations to ({cell: hours}, unit), or return ({}, "") if too few are durations."""
     lengths = lengths_of(cells)
@@ -354,7 +356,7 @@ class TimeSpan(NotationKind):
     name = "time span"
     plural = "time spans"
 
-    def read(self, table: Table, names: Iterable[str], hints: ReadingHints) -> Table:
+    def read(self, table: CellTable, names: Iterable[str], hints: ReadingHints) -> CellTable:
         """Parse the columns with a negative duration or one over a day, also if only the related table had one."""
         related_kinds = {} if hints.like is None else hints.like.kinds
         min_hours = 0 if hints.reader.extra_checks else -inf
@@ -370,7 +372,7 @@ class TimeSpan(NotationKind):
         return super().read(table, durations, hints)
 
     def numbers(
-        self, table: Table, name: str, cells: Collection[str], hints: ReadingHints
+        self, table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
     ) -> tuple[Mapping[str, float], str]:
         return span_numbers(table, name, cells, hints)
 
@@ -401,7 +403,7 @@ CATEGORY = Category()
 """The type of all other columns."""
 
 
-def read(table: Table, names: Iterable[str], apart: Collection[str], hints: ReadingHints) -> Table:
+def read(table: CellTable, names: Iterable[str], apart: Collection[str], hints: ReadingHints) -> CellTable:
     """Convert the named columns to Python number literals. `apart` names the label and client columns."""
     names = [*names]
     if hints.reader.extra_checks:
@@ -414,7 +416,7 @@ def read(table: Table, names: Iterable[str], apart: Collection[str], hints: Read
     return table
 
 
-def with_codes(table: Table, names: Iterable[str], empty: Collection[str]) -> Table:
+def with_codes(table: CellTable, names: Iterable[str], empty: Collection[str]) -> CellTable:
     """Mark as categorical the named columns whose numbers are codes that several rows share."""
     codes = []
     max_categories = most_categories(len(table.places))

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedgen.basics.arrays import Array
 from fedgen.errors import SettingError, suggest
-from fedgen.files.table import Table, number
+from fedgen.files.table import CellTable, number
 from fedgen.tables.cells import formula_features
 from fedgen.tables.columns import SPAN_HOURS, decimals, kind_of
 from fedgen.tables.dates import SINCE
@@ -124,7 +124,7 @@ def check_near(columns: Mapping[str, Column], path: Path) -> None:
             )
 
 
-def check_formulas(table: Table, schema: Schema, x: Array, path: Path) -> None:
+def check_formulas(table: CellTable, schema: Schema, x: Array, path: Path) -> None:
     """Check that formula columns match x[s, d] up to their last digit, and that no formula uses the label."""
     label = next(column.name for column in schema.columns if column.role == "target")
     for column in schema.columns:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import reading
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.cells import cells_of
 from fedgen.tables.column_features import (
     CodedColumn,
@@ -29,7 +29,7 @@ from fedgen.tables.schema_file import Declaration
 from fedgen.tables.schema_keys import LEFT_OUT
 
 
-def rows_of(table: Table, declaration: Declaration, roles: Roles, empty: Collection[str]) -> FeatureRows:
+def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Collection[str]) -> FeatureRows:
     """Encode a table, or raise SettingError at a cell or row that the schema does not allow."""
     declared = [with_gap_categories(declaration.columns[name], empty) for name in (*roles.features, roles.label)]
     columns = []
@@ -84,7 +84,7 @@ def rows_of(table: Table, declaration: Declaration, roles: Roles, empty: Collect
     )
 
 
-def _as_declared(table: Table, columns: Sequence[CodedColumn]) -> Table:
+def _as_declared(table: CellTable, columns: Sequence[CodedColumn]) -> CellTable:
     """Return the table with each category spelled as the schema declares it."""
     cells = dict(table.columns)
     for column in columns:
@@ -115,7 +115,7 @@ def _columns(
     return tuple(columns[name] for name in dict.fromkeys((*declaration.columns, *columns)))
 
 
-def _check_derived(table: Table, declaration: Declaration) -> None:
+def _check_derived(table: CellTable, declaration: Declaration) -> None:
     """Raise SettingError if a cell of a derived column differs from what the schema looks up for it."""
     for column in declaration.columns.values():
         if column.derived is None or column.name not in table.columns:
@@ -134,7 +134,7 @@ def _check_derived(table: Table, declaration: Declaration) -> None:
 
 
 def _rule_violations(
-    table: Table, declaration: Declaration, schema: Schema, x: Array, labels: Array
+    table: CellTable, declaration: Declaration, schema: Schema, x: Array, labels: Array
 ) -> NDArray[np.bool_]:
     """Return the mask bool[s] of rows that violate a rule, or raise SettingError if they may not be dropped."""
     rows_to_drop = np.zeros(len(x), np.bool_)

@@ -8,20 +8,22 @@ from itertools import islice
 from pathlib import Path
 
 from fedgen.errors import ErrorCollector, SettingError, suggest
-from fedgen.files.table import Table, matching_name, number
+from fedgen.files.table import CellTable, matching_name, number
 from fedgen.files.toml_json import toml_key
 from fedgen.tables.column_features import code_column, with_gap_categories
 from fedgen.tables.column_kind import NotationKind, ReadingHints
 from fedgen.tables.columns import NOTATION_PARSERS, kind_of, plain_numbers
 from fedgen.tables.dates import BIRTH_SERIALS, SERIALS, serials_of
-from fedgen.tables.same import Same, with_same, with_same_numbers
+from fedgen.tables.same import Same, replace_equivalent_cells, with_same_numbers
 from fedgen.tables.schema_file import Declaration, DeclaredColumn
 
 CELLS_FOR_FORMAT = 1000
 """The number of cells from which a column's date format is inferred."""
 
 
-def declared_table(table: Table, declaration: Declaration, beside: Collection[str], hints: ReadingHints) -> Table:
+def declared_table(
+    table: CellTable, declaration: Declaration, beside: Collection[str], hints: ReadingHints
+) -> CellTable:
     """Parse a table as declared, with its columns in schema order, followed by the undeclared ones `beside`."""
     errors = ErrorCollector()
     table = _order_columns(table, declaration, beside, errors)
@@ -58,13 +60,13 @@ def replacements_of(columns: Collection[DeclaredColumn]) -> dict[str, Same]:
     return {column.name: column.same for column in columns if column.same}
 
 
-def with_declared_spellings(table: Table, columns: Collection[DeclaredColumn]) -> Table:
+def with_declared_spellings(table: CellTable, columns: Collection[DeclaredColumn]) -> CellTable:
     """Replace the cells that the key `same` of their column declares as other spellings of a value."""
     categories = {column.name: column.categories for column in columns}
-    return with_same(table, replacements_of(columns), categories)
+    return replace_equivalent_cells(table, replacements_of(columns), categories)
 
 
-def _parse_numbers(table: Table, names: list[str], declaration: Declaration, hints: ReadingHints) -> Table:
+def _parse_numbers(table: CellTable, names: list[str], declaration: Declaration, hints: ReadingHints) -> CellTable:
     """Convert these columns to number literals. The schema's decimal mark decides only if the file is ambiguous."""
     try:
         return plain_numbers(table, names, hints)
@@ -72,7 +74,9 @@ def _parse_numbers(table: Table, names: list[str], declaration: Declaration, hin
         return plain_numbers(table, names, replace(hints, decimal=declaration.head.decimal))
 
 
-def _order_columns(table: Table, declaration: Declaration, beside: Collection[str], errors: ErrorCollector) -> Table:
+def _order_columns(
+    table: CellTable, declaration: Declaration, beside: Collection[str], errors: ErrorCollector
+) -> CellTable:
     """Put the columns in schema order, and report undeclared and absent ones to `errors`."""
     file = table.places[0][0]
     names = {matching_name(name, declaration.columns): name for name in table.columns}  # the schema's -> the file's
@@ -95,7 +99,7 @@ def _order_columns(table: Table, declaration: Declaration, beside: Collection[st
     return replace(table, columns=columns, units=units)
 
 
-def _check_unit(table: Table, declaration: Declaration, column: DeclaredColumn) -> None:
+def _check_unit(table: CellTable, declaration: Declaration, column: DeclaredColumn) -> None:
     unit = table.units.get(column.name, "")
     if unit and unit != column.unit:
         raise SettingError(
@@ -104,7 +108,9 @@ def _check_unit(table: Table, declaration: Declaration, column: DeclaredColumn) 
         )
 
 
-def _parse_temporal(table: Table, declaration: Declaration, column: DeclaredColumn, hints: ReadingHints) -> Table:
+def _parse_temporal(
+    table: CellTable, declaration: Declaration, column: DeclaredColumn, hints: ReadingHints
+) -> CellTable:
     """Convert a column of dates, times or durations to number literals."""
     name = column.name
     cells = {cell for cell in {*table.columns[name]} if cell.lower() not in hints.empty}
@@ -138,7 +144,7 @@ def _parse_temporal(table: Table, declaration: Declaration, column: DeclaredColu
 
 
 def numbers_of(
-    table: Table, schema: Path, column: DeclaredColumn, cells: Collection[str], hints: ReadingHints
+    table: CellTable, schema: Path, column: DeclaredColumn, cells: Collection[str], hints: ReadingHints
 ) -> Mapping[str, float]:
     """Parse dates or times to {cell: number}, one cell at a time if the column as a whole does not parse."""
     name = column.name

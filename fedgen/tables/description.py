@@ -9,7 +9,7 @@ from fedgen.basics.column_summary import ColumnSummary
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, read_table
+from fedgen.files.table import CellTable, read_table
 from fedgen.tables.draft import Draft, draft_of
 from fedgen.tables.own_table import OwnTable
 from fedgen.tables.reader import CURRENT_READER
@@ -64,7 +64,7 @@ def describe_data(
     return Description(draft, overview, (*remarks, *data.remarks))
 
 
-def _load_usable(source: OwnTable, table: Table) -> tuple[Dataset | None, list[str]]:
+def _load_usable(source: OwnTable, table: CellTable) -> tuple[Dataset | None, list[str]]:
     """Load the data set without the columns that cause errors, and return it with these errors."""
     errors: list[str] = []
     while True:

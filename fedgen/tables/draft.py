@@ -13,7 +13,7 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.column_summary import ColumnSummary
 from fedgen.errors import SettingError, suggest
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, are_numbers, matching_name, read_table
+from fedgen.files.table import CellTable, are_numbers, matching_name, read_table
 from fedgen.files.toml_json import toml_entry, toml_key, toml_value
 from fedgen.tables import columns as kinds
 from fedgen.tables.column_kind import ColumnKind, NotationKind, ReadingHints
@@ -84,7 +84,7 @@ def draft_schema(
 
 
 def draft_of(
-    raw: Table, path: Path, label: str | None = None, client: str | None = None, decimal: Mark | None = None
+    raw: CellTable, path: Path, label: str | None = None, client: str | None = None, decimal: Mark | None = None
 ) -> Draft:
     """Draft the schema of a table of text cells."""
     label, client = (
@@ -147,7 +147,7 @@ def draft_of(
     return Draft(path.name, len(raw.places), known, columns, relations.rules, why, _owners(client, cells), overview)
 
 
-def _count_sentinels(table: Table, name: str, written: Cells, numbers: Cells) -> Mapping[str, int]:
+def _count_sentinels(table: CellTable, name: str, written: Cells, numbers: Cells) -> Mapping[str, int]:
     """Count a column's missing-value codes, given its cells as written and as parsed."""
     if name not in table.kinds:
         return find_sentinels(numbers.rows_by_name, MISSING)
@@ -173,7 +173,7 @@ def _rule_line(suggestion: SuggestedRule) -> str:
 SPLITS = ({"train", "test"}, {"training", "test"})
 
 
-def _column_named(name: str | None, table: Table, path: Path) -> str | None:
+def _column_named(name: str | None, table: CellTable, path: Path) -> str | None:
     if name is None:
         return None
     column = matching_name(name, table.columns)
@@ -183,8 +183,8 @@ def _column_named(name: str | None, table: Table, path: Path) -> str | None:
 
 
 def _read(
-    raw: Table, cells: Mapping[str, Cells], apart: Collection[str], decimal: Mark | None
-) -> tuple[Table, set[str]]:
+    raw: CellTable, cells: Mapping[str, Cells], apart: Collection[str], decimal: Mark | None
+) -> tuple[CellTable, set[str]]:
     """Parse the distinct cells of each column, and return them with the names of the ambiguous date columns."""
     hints = ReadingHints(MISSING, decimal)
     table = replace(raw, columns={name: each.names for name, each in cells.items()})
@@ -206,7 +206,7 @@ def _read(
     return table, ambiguous
 
 
-def _parse_as(kind: ColumnKind, table: Table, names: Sequence[str], hints: ReadingHints) -> Table:
+def _parse_as(kind: ColumnKind, table: CellTable, names: Sequence[str], hints: ReadingHints) -> CellTable:
     """Apply `kind.read`, first trying a subset of columns with many distinct cells to see whether it changes any."""
     large_columns = {
         name: cells for name, cells in table.columns.items() if name in names and len(cells) >= SAMPLING_THRESHOLD
@@ -221,7 +221,7 @@ def _parse_as(kind: ColumnKind, table: Table, names: Sequence[str], hints: Readi
     return replace(parsed, columns={**parsed.columns, **{name: large_columns[name] for name in unchanged}})
 
 
-def _parse_with_first_format(table: Table, name: str) -> Table:
+def _parse_with_first_format(table: CellTable, name: str) -> CellTable:
     """Parse an ambiguous date column with the first format that fits."""
     cells = {cell for cell in {*table.columns[name]} if cell.lower() not in MISSING}
     dates = dates_in(cells, format_of(cells, name)[0], name)

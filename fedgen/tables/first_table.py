@@ -21,18 +21,18 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.test_part import draw_test_mask
 from fedgen.errors import SettingError
 from fedgen.files.parquet import SUFFIXES, read_parquet
-from fedgen.files.table import Table, are_numbers
+from fedgen.files.table import CellTable, are_numbers
 from fedgen.files.text import read_text
 from fedgen.tables.cleaning import partition_columns
 from fedgen.tables.roles import Roles, TableSettings, roles_of
 from fedgen.tables.table_intake import first_release_reader
 
 
-def first_table(path: Path, header: bool) -> Table:
+def first_table(path: Path, header: bool) -> CellTable:
     """Read a table with the separator of its first line. Quotation marks of tab-separated files are text."""
     if path.suffix.lower() in SUFFIXES:
         columns: Mapping[str, Sequence[str]] = read_parquet(path)[0]
-        return Table(columns, [(path, row) for row in range(1, 1 + len(next(iter(columns.values()))))])
+        return CellTable(columns, [(path, row) for row in range(1, 1 + len(next(iter(columns.values()))))])
     content = read_text(path).content
     first = content.partition("\n")[0]
     form: dict[str, Any] = {"delimiter": ";"} if ";" in first and "," not in first else {}
@@ -43,10 +43,10 @@ def first_table(path: Path, header: bool) -> Table:
         raise SettingError(f"{path}: reading = 1 needs the same number of cells in every line; leave it out")
     names = [*map(str.strip, rows.pop(0))] if header else [*map(str, range(len(rows[0])))]
     cells = [[*map(str.strip, column)] for column in zip(*rows, strict=True)]
-    return Table(dict(zip(names, cells, strict=True)), [(path, row) for row in range(1, 1 + len(rows))])
+    return CellTable(dict(zip(names, cells, strict=True)), [(path, row) for row in range(1, 1 + len(rows))])
 
 
-def first_roles(table: Table, settings: TableSettings) -> Roles:
+def first_roles(table: CellTable, settings: TableSettings) -> Roles:
     """Assign roles without dropping identifiers. The default label is the last column."""
     client = settings.client or "client"
     others = [name for name in table.columns if name not in (client, settings.test, *settings.ignore)]
@@ -54,7 +54,7 @@ def first_roles(table: Table, settings: TableSettings) -> Roles:
     return roles_of(table, replace(settings, label=settings.label or others[-1], keep=kept, empty=()))
 
 
-def first_dataset(table: Table, roles: Roles, test: NDArray[np.bool_] | float, settings: TableSettings) -> Dataset:
+def first_dataset(table: CellTable, roles: Roles, test: NDArray[np.bool_] | float, settings: TableSettings) -> Dataset:
     """Build the data set from complete rows. `test` is the test mask, or the fraction to draw."""
     name = Path(settings.path).stem
     x = np.concatenate([_feature(table.columns[name], name in roles.categorical) for name in roles.features], axis=1)

@@ -15,7 +15,7 @@ from fedgen.basics.arrays import Array
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import FEW, most_categories
 from fedgen.files.numerals import find_unusable_numbers
-from fedgen.files.table import Table, matching_name, number, sort_categories
+from fedgen.files.table import CellTable, matching_name, number, sort_categories
 from fedgen.files.toml_json import toml_key
 from fedgen.tables import columns as kinds
 from fedgen.tables.cleaning import unify_categories, usable_rows
@@ -40,7 +40,7 @@ class MissingValuePolicy:
 
 
 def features(
-    table: Table, roles: Roles, where: str, missing_policy: MissingValuePolicy
+    table: CellTable, roles: Roles, where: str, missing_policy: MissingValuePolicy
 ) -> tuple[Array, dict[str, Column], tuple[DeclaredColumn, ...]]:
     """Return x[s, d], {name: schema column}, and the features as a schema file would declare them.
 
@@ -86,7 +86,7 @@ def _as_float32(column: CodedColumn) -> CodedColumn:
 
 
 def infer_columns(
-    table: Table, roles: Roles, names: Iterable[str], where: str, missing_policy: MissingValuePolicy
+    table: CellTable, roles: Roles, names: Iterable[str], where: str, missing_policy: MissingValuePolicy
 ) -> tuple[DeclaredColumn, ...]:
     declared = []
     errors = ErrorCollector()
@@ -100,7 +100,7 @@ def infer_columns(
 
 
 def _infer_column(
-    table: Table, name: str, categorical: bool, where: str, missing_policy: MissingValuePolicy, same: Same
+    table: CellTable, name: str, categorical: bool, where: str, missing_policy: MissingValuePolicy, same: Same
 ) -> DeclaredColumn:
     """Infer one column. With missing = "mark", it gets an indicator feature if training rows have missing values."""
     cells = table.columns[name]
@@ -152,7 +152,9 @@ def _infer_column(
     )
 
 
-def _infer_form(table: Table, name: str, where: str, missing_policy: MissingValuePolicy) -> tuple[ColumnKind, CellForm]:
+def _infer_form(
+    table: CellTable, name: str, where: str, missing_policy: MissingValuePolicy
+) -> tuple[ColumnKind, CellForm]:
     """Infer a column's type and format."""
     cells = table.columns[name]
     distinct = table.distinct(name)
@@ -224,10 +226,10 @@ def note_unseen(columns: Iterable[Column], x: Array, test: NDArray[np.bool_]) ->
 
 def all_errors(
     first: SettingError,
-    table: Table,
+    table: CellTable,
     settings: TableSettings,
-    labels: Callable[[Table, str], object],
-    parts: Callable[[Table, Roles], tuple[Table, NDArray[np.bool_]]],
+    labels: Callable[[CellTable, str], object],
+    parts: Callable[[CellTable, Roles], tuple[CellTable, NDArray[np.bool_]]],
 ) -> SettingError:
     """Collect all further errors of a table after the `first`, so that they are reported together.
 
@@ -267,7 +269,7 @@ def all_errors(
     return errors.error
 
 
-def _drop_unknown(table: Table, settings: TableSettings) -> TableSettings:
+def _drop_unknown(table: CellTable, settings: TableSettings) -> TableSettings:
     """Return the settings without the names of columns that the table lacks."""
 
     def existing_names(*names: str | None) -> tuple[str, ...]:

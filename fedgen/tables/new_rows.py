@@ -14,7 +14,7 @@ from typing import Any
 
 from fedgen.errors import MOST_SHOWN, ErrorCollector, SettingError, suggest
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, matching_name, plain_cells
+from fedgen.files.table import CellTable, matching_name, plain_cells
 from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.files.values import Frame, as_codes, cell_of, is_many
 from fedgen.tables.column_features import fill_of, parser_of, undeclared_remark
@@ -58,8 +58,8 @@ class NewColumn:
 class TableForm:
     """The format of the training table, with its `columns` in feature order and the label's column `answers`.
 
-    `names` are the identifier columns, and `every` lists all columns in file order if there is no header. See `Table`
-    and the data set "table" for the other fields.
+    `names` are the identifier columns, and `every` lists all columns in file order if there is no header.
+    See `CellTable` and the data set "table" for the other fields.
     """
 
     columns: tuple[DeclaredColumn, ...]
@@ -82,7 +82,7 @@ class TableForm:
         columns = [column.features() for column in new_columns]
         return [[number for features in row for number in features] for row in zip(*columns, strict=True)]
 
-    def in_memory(self, data: Any) -> Table:
+    def in_memory(self, data: Any) -> CellTable:
         """Convert a frame, {column: values}, rows {column: value} or an array [s, columns] to a table of texts."""
         values_by_column = self._columns_of(data)
         columns = {name: plain_cells([*map(cell_of, values)]) for name, values in values_by_column.items()}
@@ -102,7 +102,7 @@ class TableForm:
                 "." in cell and not isinstance(value, str) for value, cell in zip(values, columns[name], strict=True)
             )
         )
-        return READERS[self.reading].tidy(Table(columns, places, separator=self.separator, typed=typed))
+        return READERS[self.reading].tidy(CellTable(columns, places, separator=self.separator, typed=typed))
 
     def _columns_of(self, data: Any) -> dict[str, Sequence[object]]:
         if isinstance(data, Mapping):
@@ -124,15 +124,20 @@ class TableForm:
         return {name: [row[place] for row in rows] for place, name in enumerate(names)}
 
     def new_columns(
-        self, table: Table, decimal: Mark | None = None, skip: bool = False, instead: str = "", labelled: bool = False
-    ) -> tuple[Table, list[NewColumn]]:
+        self,
+        table: CellTable,
+        decimal: Mark | None = None,
+        skip: bool = False,
+        instead: str = "",
+        labelled: bool = False,
+    ) -> tuple[CellTable, list[NewColumn]]:
         """Parse a table of texts, and return it with its feature columns. `labelled` also parses the labels.
 
         An invalid cell raises SettingError, which ends with the remedy `instead`, or becomes inf with `skip`.
         """
         reader = READERS[self.reading]
         table = self._match_names(table)
-        like = Table({}, (), separator=self.separator, decimal=self.decimal, marks=self.marks)
+        like = CellTable({}, (), separator=self.separator, decimal=self.decimal, marks=self.marks)
         target = self.answers if labelled and self.label in table.columns else None
         declared_columns = self.columns if target is None else (*self.columns, target)
         table = with_declared_spellings(table, declared_columns)
@@ -154,7 +159,7 @@ class TableForm:
         """Whether rows with missing values are dropped, as the setting `missing` of any feature column indicates."""
         return any(column.missing == "drop" for column in self.columns)
 
-    def _with_labels(self, table: Table, original: Table, target: DeclaredColumn, instead: str) -> Table:
+    def _with_labels(self, table: CellTable, original: CellTable, target: DeclaredColumn, instead: str) -> CellTable:
         """Validate the regression targets, and replace missing labels with ""."""
         cells = table.columns[target.name]
         target = replace(target, missing="drop" if self.drops_rows else "refuse")
@@ -166,7 +171,7 @@ class TableForm:
             labels = dict.fromkeys(table.absent(target.name, self.empty) - {*target.categories}, "")
         return replace(table, columns={**table.columns, target.name: [labels.get(cell, cell) for cell in cells]})
 
-    def _match_names(self, table: Table) -> Table:
+    def _match_names(self, table: CellTable) -> CellTable:
         """Select the training columns, under their names from training."""
         file = table.places[0][0]
         cells = dict(table.columns)
@@ -186,7 +191,7 @@ class TableForm:
         return replace(table, columns=columns, units=units)
 
     def _encode_column(
-        self, table: Table, original: Table, column: DeclaredColumn, skip: bool, instead: str
+        self, table: CellTable, original: CellTable, column: DeclaredColumn, skip: bool, instead: str
     ) -> NewColumn:
         """Encode one parsed column. `original` has the file's cells, for messages."""
         cells = table.columns[column.name]
@@ -232,7 +237,7 @@ def _sentinel_remedy(column: DeclaredColumn, mark: str) -> str:
     return f"where it is a value, train with same = {same}"
 
 
-def _censoring_remark(table: Table, name: str, reader: TableReader) -> str:
+def _censoring_remark(table: CellTable, name: str, reader: TableReader) -> str:
     """Return a remark if a column has censored cells such as "<5"."""
     bounds = {cell for cell in table.distinct(name) if reader.bare(cell) != cell}
     if not bounds:
@@ -263,7 +268,7 @@ def _unit_remark(column: DeclaredColumn, values: Sequence[float]) -> str:
     )
 
 
-def _as_numbers(table: Table, declared: Collection[DeclaredColumn], hints: ReadingHints) -> Table:
+def _as_numbers(table: CellTable, declared: Collection[DeclaredColumn], hints: ReadingHints) -> CellTable:
     """Convert these columns to Python number literals, and check their units."""
     numeric = [column.name for column in declared if column.kind == "number"]
     bare = {name: [*map(hints.reader.bare, table.columns[name])] for name in numeric}
@@ -299,7 +304,7 @@ def _as_numbers(table: Table, declared: Collection[DeclaredColumn], hints: Readi
     return replace(read, columns=columns)
 
 
-def _parse_times(table: Table, column: DeclaredColumn, hints: ReadingHints) -> Sequence[str]:
+def _parse_times(table: CellTable, column: DeclaredColumn, hints: ReadingHints) -> Sequence[str]:
     """Convert a column of dates or times to number literals. Invalid cells stay texts."""
     cells = table.columns[column.name]
     distinct = {cell for cell in {*cells} if cell.lower() not in hints.empty}
@@ -318,7 +323,7 @@ def new_features(record: Mapping[str, Any], data: Any) -> list[list[float]]:
 
 
 def _describe_invalid(
-    table: Table, original: Table, column: DeclaredColumn, cell: str, is_missing: bool, is_sentinel: bool
+    table: CellTable, original: CellTable, column: DeclaredColumn, cell: str, is_missing: bool, is_sentinel: bool
 ) -> str:
     """Describe an invalid cell, with its location and a remedy."""
     cells = table.columns[column.name]

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from fedgen.errors import ErrorCollector
 from fedgen.files.categories import reading
-from fedgen.files.table import Table, are_numbers, number
+from fedgen.files.table import CellTable, are_numbers, number
 from fedgen.files.toml_json import toml_key
 from fedgen.tables.dates import SINCE, placeholder_dates
 from fedgen.tables.roles import Roles
@@ -133,7 +133,7 @@ def find_outlier(cells: Sequence[str], distinct: Collection[str]) -> tuple[str, 
     return None
 
 
-def with_sentinels(table: Table, roles: Roles, empty: Collection[str]) -> Table:
+def with_sentinels(table: CellTable, roles: Roles, empty: Collection[str]) -> CellTable:
     """Record the missing-value codes of the used columns, with remarks on them and on outliers, by frequency."""
     sentinels_by_column = dict(table.no_answers)  # placeholder dates are recorded already
     rows_by_remark: dict[str, int] = {}
@@ -172,7 +172,7 @@ def _remark(name: str, rows_by_mark: Mapping[str, int], others: str, one: str) -
     )
 
 
-def without_sentinels(table: Table, empty: Collection[str]) -> Table:
+def without_sentinels(table: CellTable, empty: Collection[str]) -> CellTable:
     """Return the table with its missing-value codes replaced by a missing value."""
     blank = min(empty, default="")
     columns = {
@@ -182,7 +182,7 @@ def without_sentinels(table: Table, empty: Collection[str]) -> Table:
     return replace(table, columns={**table.columns, **columns}) if columns else table
 
 
-def check_sentinels(table: Table, declaration: Declaration, empty: Collection[str]) -> None:
+def check_sentinels(table: CellTable, declaration: Declaration, empty: Collection[str]) -> None:
     """Reject missing-value codes in numeric columns that declare neither a range nor `same`."""
     errors = ErrorCollector()
     for name, column in declaration.columns.items():

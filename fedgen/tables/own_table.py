@@ -21,7 +21,7 @@ from fedgen.data.test_part import Share
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import EXACT, check_classes, checked_classes
 from fedgen.files.folders import locate
-from fedgen.files.table import Table, matching_name, number, read_table
+from fedgen.files.table import CellTable, matching_name, number, read_table
 from fedgen.machine.memory import without_garbage_collection
 from fedgen.registry import register
 from fedgen.tables import columns as kinds
@@ -42,7 +42,7 @@ from fedgen.tables.infer_columns import MissingValuePolicy, all_errors, features
 from fedgen.tables.no_answers import with_sentinels, without_sentinels
 from fedgen.tables.reader import CURRENT_READER
 from fedgen.tables.roles import SHARE, Roles, TableSettings, roles_of
-from fedgen.tables.same import Same, note_near_duplicates, with_same, with_same_numbers
+from fedgen.tables.same import Same, note_near_duplicates, replace_equivalent_cells, with_same_numbers
 from fedgen.tables.schema import FIRST_MISSING, MISSING, Column, Missing, Schema
 from fedgen.tables.schema_file import DeclaredColumn, read_declaration
 from fedgen.tables.table_dataset import DeclaredTable, dataset_of, test_rows, with_test_rows
@@ -126,7 +126,7 @@ class OwnTable(Source):
         errors = ErrorCollector()
         file = partial(locate, folder, self.name, "data.dataset.path")
 
-        def read(path: Path, like: Table | None = None) -> Table:
+        def read(path: Path, like: CellTable | None = None) -> CellTable:
             return self._read(path, {column}, like, errors)
 
         try:
@@ -153,7 +153,7 @@ class OwnTable(Source):
             raise SettingError("data.dataset.reading = 1 reads tables without a schema; leave one of them out")
         return DeclaredTable(self.settings, read_declaration(locate(folder, schema, "data.dataset.schema")), folder)
 
-    def of(self, table: Table, folder: Path, column: str = "") -> Dataset:
+    def of(self, table: CellTable, folder: Path, column: str = "") -> Dataset:
         """Build the data set from a parsed table, for a partition by `column`. All errors are reported together."""
         try:
             return self._infer_dataset(table, folder, column)
@@ -195,19 +195,21 @@ class OwnTable(Source):
         self,
         path: Path,
         texts: Collection[str | None] = (),
-        like: Table | None = None,
+        like: CellTable | None = None,
         errors: ErrorCollector | None = None,
-    ) -> Table:
+    ) -> CellTable:
         """Read and parse a file. The columns `texts` stay unparsed, and `like` is a related table."""
         if not self.rules.parses_table_cells:
             return first_table(path, self.header)
         whole = read_table(path, self.header, errors, every_row=self.every_row, version=self.reading)
         return self.with_numbers(samples_of(whole, self.settings.reader, self.every_row), texts, like)
 
-    def with_numbers(self, table: Table, texts: Collection[str | None] = (), like: Table | None = None) -> Table:
+    def with_numbers(
+        self, table: CellTable, texts: Collection[str | None] = (), like: CellTable | None = None
+    ) -> CellTable:
         """Convert a table's numbers and dates to Python number literals, except in the columns `texts`."""
         same = {matching_name(name, table.columns): replacements for name, replacements in self.same.items()}
-        table = with_same(table, same)
+        table = replace_equivalent_cells(table, same)
         unparsed = {matching_name(name, table.columns) for name in (*texts, *self.categorical, *self.ignore) if name}
         names = [name for name in table.columns if name not in unparsed]
         label_and_client = {
@@ -216,7 +218,7 @@ class OwnTable(Source):
         hints = ReadingHints(self.settings.empty, self.decimal, like, self.settings.reader, same)
         return with_same_numbers(kinds.read(table, names, label_and_client, hints), table, same)
 
-    def _infer_dataset(self, table: Table, folder: Path, column: str) -> Dataset:
+    def _infer_dataset(self, table: CellTable, folder: Path, column: str) -> Dataset:
         """Assign roles, clean the rows, split off the test set and encode the features."""
         settings = self.settings
         roles = roles_of(table, settings) if self.rules.parses_table_cells else first_roles(table, settings)
@@ -268,11 +270,11 @@ class OwnTable(Source):
         lost = tuple(lost_owners(all_rows, table, roles, column, settings))
         return dataset_of(rows, roles, settings, test, total, lost)
 
-    def _with_test_rows(self, folder: Path, table: Table, roles: Roles) -> tuple[Table, NDArray[np.bool_]]:
+    def _with_test_rows(self, folder: Path, table: CellTable, roles: Roles) -> tuple[CellTable, NDArray[np.bool_]]:
         read = partial(self._read, like=table)
         return with_test_rows(table, self.test, roles, self.settings, folder, read)
 
-    def _labels(self, table: Table, name: str) -> Array:
+    def _labels(self, table: CellTable, name: str) -> Array:
         """Validate the labels, and return them as numbers if all are, or else as texts."""
         cells = table.columns[name]
         first_text = next((row for row, cell in enumerate(cells) if not number(cell)), None)
@@ -293,7 +295,7 @@ class OwnTable(Source):
         return labels
 
     def _columns(
-        self, table: Table, roles: Roles, used: Mapping[str, Column], classes: tuple[str, ...]
+        self, table: CellTable, roles: Roles, used: Mapping[str, Column], classes: tuple[str, ...]
     ) -> tuple[Column, ...]:
         """Return the schema columns, except those that the user ignores."""
         others = {

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from fedgen.files.numerals import BOUND, UNIT, Numerals, plain_characters, units_behind
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.dates import (
     MIN_DATE_FRACTION,
     Dates,
@@ -32,7 +32,7 @@ class TableReader:
 
     extra_checks = True
 
-    def tidy(self, table: Table) -> Table:
+    def tidy(self, table: CellTable) -> CellTable:
         return tidy(table)
 
     def numerals(self, cells: Collection[str]) -> Numerals | None:
@@ -54,7 +54,7 @@ class SecondReader(TableReader):
 
     extra_checks = False
 
-    def tidy(self, table: Table) -> Table:
+    def tidy(self, table: CellTable) -> CellTable:
         """Treat a workbook or Parquet file as if it were comma-separated text."""
         return table if table.separator else replace(table, separator=",", typed=frozenset())
 

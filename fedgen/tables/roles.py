@@ -12,7 +12,7 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import FEW, are_codes, most_categories
 from fedgen.files.numerals import Mark
-from fedgen.files.table import Table, are_numbers, matching_name, number
+from fedgen.files.table import CellTable, are_numbers, matching_name, number
 from fedgen.tables.reader import READERS, TableReader
 from fedgen.tables.same import Same
 from fedgen.tables.schema import Missing
@@ -216,7 +216,7 @@ class Roles:
         return tuple(dict.fromkeys((self.label, *([] if self.client is None else [self.client]), *self.features)))
 
 
-def roles_of(table: Table, settings: TableSettings) -> Roles:
+def roles_of(table: CellTable, settings: TableSettings) -> Roles:
     """Assign the roles, or raise SettingError for unknown columns or if none can be the label."""
     known = table.columns
     unknown_columns(table, settings).check()
@@ -271,11 +271,11 @@ def roles_of(table: Table, settings: TableSettings) -> Roles:
     )
 
 
-def _of_kind(table: Table, kind: str) -> set[str]:
+def _of_kind(table: CellTable, kind: str) -> set[str]:
     return {name for name, known in table.kinds.items() if known == kind}
 
 
-def unknown_columns(table: Table, settings: TableSettings) -> ErrorCollector:
+def unknown_columns(table: CellTable, settings: TableSettings) -> ErrorCollector:
     """Collect an error for each column that the experiment names and the table lacks."""
     single = {"label": [settings.label], "client": [settings.client]}
     lists: dict[str, Iterable[str]] = {"categorical": settings.categorical, "ignore": settings.ignore}
@@ -290,5 +290,5 @@ def unknown_columns(table: Table, settings: TableSettings) -> ErrorCollector:
     )
 
 
-def _is_empty(table: Table, name: str, empty: tuple[str, ...]) -> bool:
+def _is_empty(table: CellTable, name: str, empty: tuple[str, ...]) -> bool:
     return all(cell.lower() in empty for cell in table.columns[name])

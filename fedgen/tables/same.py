@@ -9,14 +9,16 @@ from dataclasses import replace
 from typing import Literal, TypeAlias
 
 from fedgen.files.categories import letters, reading
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.files.toml_json import toml_key, toml_value
 
 Same: TypeAlias = Mapping[str, str] | Literal["letters"]
 """A column's replacements {cell: value}, with "" for missing, or "letters" to ignore case, accents and punctuation."""
 
 
-def with_same(table: Table, same: Mapping[str, Same], categories: Mapping[str, Collection[str]] | None = None) -> Table:
+def replace_equivalent_cells(
+    table: CellTable, same: Mapping[str, Same], categories: Mapping[str, Collection[str]] | None = None
+) -> CellTable:
     """Apply the replacements. `categories` has the known categories of columns, as targets for "letters"."""
     columns = dict(table.columns)
     for name in same.keys() & columns.keys():
@@ -26,7 +28,7 @@ def with_same(table: Table, same: Mapping[str, Same], categories: Mapping[str, C
     return replace(table, columns=columns)
 
 
-def with_same_numbers(table: Table, original: Table, same: Mapping[str, Same]) -> Table:
+def with_same_numbers(table: CellTable, original: CellTable, same: Mapping[str, Same]) -> CellTable:
     """Apply the replacements to parsed numbers, so that 999 also matches "999 kg" of the `original` table."""
     columns = {}
     for name in same.keys() & table.columns.keys():

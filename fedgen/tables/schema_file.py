@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import reading
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.files.text import read_text
 from fedgen.files.toml_json import read_toml
 from fedgen.settings.explain import explain
@@ -241,7 +241,7 @@ def _declare_times(name: str, type: str, keys: NotationKeys, where: str) -> Decl
     if keys.step and (type == "date" or not unit):
         raise SettingError(f"{where}: step is for numbers and, in minutes, for times; leave it out")
     if keys.range is not None:
-        table = Table({name: keys.range}, [(Path(where), 1)] * 2)
+        table = CellTable({name: keys.range}, [(Path(where), 1)] * 2)
         bounds, unit_of_bounds = kind.numbers(table, name, keys.range, ReadingHints(()))
         if len(bounds) < len({*keys.range}) or (unit and unit_of_bounds != unit):
             example = {"date": '["2020-01-01", "2029-12-31"]', "time": '["00:00", "23:59"]'}.get(type, kind.plural)

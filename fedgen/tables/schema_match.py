@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from fedgen.errors import SettingError
-from fedgen.files.table import Table, matching_name
+from fedgen.files.table import CellTable, matching_name
 from fedgen.tables.column_features import with_gap_categories
 from fedgen.tables.roles import SHARE, Kind, Roles, TableSettings
 from fedgen.tables.schema import ONE_VALUE
@@ -54,7 +54,7 @@ def without_constants(roles: Roles, declaration: Declaration, settings: TableSet
     return replace(roles, features=features, left={**roles.left, **constant}) if features else roles
 
 
-def with_kept_owners(declaration: Declaration, settings: TableSettings, table: Table) -> Declaration:
+def with_kept_owners(declaration: Declaration, settings: TableSettings, table: CellTable) -> Declaration:
     """Declare the client column from its cells if the experiment keeps it as a feature, as owners are public."""
     client = matching_name(settings.client or declaration.head.client or "client", table.columns)
     kept = {matching_name(name, table.columns) for name in settings.keep}

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.lazy import lazy_property
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.schema import MISSING
 from fedgen.tables.sums import (
     MAX_SUMMARIES,
@@ -55,7 +55,7 @@ class NumberColumn:
         return amounts_of(self.cells)
 
 
-def subtotals(table: Table) -> list[int]:
+def subtotals(table: CellTable) -> list[int]:
     """Return the subtotal rows. Higher-level subtotals are found once these have been removed."""
     columns = [NumberColumn(cells) for cells in table.columns.values()]
     unrelated = _distinct_columns(columns)
@@ -73,7 +73,7 @@ def _distinct_columns(columns: Sequence[NumberColumn]) -> list[NumberColumn]:
     return [*by_order.values()]
 
 
-def _sums_of_groups(table: Table) -> list[int]:
+def _sums_of_groups(table: CellTable) -> list[int]:
     """Find subtotals as the only rows that lack a column's cell, each summing the rows or the last group above."""
     rows = len(table.places)
     for name, cells in table.columns.items():
@@ -102,7 +102,7 @@ def _sums_of_groups(table: Table) -> list[int]:
     return []
 
 
-def _group_start(table: Table, first: int, row: int) -> int:
+def _group_start(table: CellTable, first: int, row: int) -> int:
     """Return the start, after `first`, of the longest run of equal cells in any column that ends before `row`."""
     begins = []
     for cells in table.columns.values():
@@ -113,7 +113,7 @@ def _group_start(table: Table, first: int, row: int) -> int:
     return min((begin for begin in begins if first < begin), default=row)
 
 
-def _sums_of_blocks(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+def _sums_of_blocks(table: CellTable, columns: Sequence[NumberColumn]) -> list[int]:
     """Find subtotals that each sum all rows since the previous one, throughout the table."""
     rows = len(table.places)
     for column in columns:
@@ -133,7 +133,7 @@ def _may_end_later(near: Amounts, column: NumberColumn) -> bool:
     return any(np.nanmax(amounts.values, initial=0) >= least for amounts in column.by_mark)
 
 
-def _block_ends(table: Table, amounts: Amounts) -> list[int]:
+def _block_ends(table: CellTable, amounts: Amounts) -> list[int]:
     """Return the last row of each block, for consecutive blocks from the first row on, by one column's amounts."""
     values = np.nan_to_num(amounts.values)
     sums = np.concatenate([[0.0], values.cumsum()])
@@ -166,7 +166,7 @@ def _block_ends(table: Table, amounts: Amounts) -> list[int]:
     return ends[::-1] if len(ends) > 1 and evidence >= max(MIN_SUMS, len(ends)) else []
 
 
-def _sums_at_ends_of_groups(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+def _sums_at_ends_of_groups(table: CellTable, columns: Sequence[NumberColumn]) -> list[int]:
     """Find subtotals that begin, end or follow a run of rows with equal cells in some column.
 
     They are accepted if half of the groups have one, or if most exceed all numbers of the other rows.
@@ -234,7 +234,7 @@ def _range_sums(values: Array, starts: Array, stops: Array) -> Array:
     return np.asarray(sums[stops] - sums[starts])
 
 
-def _largest_sums(table: Table, columns: Sequence[NumberColumn]) -> list[int]:
+def _largest_sums(table: CellTable, columns: Sequence[NumberColumn]) -> list[int]:
     """Find subtotals as the rows with a column's largest numbers, each summing the rows right above it."""
     for column in columns:
         if not any(np.nanmin(near.values, initial=0) >= 0 for near in column.near):

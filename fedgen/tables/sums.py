@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.files.delimited import NUMERIC
 from fedgen.files.numerals import DIGIT, Numerals
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.columns import are_plain, most_decimals
 from fedgen.tables.schema import MISSING
 
@@ -32,7 +32,7 @@ MIN_TOTAL_RATIO = 4
 """The minimum ratio of such a total to its largest part."""
 
 
-def adds_up(table: Table, row: int, above: Sequence[int]) -> int | None:
+def adds_up(table: CellTable, row: int, above: Sequence[int]) -> int | None:
     """Count a row's cells that are sums of several rows above, or return None if it has data of its own.
 
     The row may also hold means, counts, and texts that either all or none of the rows above share.

@@ -16,7 +16,7 @@ from fedgen.data.test_part import draw_test_mask
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import encode_names
 from fedgen.files.folders import locate
-from fedgen.files.table import Table, read_table
+from fedgen.files.table import CellTable, read_table
 from fedgen.tables.cleaning import lost_owners, partition_columns, split_mask, with_test_file
 from fedgen.tables.client_tables import ClientTables
 from fedgen.tables.column_features import FeatureRows
@@ -66,7 +66,7 @@ def dataset_of(
     )
 
 
-def _owners(table: Table, column: str, settings: TableSettings, test: NDArray[np.bool_]) -> Array:
+def _owners(table: CellTable, column: str, settings: TableSettings, test: NDArray[np.bool_]) -> Array:
     """Return the client of each training row. Raises SettingError if a row names none."""
     cells = table.columns[column]
     lacking = next((row for row, cell in enumerate(cells) if cell.lower() in settings.empty and not test[row]), None)
@@ -78,7 +78,12 @@ def _owners(table: Table, column: str, settings: TableSettings, test: NDArray[np
 
 
 def test_rows(
-    known: NDArray[np.bool_] | float, labels: Array, table: Table, roles: Roles, column: str, settings: TableSettings
+    known: NDArray[np.bool_] | float,
+    labels: Array,
+    table: CellTable,
+    roles: Roles,
+    column: str,
+    settings: TableSettings,
 ) -> NDArray[np.bool_]:
     """Return the test mask bool[s], which is `known` or is drawn as that fraction, keeping all owners in training."""
     if isinstance(known, float):
@@ -94,8 +99,13 @@ def test_rows(
 
 
 def with_test_rows(
-    table: Table, test: str | float, roles: Roles, settings: TableSettings, folder: Path, read: Callable[[Path], Table]
-) -> tuple[Table, NDArray[np.bool_]]:
+    table: CellTable,
+    test: str | float,
+    roles: Roles,
+    settings: TableSettings,
+    folder: Path,
+    read: Callable[[Path], CellTable],
+) -> tuple[CellTable, NDArray[np.bool_]]:
     """Return all rows and the test mask from a column or a second file; an empty mask for a fraction."""
     if isinstance(test, float):
         return table, np.zeros(len(table.places), np.bool_)
@@ -122,12 +132,12 @@ class DeclaredTable:
             cells = clients.read(lambda path, first: self._read(path, errors), owner, self.settings)
         return errors.also(lambda: self.of(cells, column))
 
-    def of(self, cells: Table, column: str = "") -> Dataset:
+    def of(self, cells: CellTable, column: str = "") -> Dataset:
         """Build the data set from a table of text cells."""
         declaration = with_kept_owners(self.declaration, self.settings, cells)
         return replace(self, declaration=declaration)._of(cells, column)
 
-    def _of(self, cells: Table, column: str) -> Dataset:
+    def _of(self, cells: CellTable, column: str) -> Dataset:
         agreement = match_settings(self.settings, self.declaration, cells.columns)
         settings = replace(self.settings, kind=agreement.kind)
         table = self._with_numbers(cells, agreement)
@@ -157,11 +167,11 @@ class DeclaredTable:
             replace(rows, x=x, schema=replace(rows.schema, columns=columns)), roles, settings, test, total, lost
         )
 
-    def _read(self, path: Path, errors: ErrorCollector | None = None) -> Table:
+    def _read(self, path: Path, errors: ErrorCollector | None = None) -> CellTable:
         settings = self.settings
         table = read_table(path, settings.header, errors, every_row=settings.every_row, version=settings.reading)
         return samples_of(table, settings.reader, settings.every_row)
 
-    def _with_numbers(self, table: Table, agreement: AgreedRoles, like: Table | None = None) -> Table:
+    def _with_numbers(self, table: CellTable, agreement: AgreedRoles, like: CellTable | None = None) -> CellTable:
         hints = ReadingHints(self.settings.empty, self.settings.decimal, like, self.settings.reader)
         return declared_table(table, self.declaration, agreement.beside, hints)

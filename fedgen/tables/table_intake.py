@@ -16,7 +16,7 @@ from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, require_input, row_numbers
 from fedgen.errors import ErrorCollector
 from fedgen.files.numerals import Mark
-from fedgen.files.table import READING, Table, are_numbers, read_table, table_blocks
+from fedgen.files.table import READING, CellTable, are_numbers, read_table, table_blocks
 from fedgen.tables.column_features import CodedColumn, FeatureRows
 from fedgen.tables.columns import kind_of
 from fedgen.tables.draft_columns import round_bounds
@@ -74,7 +74,7 @@ class TableInputReader(TableForm, InputReader):
         return samples
 
     def samples(
-        self, table: Table, skip: bool, decimal: Mark | None = None, first: int = 0, labelled: bool = False
+        self, table: CellTable, skip: bool, decimal: Mark | None = None, first: int = 0, labelled: bool = False
     ) -> tuple[RawSamples, Mark | None]:
         """Encode a table of texts that follows `first` rows, and return it with the decimal mark, if known."""
         table, new_columns = self.new_columns(table, decimal, skip, f", {SKIP}", labelled)
@@ -128,7 +128,7 @@ IDENTIFIER = "an identifier"
 """The reason for leaving out an identifier column."""
 
 
-def first_release_reader(table: Table, roles: Roles, settings: TableSettings) -> TableInputReader:
+def first_release_reader(table: CellTable, roles: Roles, settings: TableSettings) -> TableInputReader:
     """Return the input reader of a table that was read as in the first release."""
     columns = []
     missing: Literal["refuse", "drop"] = "drop" if settings.missing == "drop" else "refuse"
@@ -168,7 +168,7 @@ def _rounded_range(column: Column) -> tuple[float, float] | None:
 
 
 def _input_reader(
-    table: Table, roles: Roles, columns: Iterable[DeclaredColumn], settings: TableSettings
+    table: CellTable, roles: Roles, columns: Iterable[DeclaredColumn], settings: TableSettings
 ) -> TableInputReader:
     return TableInputReader(
         columns=tuple(columns),

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from unicodedata import is_normalized, normalize
 
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.dates import full_year, is_birth_year_name
 
 
-def tidy(table: Table) -> Table:
+def tidy(table: CellTable) -> CellTable:
     """Normalise cells and names to NFC, and expand two-digit years of birth.
 
     >>> from pathlib import Path
-    >>> dict(tidy(Table({"birth_year": ["71"], "town": ["Zu\\u0308rich"]}, [(Path("table.csv"), 2)])).columns)
+    >>> dict(tidy(CellTable({"birth_year": ["71"], "town": ["Zu\\u0308rich"]}, [(Path("table.csv"), 2)])).columns)
     {'birth_year': ['1971'], 'town': ['Z\xfcrich']}
     """
     columns: dict[str, Sequence[str]] = {}

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedgen.files.delimited import IS_SAMPLE, NUMERIC, TOTALS
 from fedgen.files.numerals import DIGIT
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.reader import TableReader
 from fedgen.tables.subtotals import subtotals
 from fedgen.tables.sums import (
@@ -56,17 +56,17 @@ MIN_OTHER_ROWS = 20
 """The number of rows above which no sample is about as large as all others together."""
 
 
-def samples_of(table: Table, reader: TableReader, every_row: bool = False) -> Table:
+def samples_of(table: CellTable, reader: TableReader, every_row: bool = False) -> CellTable:
     """Remove summary rows, unless `every_row` is set, and normalise the cells."""
     return reader.tidy(without_totals(table) if reader.extra_checks and not every_row else table)
 
 
-def without_totals(table: Table) -> Table:
+def without_totals(table: CellTable) -> CellTable:
     """Return the table without summary rows.
 
     >>> from pathlib import Path
     >>> rows = {"age": ["61", "47", "Total"], "days": ["4", "3", "7"], "ward": ["A", "B", ""]}
-    >>> dict(without_totals(Table(rows, [(Path("stays.csv"), line) for line in (2, 3, 4)])).columns)
+    >>> dict(without_totals(CellTable(rows, [(Path("stays.csv"), line) for line in (2, 3, 4)])).columns)
     {'age': ['61', '47'], 'days': ['4', '3'], 'ward': ['A', 'B']}
     """
     texts_by_column = {
@@ -100,7 +100,7 @@ def _group_of(cell: str) -> str | None:
     return None if group is None else group[1] or group[2]
 
 
-def _without_named(table: Table, words_by_column: Mapping[str, Collection[str]]) -> Table:
+def _without_named(table: CellTable, words_by_column: Mapping[str, Collection[str]]) -> CellTable:
     """Drop rows labelled as totals if they add up, or if they are few and incomplete or end the table."""
     words_by_row = {
         row: cell
@@ -126,7 +126,7 @@ def _without_named(table: Table, words_by_column: Mapping[str, Collection[str]])
     return _drop_rows(table, totals, "totals") if totals else table
 
 
-def _without_totals_of(table: Table, name: str) -> Table:
+def _without_totals_of(table: CellTable, name: str) -> CellTable:
     """Drop the rows that this column labels as totals of a group, and that add up."""
     rows_by_cell = defaultdict[str, list[int]](list)
     for row, cell in enumerate(table.columns[name]):
@@ -141,7 +141,7 @@ def _without_totals_of(table: Table, name: str) -> Table:
     return _drop_rows(table, totals, f"totals of {name}") if totals else table
 
 
-def _without_last(table: Table) -> Table:
+def _without_last(table: CellTable) -> CellTable:
     """Drop the last rows if they hold only sums, means or extremes of the rows above."""
     rows = len(table.places)
     for count in range(1, MAX_SUMMARIES + 1):
@@ -157,7 +157,7 @@ def _without_last(table: Table) -> Table:
     return table
 
 
-def _without_near_total(table: Table) -> Table:
+def _without_near_total(table: CellTable) -> CellTable:
     """Drop a first or last row that roughly sums all others, as a rounded or outdated total does."""
     rows = len(table.places)
     for row in (rows - 1, 0) if rows > MIN_OTHER_ROWS else ():
@@ -170,7 +170,7 @@ def _without_near_total(table: Table) -> Table:
     return table
 
 
-def _are_means(table: Table, row: int, above: Sequence[int]) -> bool:
+def _are_means(table: CellTable, row: int, above: Sequence[int]) -> bool:
     """Return whether a row holds only column means, of which one is more precise than its column."""
     filled = [cells for cells in table.columns.values() if not is_absent(cells[row])]
     if len(filled) < 2 or not all(NUMERIC.fullmatch(cells[row]) for cells in filled):
@@ -184,7 +184,7 @@ def _are_means(table: Table, row: int, above: Sequence[int]) -> bool:
     return finer and all(evidence_of_sum(cells, row, above) == 0 for cells in filled)
 
 
-def _are_extremes(table: Table, row: int, above: Sequence[int]) -> bool:
+def _are_extremes(table: CellTable, row: int, above: Sequence[int]) -> bool:
     """Return whether an incomplete row holds only column minima, or only maxima."""
     filled = [cells for cells in table.columns.values() if not is_absent(cells[row])]
     if len(filled) in (0, len(table.columns)):
@@ -199,7 +199,7 @@ def _are_extremes(table: Table, row: int, above: Sequence[int]) -> bool:
     return all(low for low, _ in ends) or all(high for _, high in ends)
 
 
-def _drop_rows(table: Table, rows: Collection[int], why: str) -> Table:
+def _drop_rows(table: CellTable, rows: Collection[int], why: str) -> CellTable:
     """Drop these rows, and add a remark that says `why` they are not samples."""
     path, line = table.places[min(rows)]
     more = len(rows) - 1

@@ -14,7 +14,7 @@ from fedgen.topology.base import Topology
 
 @register("topology", "exponential")
 @dataclass(frozen=True, kw_only=True)
-class Exponential(Topology):
+class ExponentialGraph(Topology):
     """Peer i sends to i + 1, i + 2, i + 4, ... (modulo N): log2 N neighbours, few hops.
 
     Source: M. Assran et al., Stochastic gradient push, arXiv 1811.10792 (2019), section 3.

@@ -14,7 +14,7 @@ from torch.nn.functional import embedding_bag
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
-from fedgen.machine.device import HOST, beside
+from fedgen.machine.device import HOST, to_device_of
 from fedgen.machine.libraries import csgraph, sparse
 from fedgen.machine.libraries import networkx as nx
 from fedgen.parameters import Array
@@ -156,8 +156,8 @@ def weighted_sums(weights: Matrix, rows: Tensor) -> Tensor:
         return torch.from_numpy(weights @ rows.numpy())
     if not weights.nnz:
         return rows.new_zeros(weights.shape[0], rows.shape[1])
-    indices, bounds = (beside(each.astype(np.int64), rows) for each in (weights.indices, weights.indptr))
-    values = beside(weights.data, rows)
+    indices, bounds = (to_device_of(each.astype(np.int64), rows) for each in (weights.indices, weights.indptr))
+    values = to_device_of(weights.data, rows)
     return embedding_bag(indices, rows, bounds, mode="sum", per_sample_weights=values, include_last_offset=True)
 
 

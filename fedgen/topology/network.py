@@ -59,7 +59,7 @@ class Churn:
         rounds[participants - len(self.newcomers) :] = sorted(self.newcomers)
         return rounds
 
-    def gone(self, streams: Streams, participants: int, round: int) -> Array:
+    def find_absent(self, streams: Streams, participants: int, round: int) -> Array:
         """Return bool[N], the participants that left in the last `away` rounds or have not joined yet."""
         is_absent: Array = self.joining_rounds(participants) > round
         if self.probability:
@@ -119,13 +119,13 @@ class GossipNetwork:
 
     def draw_lost(self, round: int, receivers: Array, senders: Array) -> Array:
         """Return bool[e], the lost messages of a round."""
-        return self.draw_values("loss", self.loss, round, receivers, senders)
+        return self.draw_edge_events("loss", self.loss, round, receivers, senders)
 
     def draw_late(self, round: int, receivers: Array, senders: Array) -> Array:
         """Return bool[e], the messages that arrive after the round, unless they are lost."""
-        return self.draw_values("late", self.late, round, receivers, senders)
+        return self.draw_edge_events("late", self.late, round, receivers, senders)
 
-    def draw_values(self, purpose: str, probability: float, round: int, receivers: Array, senders: Array) -> Array:
+    def draw_edge_events(self, purpose: str, probability: float, round: int, receivers: Array, senders: Array) -> Array:
         """Draw bool[e], an independent event with this probability for each edge."""
         if not probability:
             return np.zeros(len(receivers), dtype=bool)
@@ -133,9 +133,9 @@ class GossipNetwork:
         occurs: Array = self.streams.uniform(purpose, round, edge_numbers, 1)[:, 0].numpy() < probability
         return occurs
 
-    def gone(self, round: int) -> Array:
+    def find_absent(self, round: int) -> Array:
         """Return bool[N], the peers that are offline in a round."""
-        return self.churn.gone(self.streams, self.peers, round)
+        return self.churn.find_absent(self.streams, self.peers, round)
 
     def mixing_in(self, round: int) -> Mixing:
         """Return the mixing of a round: that of `gossip.mixing`, unless the user has given a matrix."""

@@ -48,10 +48,10 @@ class Exporter(Observer):
     address: Annotated[str, KEYS["address"]] = KEYS["address"].default
     gateway: Annotated[str | None, KEYS["gateway"]] = KEYS["gateway"].default
     every_s: Annotated[float, KEYS["every_s"]] = KEYS["every_s"].default
-    _series: list[Series] = field(default_factory=list, init=False, repr=False, compare=False)
+    _series: list[PrometheusMetrics] = field(default_factory=list, init=False, repr=False, compare=False)
 
     def start(self, plan: Plan) -> None:
-        self._series[:] = [Series(self, plan)]
+        self._series[:] = [PrometheusMetrics(self, plan)]
 
     def round(self, record: RoundRecord) -> None:
         self._series[0].note(record)
@@ -63,7 +63,7 @@ class Exporter(Observer):
         self._series.pop().close()
 
 
-class Series:
+class PrometheusMetrics:
     """The Prometheus metrics of one run, since its start."""
 
     def __init__(self, settings: Exporter, plan: Plan) -> None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import Request, current_readers
+from fedgen.basics.sample_loading import SampleRequest, current_readers
 from fedgen.basics.used_settings import OPTIMIZER, MarksReads
 from fedgen.contracts import Block
 from fedgen.contracts.exchange import NOT_REPORTED
@@ -22,7 +22,7 @@ from fedgen.machine.device import computing_in, gpu_errors
 from fedgen.machine.generator import own_global_generators, seed_global_generators, torch_seed
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.model import Model
-from fedgen.models.tensor_kinds import tensors_of
+from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
 from fedgen.training.batches import Batches, batches_per_epoch
@@ -142,7 +142,7 @@ class Passes:
         def passes_of(block: Block) -> list[Batches]:  # a subclass would record that the function has used the loader
             return [Trainer.batches(self.trainer, _for_pass(block, number)) for number in range(count)]
 
-        def of_custom(block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+        def of_custom(block: Block, row: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
             assert isinstance(self.trainer.model, TaskModel)
             generator = torch.Generator().manual_seed(torch_seed(_seed_of(block, row)))
             return self.trainer.model.task.requests_of_batches(batches, generator)
@@ -227,7 +227,7 @@ class Fit:
             with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(_seed_of(block, row))
                 scalars.append(scalars_of(self.function(module, loader, context), self.key))
-            tensors = tensors_of(module)
+            tensors = list_module_tensors(module)
             rows.append(checked_row(model, tensors, self.key))
             model.check_buffers(self.key, module)
             for name, value in buffers.items():
@@ -270,7 +270,7 @@ def one_client(block: Block, row: int) -> Block:
 def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.Module:
     """Return a new module in training mode with the weights row[d], and optionally a client's own buffers."""
     module = model.fresh()
-    tensors = tensors_of(module)
+    tensors = list_module_tensors(module)
     for name, value in (model.tensors_at(row) | (buffers or {})).items():
         tensors[name].copy_(value)
     return module

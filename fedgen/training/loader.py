@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy_samples import read_ahead, reads_on_demand
 from fedgen.contracts import Samples
-from fedgen.machine.device import HOST, beside, on_host
+from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.parameters import Array
 from fedgen.training.augment import SampleDraws
 from fedgen.training.batches import Batches
@@ -55,7 +55,7 @@ def client_batches(samples: Samples, batches: Batches, client: int) -> Iterator[
     if not sizes:
         return
     index = np.concatenate([batches.index[client, step, :size] for step, size in enumerate(sizes)])
-    places = samples.index[client][beside(index, samples.index)]
+    places = samples.index[client][to_device_of(index, samples.index)]
     draws = [None if batches.draws is None else batches.draws[client, step, :size] for step, size in enumerate(sizes)]
     if places.device == HOST or reads_on_demand(samples.pool_x):
         yield from load(samples, [*map(Wanted, places.split(sizes), draws)])
@@ -96,6 +96,6 @@ def clients_at_once(samples: Samples, batches: Batches) -> int:
 
 def places_of(samples: Samples, batches: Batches, order: Array | None = None) -> Tensor:
     """Return int64[n, s, b], the places of the samples of every step, with the clients in this order."""
-    of_clients = samples.index if order is None else samples.index[beside(order, samples.index)]
+    of_clients = samples.index if order is None else samples.index[to_device_of(order, samples.index)]
     index = batches.index if order is None else batches.index[order]
-    return of_clients.gather(1, beside(index.reshape(len(index), -1), of_clients)).view(index.shape)
+    return of_clients.gather(1, to_device_of(index.reshape(len(index), -1), of_clients)).view(index.shape)

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from fedgen.contracts import Block
 from fedgen.errors import FedgenError
 from fedgen.models.model import Model
-from fedgen.models.tensor_kinds import tensors_of
+from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 
 PERSONAL, HAS_PERSONAL = "personal_model", "has_personal_model"
@@ -50,8 +50,8 @@ class PersonalModels:
                 self.state[BUFFER + name][row] = tensors[name]
 
     def _checked_tensors(self, personal: object, like: nn.Module) -> Tensors:
-        expected = tensors_of(like)
-        tensors = tensors_of(personal) if isinstance(personal, nn.Module) else {}
+        expected = list_module_tensors(like)
+        tensors = list_module_tensors(personal) if isinstance(personal, nn.Module) else {}
         same_shapes = {name: each.shape for name, each in tensors.items()} == {
             name: each.shape for name, each in expected.items()
         }

@@ -257,7 +257,7 @@ class RecordingEngine(Protocol):
         """Free them, and record no more."""
 
 
-class PrivateSteps(Protocol):
+class PrivateEngine(Protocol):
     """Local DP-SGD steps, which replace those of an engine (fedgen/privacy/dp_sgd.py)."""
 
     @property

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import Request
+from fedgen.basics.sample_loading import SampleRequest
 from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
 from fedgen.machine.device import OutOfMemory, Stack, computing_in, gpu_errors, to_without_waiting
@@ -41,7 +41,7 @@ from fedgen.training.task import (
     Engine,
     OptimizerStep,
     Pace,
-    PrivateSteps,
+    PrivateEngine,
     RecordingEngine,
     SummingEngine,
     Task,
@@ -83,7 +83,7 @@ class Trainer:
     clip_norm: float | None = None
     precision: str = "float32"
     stack: Stack = field(default_factory=Stack, compare=False)
-    noisy: PrivateSteps | None = None
+    noisy: PrivateEngine | None = None
     micro_batch_size: int | None = None
     fit: Callable[[Trainer, Block], Trained] | None = None
     augmenter: Augmenter | None = field(default=None, compare=False)
@@ -169,7 +169,7 @@ class Trainer:
         steps = to_without_waiting(trained.steps, trained.rows.device)
         return replace(trained, steps=steps, client_state=client_state, metrics=metrics)
 
-    def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[Request]:
+    def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
         """Yield the reads that one client of the block will make, for the samples of `training.compute_loss`."""
         assert isinstance(self.model, TaskModel)
         seed = self._draw_seeds(replace(block, clients=block.clients[index : index + 1]), "module")

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
 from fedgen.basics.scaling import channel_axis
-from fedgen.machine.generator import Noise, evaluating, own_generator, seed_generator
+from fedgen.machine.generator import DeviceNoise, evaluating, own_generator, seed_generator
 from fedgen.models.model import Model
 from fedgen.training.fit import module_at
 
@@ -60,7 +60,7 @@ def within_area(masks: Tensor, area: float) -> Tensor:
     return (masks - high).clamp(0, 1)
 
 
-def best_squares(classify: Classifier, images: Tensor, area: float, noise: Noise) -> tuple[Tensor, Tensor]:
+def best_squares(classify: Classifier, images: Tensor, area: float, noise: DeviceNoise) -> tuple[Tensor, Tensor]:
     """Try squares of saturated colours on a 7 x 7 grid, and return the strongest one for each class.
 
     Returns masks[classes, 1, h, w], and colours[classes, channels, 1, 1] of 0 and 1. The grid finds triggers that
@@ -91,7 +91,7 @@ def invert_triggers(
     images: Tensor,
     targets: Tensor,
     area: float,
-    noise: Noise,
+    noise: DeviceNoise,
     squares: tuple[Tensor, Tensor] | None = None,
 ) -> Triggers:
     """Optimise one trigger per class of targets[k], by projected gradient descent with momentum.
@@ -166,7 +166,7 @@ def unlearn_backdoors(model: Model, row: Tensor, x: Tensor, y: Tensor, classes: 
         student, original = module_at(model, row), module_at(model, row).eval()
         classify, teacher = classifier(student), classifier(original)
         seed_generator(seed ^ 1)  # for dropout
-        noise = Noise(seed, row.device)
+        noise = DeviceNoise(seed, row.device)
         parameters = [parameter for parameter in student.parameters() if parameter.requires_grad]
         optimizer = torch.optim.SGD(parameters, lr, momentum=0.9)
         groups = torch.arange(classes, device=row.device).split(CLASSES_AT_ONCE)
@@ -196,11 +196,11 @@ def _range_of(images: Tensor) -> tuple[Tensor, Tensor]:
     return images.amin((0, 2, 3), keepdim=True), images.amax((0, 2, 3), keepdim=True)
 
 
-def _draw_indices(noise: Noise, count: int, *shape: int) -> Tensor:
+def _draw_indices(noise: DeviceNoise, count: int, *shape: int) -> Tensor:
     return (noise.uniform(*shape) * count).long().clamp_max(count - 1)
 
 
-def _shift_images(images: Tensor, noise: Noise) -> Tensor:
+def _shift_images(images: Tensor, noise: DeviceNoise) -> Tensor:
     """Shift a batch cyclically by up to an eighth of its shorter side."""
     most = min(images.shape[2:]) // 8
     return images.roll((_draw_indices(noise, 2 * most + 1, 2) - most).tolist(), (2, 3))

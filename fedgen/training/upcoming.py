@@ -8,20 +8,20 @@ from itertools import chain
 from torch import Tensor
 
 from fedgen.basics.lazy_samples import LazySamples, reads_on_demand
-from fedgen.basics.reading import Request, current_readers
+from fedgen.basics.sample_loading import SampleRequest, current_readers
 from fedgen.contracts import Block
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
 from fedgen.training.batches import Batches
 
-CustomRequests = Callable[[Block, int, Iterable[Tensor]], Iterator[Request]]
+CustomRequests = Callable[[Block, int, Iterable[Tensor]], Iterator[SampleRequest]]
 """(block, the row of a client, the numbers of the custom samples of its batches) -> their requests."""
 
 
 def expect_clients(block: Block, passes_of: Callable[[Block], Sequence[Batches]], of_custom: CustomRequests) -> None:
     """Announce that each client will take its batches of all `passes_of(block)`, before the next client begins."""
 
-    def requests() -> Iterator[Request]:
+    def requests() -> Iterator[SampleRequest]:
         yield from _requests(block, passes_of(block), of_custom)
         if block.following is not None:
             following = block.following()
@@ -31,7 +31,7 @@ def expect_clients(block: Block, passes_of: Callable[[Block], Sequence[Batches]]
         current_readers().expect(requests())
 
 
-def _requests(block: Block, passes: Sequence[Batches], of_custom: CustomRequests) -> Iterator[Request]:
+def _requests(block: Block, passes: Sequence[Batches], of_custom: CustomRequests) -> Iterator[SampleRequest]:
     pool = block.samples.pool_x
     places = block.samples.index % len(pool)
     numbers = pool.rows.numbers[on_host(places)] if isinstance(pool, LazySamples) else on_host(pool[places])

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.server.compare.differences import is_within, key_of
 from fedgen.server.compare.runs import Run
-from fedgen.server.selection import deciding
+from fedgen.server.early_stopping import deciding
 
 
 @dataclass(frozen=True, eq=False)

@@ -13,7 +13,7 @@ from fedgen.server.compare.candidates import Candidate, Comparison, split_settin
 from fedgen.server.compare.differences import is_within, key_of
 from fedgen.server.compare.labels import LABEL, heads_of, labels_of, named_value, names_in
 from fedgen.server.compare.runs import Run, heads_in, labels_in
-from fedgen.server.selection import deciding
+from fedgen.server.early_stopping import deciding
 from fedgen.server.words import finite, format_count, join_words, states_of
 
 MAX_SENTENCES = 12

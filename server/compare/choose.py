@@ -13,7 +13,7 @@ from fedgen.server.compare.choice_text import ChoiceText
 from fedgen.server.compare.differences import UNSET, is_within, key_of
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.runs import Run, with_names, with_settings
-from fedgen.server.selection import complaint
+from fedgen.server.early_stopping import complaint
 from fedgen.server.store.stored_run import TO_HONEST, Index
 
 ROUNDS = "federation.rounds"

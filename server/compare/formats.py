@@ -41,7 +41,7 @@ from fedgen.server.words import (
     printable,
     upper_first,
 )
-from fedgen.settings.in_words import part_in_words
+from fedgen.settings.display_names import part_in_words
 
 SPECIAL = {
     "\\": r"\textbackslash{}", "&": r"\&", "%": r"\%", "$": r"\$", "#": r"\#", "_": r"\_", "{": r"\{", "}": r"\}",

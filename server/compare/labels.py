@@ -12,7 +12,7 @@ from typing import TypeVar
 from fedgen.basics.amounts import parse_float
 from fedgen.files.keys import get
 from fedgen.server.compare.differences import IGNORED, UNSET, Config, key_of
-from fedgen.settings.in_words import METHOD, method_in_words, part_in_words, setting_in_words
+from fedgen.settings.display_names import METHOD, method_in_words, part_in_words, setting_in_words
 from fedgen.settings.old_keys import new_path
 
 SHORT, EXACT = 4, 17

@@ -31,7 +31,7 @@ from fedgen.server.compare.table import (
 )
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
-from fedgen.server.selection import deciding
+from fedgen.server.early_stopping import deciding
 from fedgen.server.store.file_names import REPORT, STRESS
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.words import human_metric, metric_label

@@ -35,7 +35,7 @@ from fedgen.server.compare.labels import (
     names_in,
     short_names,
 )
-from fedgen.server.selection import Directions, Points, select_round, unlearns
+from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EVENTS, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.stored_run import Index, StoredRun

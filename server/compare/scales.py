@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedgen.server.compare.differences import is_within, key_of
 from fedgen.server.compare.labels import LABEL, named_value
 from fedgen.server.compare.labels import value_name as in_words
-from fedgen.settings.in_words import DECIDING, METHOD, PARTS
+from fedgen.settings.display_names import DECIDING, METHOD, PARTS
 
 if TYPE_CHECKING:
     from fedgen.server.compare.table import Row, RunTable

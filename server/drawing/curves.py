@@ -13,7 +13,7 @@ from fedgen.server.drawing.plot import (
     BELOW,
     BESIDE,
     ROUND,
-    Key,
+    LegendEntry,
     Plot,
     PlotFrame,
     legend_above,
@@ -79,7 +79,7 @@ def curves(
     x = number_axis(across, name=x_label, whole=whole, log=log_x, margin=0 if steps else 0.02)
     y = number_axis(np.concatenate([each for _, *values in drawn for each in values]), from_zero=steps, log=log)
     canvas = Canvas(width, HEIGHT)
-    keys = [Key(line.name, line.colour, line.dashes, marker=line.marker) for line in lines if line.name]
+    keys = [LegendEntry(line.name, line.colour, line.dashes, marker=line.marker) for line in lines if line.name]
     top = legend_above(canvas, keys, room(y, label))
     canvas.height += max(0, top - HEIGHT / 4)  # a long legend takes nothing from the curves
     plot = Plot(canvas, PlotFrame(room(y, label), top, width - BESIDE, canvas.height - BELOW), x, y)
@@ -148,7 +148,7 @@ def stacked_bars(
     colours = colours_of(parts, known)
     # The first part is the normal case; a pale colour makes the others stand out.
     opacities = [0.55, *[1.0] * (len(parts) - 1)]
-    keys = [Key(name, colours[name], opacity=opacity) for name, opacity in zip(parts, opacities, strict=True)]
+    keys = [LegendEntry(name, colours[name], opacity=opacity) for name, opacity in zip(parts, opacities, strict=True)]
     x, y = number_axis(edges, name=ROUND, whole=True, margin=0), number_axis(tops, from_zero=True, whole=whole)
     top = legend_above(canvas, keys, room(y, label))
     plot = Plot(canvas, PlotFrame(room(y, label), top, WIDTH - BESIDE, HEIGHT - BELOW), x, y)

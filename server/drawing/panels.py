@@ -16,7 +16,7 @@ from fedgen.server.drawing.plot import (
     LINE_HEIGHT,
     ROUND,
     Axis,
-    Key,
+    LegendEntry,
     Plot,
     PlotFrame,
     legend_above,
@@ -52,7 +52,7 @@ def curve_panels(grids: Sequence[Panels], label: str, spread: str, same_scale: b
 
 
 def _add_legend(canvas: Canvas, lines: Sequence[CurveLine]) -> None:
-    keys = {line.name: Key(line.name, line.colour, line.dashes, marker=line.marker) for line in lines}
+    keys = {line.name: LegendEntry(line.name, line.colour, line.dashes, marker=line.marker) for line in lines}
     canvas.height = legend_above(canvas, list(keys.values()), top=canvas.height)
 
 

@@ -273,7 +273,7 @@ class Plot:
         self.canvas.add(TextLine(across, down + 0.35 * size, words, colour, "middle", size))
 
 
-class Key(NamedTuple):
+class LegendEntry(NamedTuple):
     """An entry of a legend: a line, with its sign if it has one, or, without dashes, a patch."""
 
     name: str
@@ -283,7 +283,7 @@ class Key(NamedTuple):
     marker: str = ""
 
 
-def legend_above(canvas: Canvas, keys: Sequence[Key], first: float = GAP, top: float = 0) -> float:
+def legend_above(canvas: Canvas, keys: Sequence[LegendEntry], first: float = GAP, top: float = 0) -> float:
     """Draw a legend at `top`, from `first` on, in as many lines as it needs; returns where the plot may begin."""
     left = first
     line = 0
@@ -298,7 +298,7 @@ def legend_above(canvas: Canvas, keys: Sequence[Key], first: float = GAP, top: f
     return top + (26 + line * LINE_HEIGHT if keys else 12)
 
 
-def legend_beside(canvas: Canvas, keys: Sequence[Key], title: str = "") -> float:
+def legend_beside(canvas: Canvas, keys: Sequence[LegendEntry], title: str = "") -> float:
     """Draw a legend at the right; returns its width."""
     names = abbreviate([key.name for key in keys])
     keys = [key._replace(name=name) for key, name in zip(keys, names, strict=True)]
@@ -311,7 +311,7 @@ def legend_beside(canvas: Canvas, keys: Sequence[Key], title: str = "") -> float
     return width
 
 
-def _draw_key(canvas: Canvas, key: Key, left: float, height: float) -> None:
+def _draw_key(canvas: Canvas, key: LegendEntry, left: float, height: float) -> None:
     ends = np.array([[left, height], [left + 18, height]])
     if key.dashes is None:
         canvas.add(Path([ends], stroke=key.colour, width=8, opacity=key.opacity))

@@ -20,10 +20,10 @@ from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.data.hub import COMMIT, display_name, package
 from fedgen.data.preparation import Preparation
+from fedgen.diagnostics.finetuning_notes import why_no_adapter
 from fedgen.errors import SettingError
-from fedgen.federation.finetuning_notes import why_no_adapter
+from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.learning import maker_of
-from fedgen.federation.own_model import has_own_model
 from fedgen.files.atomic import write_files
 from fedgen.machine.generator import seed_generator
 from fedgen.models.model import Model

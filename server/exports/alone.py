@@ -43,7 +43,7 @@ Encode = Callable[[Any], Any]
 
 HOME = Path(__file__).resolve().parent
 
-load: Callable[..., Model]
+load: Callable[..., ExportedModel]
 """load(folder): the model of an exported folder, by default of this one, as the code in that folder reads samples."""
 
 
@@ -66,12 +66,12 @@ def __getattr__(name: str) -> Any:
 
 
 @cache
-def _loader(home: Path) -> Callable[..., Model]:
-    def load(folder: str | Path = home) -> Model:
+def _loader(home: Path) -> Callable[..., ExportedModel]:
+    def load(folder: str | Path = home) -> ExportedModel:
         code = Path(folder) / "model.py"
         if code.read_bytes() == Path(__file__).read_bytes():
-            return Model(Path(folder))
-        model: Model = _module(code).load(folder)
+            return ExportedModel(Path(folder))
+        model: ExportedModel = _module(code).load(folder)
         return model
 
     load.__qualname__ = "load"
@@ -95,7 +95,7 @@ def _load_pyfunc(folder: str) -> Framed:
     return Framed(_loader(HOME)(folder))
 
 
-class Model:
+class ExportedModel:
     """An exported model. Its `module` gives outputs[s, ...] for samples that went through `prepare`."""
 
     def __init__(self, folder: Path) -> None:
@@ -214,7 +214,7 @@ class Model:
 class Framed:
     """The model as MLflow calls it: predictions are a data frame of pandas, which MLflow needs itself."""
 
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: ExportedModel) -> None:
         self.model = model
 
     def predict(self, samples: Any) -> Any:

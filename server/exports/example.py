@@ -25,34 +25,34 @@ TOKENIZER = f'from transformers import AutoTokenizer\n{LOAD}tokenizer = AutoToke
 
 
 @dataclass(frozen=True)
-class Example:
+class ExampleProgram:
     """A program, and what it needs besides torch."""
 
     code: str
     needs: str = f"and {ALONE}"
 
 
-def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> Example:
+def example_of(preparation: Preparation, schema: Mapping[str, Any]) -> ExampleProgram:
     """Write the example for a model with this preparation. `schema` is a table's columns.json."""
     intake = preparation.intake
     if row := intake.example_row(schema):
-        return Example(f"{LOAD}print(model.predict([{json.dumps(row, ensure_ascii=False)}]))\n")
+        return ExampleProgram(f"{LOAD}print(model.predict([{json.dumps(row, ensure_ascii=False)}]))\n")
     if isinstance(intake, Prompts):
         tokens = f"x = torch.ones(1, {', '.join(map(str, preparation.shape))}, dtype=torch.int64)  # tokens\n"
-        return Example(f"import torch\n{LOAD}{tokens}print(model.predict(x))\n")
+        return ExampleProgram(f"import torch\n{LOAD}{tokens}print(model.predict(x))\n")
     if isinstance(intake, Tokens) and not intake.learned and isinstance(intake.built(), PretrainedTokenizer):
-        return Example(_tokenising(intake), f"`transformers` for its tokenizer, and {ALONE}")
+        return ExampleProgram(_tokenising(intake), f"`transformers` for its tokenizer, and {ALONE}")
     if isinstance(intake, Embedded) and COMMIT.fullmatch(revision := str(intake.parameters.get("revision"))):
         encoder = f"encoder = SentenceTransformer({intake.encoder!r}, revision={revision!r})\n"
         predict = 'print(model.predict(["a text"], encoder.encode))\n'
         code = f"from sentence_transformers import SentenceTransformer\n{LOAD}{encoder}{predict}"
-        return Example(code, f"`sentence-transformers` for its encoder, and {ALONE}")
+        return ExampleProgram(code, f"`sentence-transformers` for its encoder, and {ALONE}")
     samples = _samples(intake)
     imports = "import torch\n" if "torch" in samples else ""
     if part := _missing_part(intake):
         code = f'{imports}import fedgen\n\nprint(fedgen.predict(".", {samples}).table())\n'
-        return Example(code, f"and fedgen for {markdown(printable(repr(part)))}, which prepares its samples")
-    return Example(f"{imports}{LOAD}print(model.predict({samples}))\n")
+        return ExampleProgram(code, f"and fedgen for {markdown(printable(repr(part)))}, which prepares its samples")
+    return ExampleProgram(f"{imports}{LOAD}print(model.predict({samples}))\n")
 
 
 def _tokenising(intake: Tokens) -> str:

@@ -31,7 +31,7 @@ from fedgen.files.keys import get
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.pretrained import text_generator
 from fedgen.models.task_modules import CustomLanguageModel, LanguageModel, Pretrained
-from fedgen.server.exports.alone import Model
+from fedgen.server.exports.alone import ExportedModel
 from fedgen.server.exports.example import example_of
 from fedgen.server.exports.excerpt import excerpt
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
@@ -398,7 +398,7 @@ def open_model(folder: Path, client: str | int | None = None, best: bool = False
     if "transformers" in card["network"]:
         raise SettingError(f"{folder} holds a model for transformers, as its README.md says; predict with its run")
     try:
-        model = Model(folder)
+        model = ExportedModel(folder)
     except RuntimeError as error:  # a program of another torch
         raise SettingError(str(error)) from error
     module = OneByOne(model.module) if model.one_by_one else model.module

@@ -11,17 +11,17 @@ from typing import Any
 from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.evaluation.metric_names import MetricName, in_words
-from fedgen.server.exports.example import Example
+from fedgen.server.exports.example import ExampleProgram
 from fedgen.server.store.file_names import CODE
 from fedgen.server.words import human_metric, markdown, printable
-from fedgen.settings.in_words import method_in_words, part_in_words
+from fedgen.settings.display_names import method_in_words, part_in_words
 from fedgen.settings.sections import ModelSection
 
 UNMEASURED = "None were measured for this model."
 LIMIT = "Metrics are those of held-out samples of the same data; other data may be harder."
 
 
-def readme_of(card: Mapping[str, Any], example: Example, remark: str) -> str:
+def readme_of(card: Mapping[str, Any], example: ExampleProgram, remark: str) -> str:
     """Write the README, with an example program and a `remark` on its samples."""
     owner = f" of client {card['client']}" if card["client"] is not None else ""
     network = card["network"]

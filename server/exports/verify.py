@@ -26,7 +26,7 @@ from fedgen.machine.generator import own_generator, seed_generator
 from fedgen.models.hub.model import ImageOutputs
 from fedgen.models.pretrained import from_folder
 from fedgen.models.task_modules import LanguageModel, Pretrained
-from fedgen.server.exports.alone import Model
+from fedgen.server.exports.alone import ExportedModel
 from fedgen.server.exports.pretrained import generation_config_of, loader_of
 from fedgen.server.run.trained_model import TrainedModel
 from fedgen.server.store.file_names import CARD, CODE, README
@@ -67,7 +67,7 @@ def verify_network(folder: Path, trained: TrainedModel) -> None:
         raise_if_bug()
         x = trained.preparation.example_data.x
         expected = _call_seeded(trained.module, x)
-    compare(f"the outputs of {CODE}", _call_seeded(Model(folder).outputs, x), expected)
+    compare(f"the outputs of {CODE}", _call_seeded(ExportedModel(folder).outputs, x), expected)
 
 
 def _inputs(module: object, preparation: Preparation) -> Tensor:

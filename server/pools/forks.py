@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from socket import socket
 from typing import Protocol
 
-from fedgen.basics.reading import THREAD_NAME
+from fedgen.basics.sample_loading import THREAD_NAME
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import (
     die_before_parent,

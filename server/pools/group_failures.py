@@ -32,7 +32,7 @@ NETWORK_ADVICE = 'the workers must reach each other on any TCP port; otherwise s
 
 
 @dataclass(frozen=True)
-class Failure:
+class RankFailure:
     """A rank's reason for leaving its group, which is empty if the coordinator has asked it to.
 
     Attributes:
@@ -45,7 +45,7 @@ class Failure:
     lost_gpu: bool = False
 
     @classmethod
-    def of(cls, error: Exception, in_nccl: bool = False) -> Failure:
+    def of(cls, error: Exception, in_nccl: bool = False) -> RankFailure:
         text = str(error)
         is_of_cuda = any(words in text for words in CUDA_ERRORS) and not exhausted_memory(text)
         first, *others = (part.strip() for part in text.split(LAST_ERROR, 1))
@@ -62,7 +62,7 @@ class Failure:
 class GroupBroken(BaseException):
     """The group is no longer usable. It is no `Exception`, so that no handler blames a client or a component for it."""
 
-    def __init__(self, failure: Failure) -> None:
+    def __init__(self, failure: RankFailure) -> None:
         super().__init__(failure.reason)
         self.failure = failure
 
@@ -73,11 +73,11 @@ def breaking_group(in_nccl: bool = False) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        raise GroupBroken(Failure.of(error, in_nccl)) from error
+        raise GroupBroken(RankFailure.of(error, in_nccl)) from error
 
 
 def group_error(
-    observed: Sequence[str], failures: Mapping[str, Failure], is_connecting: bool, may_retry: bool
+    observed: Sequence[str], failures: Mapping[str, RankFailure], is_connecting: bool, may_retry: bool
 ) -> FedgenError:
     """Return WorkLost if another group should try again, or else the error that ends the run.
 

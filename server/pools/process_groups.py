@@ -23,7 +23,7 @@ from torch import Tensor
 
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, on_host
-from fedgen.server.pools.group_failures import Failure, GroupBroken, breaking_group
+from fedgen.server.pools.group_failures import GroupBroken, RankFailure, breaking_group
 
 distributed: Any = torch.distributed
 
@@ -112,7 +112,7 @@ class ProcessGroups:
         A thread does the work, as torch cannot interrupt it.
         """
         with self._waiting(), breaking_group():
-            trial, connected = _Trial(self.membership, self.device, self.carrier), Future[None]()
+            trial, connected = _CollectiveTrial(self.membership, self.device, self.carrier), Future[None]()
 
             def work() -> None:
                 try:
@@ -127,12 +127,14 @@ class ProcessGroups:
                 self._check(in_nccl=self._nccl is not None)
                 if self.waiting_s > CONNECT.total_seconds():
                     late = f"no answer within {CONNECT.total_seconds():g} s"
-                    raise GroupBroken(Failure(late, in_nccl=self._nccl is not None))
+                    raise GroupBroken(RankFailure(late, in_nccl=self._nccl is not None))
             connected.result()
             if not trial.is_correct():
-                raise GroupBroken(Failure("a trial exchange delivered wrong values", in_nccl=self._nccl is not None))
+                raise GroupBroken(
+                    RankFailure("a trial exchange delivered wrong values", in_nccl=self._nccl is not None)
+                )
 
-    def _connect(self, host: str, port: int, trial: _Trial) -> None:
+    def _connect(self, host: str, port: int, trial: _CollectiveTrial) -> None:
         member = self.membership
         store = self._store or distributed.TCPStore(host, port, timeout=CONNECT)
         options = distributed.ProcessGroupGloo._Options()
@@ -170,7 +172,7 @@ class ProcessGroups:
 
     def _check(self, in_nccl: bool = False) -> None:
         if self._aborted:
-            raise GroupBroken(Failure(in_nccl=in_nccl))
+            raise GroupBroken(RankFailure(in_nccl=in_nccl))
 
     def abort(self) -> None:
         """End the current collective, from any thread and without waiting. A node that vanishes closes no socket."""
@@ -204,7 +206,7 @@ class ProcessGroups:
         return self._nccl is None
 
 
-class _Trial:
+class _CollectiveTrial:
     """One collective of each kind that carries tensors of the device, with values that name sender and receiver."""
 
     def __init__(self, member: Membership, device: torch.device, carrier: torch.device) -> None:

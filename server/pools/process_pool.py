@@ -22,7 +22,7 @@ from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.reader_process import read_afresh
 from fedgen.clients.readers import sources_of
 from fedgen.clients.remote import portable, resolve_remote
-from fedgen.clients.worker import Greeting, Worker, WorkerSetup
+from fedgen.clients.worker import Worker, WorkerSetup, WorkerStartup
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
@@ -340,7 +340,7 @@ class ProcessPool:
     def _receive(self, job: MapJob[MapCall], slot: ProcessSlot) -> None:
         """Take a result; errors of earlier, abandoned calls are ignored."""
         try:
-            answer: Done | Greeting | OSError = receive(slot.link)
+            answer: Done | WorkerStartup | OSError = receive(slot.link)
         except (EOFError, ConnectionError):
             if slot.watch is not None and not slot.has_answered and self._is_data_broken_in_forks():
                 self._replace_forks("a forked worker died of reading samples that this process can read")
@@ -350,7 +350,7 @@ class ProcessPool:
         slot.restart_clocks()
         if isinstance(answer, OSError):
             raise answer
-        if isinstance(answer, Greeting):
+        if isinstance(answer, WorkerStartup):
             if answer.failure and self._has_replaced_forks:
                 self._use_no_workers(f"a spawned worker did not start: {answer.failure}")
             elif answer.failure:

@@ -68,9 +68,9 @@ def serve_spawned(descriptor: int) -> None:
             setup.install()
             data, client_split = shared_data.opened()
             setup = replace(setup, data=data, client_split=client_split)
-    greeting = worker.start(setup)
-    send(link, greeting)
-    if not greeting.failure:
+    startup = worker.start(setup)
+    send(link, startup)
+    if not startup.failure:
         serve(worker, link)
 
 

@@ -16,10 +16,10 @@ from fedgen.machine.device import gpu_errors
 from fedgen.machine.faults import MachineFault, check_machine
 from fedgen.machine.generator import shared_secret
 from fedgen.machine.gpu_notes import take_gpu_notes
-from fedgen.server.pools.group_failures import Failure, GroupBroken
+from fedgen.server.pools.group_failures import GroupBroken, RankFailure
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.process_groups import Membership, ProcessGroups
-from fedgen.server.pools.rank_link import Diverged, Link, StepFailed
+from fedgen.server.pools.rank_link import Diverged, RankLink, StepFailed
 from fedgen.server.pools.rank_pool import RankPool
 from fedgen.server.pools.worker_output import RECORDER, Output
 
@@ -34,7 +34,7 @@ class Command:
 
 
 @dataclass(frozen=True)
-class Reply:
+class RankReply:
     """Rank 0's result, or the `error` of the ranks `culprits`, or the reason why the group is `broken`.
 
     `usage` has each rank's (computing seconds, transfer seconds, bytes), `notes` are about their GPUs, and `output` is
@@ -47,7 +47,7 @@ class Reply:
     output: Output = field(default_factory=list)
     error: Exception | None = None
     culprits: Sequence[int] = ()
-    broken: Failure | None = None
+    broken: RankFailure | None = None
 
 
 class Rank:
@@ -62,26 +62,26 @@ class Rank:
     def __init__(self, worker: Worker, membership: Membership) -> None:
         uses_nccl = worker.federation.experiment.runtime.collective_backend == "nccl"
         self.groups = ProcessGroups(membership, worker.federation.learner.device, uses_nccl)
-        self.link = Link(self.groups)
+        self.link = RankLink(self.groups)
         self._interrupt = Interrupt()
         self.pool = RankPool(worker, self.link, self._interrupt)
         self.resident: Any = None
         self.checksums: dict[str, int] = {}
         self._running = self._stopped = -1
-        self.failure = Failure()
+        self.failure = RankFailure()
 
-    def join(self, host: str, port: int) -> Reply:
+    def join(self, host: str, port: int) -> RankReply:
         """Connect to the others. Rank 0 then returns, and they follow its commands until the group ends."""
         try:
             self.groups.connect(host, port)
         except GroupBroken as broken:
             return self._break(broken.failure)
-        reply = Reply()
+        reply = RankReply()
         while self.link.rank and reply.broken is None:
             reply = self.execute(None)
         return reply
 
-    def execute(self, command: Command | None) -> Reply:
+    def execute(self, command: Command | None) -> RankReply:
         """Execute the command that rank 0 passes. An error of any rank ends it on all, and leaves the group usable."""
         try:
             with RECORDER.recording(muted=self.link.rank > 0):  # all ranks run the same code, outside `on_own`
@@ -93,11 +93,11 @@ class Rank:
                     )
                     self.pool.lendable = max(lendable)  # on which the ranks must agree again
                     output = [entry for of_rank in outputs for entry in of_rank]
-                    return Reply(output=output, error=failed.error, culprits=failed.ranks)
+                    return RankReply(output=output, error=failed.error, culprits=failed.ranks)
         except GroupBroken as broken:
             return self._break(broken.failure)
 
-    def _execute_or_fail(self, command: Command | None) -> Reply:
+    def _execute_or_fail(self, command: Command | None) -> RankReply:
         try:
             with stop_on_quit(StopRequested):
                 return self._execute(command)
@@ -108,19 +108,19 @@ class Rank:
                 self.link.fail(fault)
             self.link.fail(sendable(error))
 
-    def _break(self, failure: Failure) -> Reply:
+    def _break(self, failure: RankFailure) -> RankReply:
         self.failure = failure
         self.groups.close()
-        return Reply(broken=failure)
+        return RankReply(broken=failure)
 
-    def leave(self) -> Failure:
+    def leave(self) -> RankFailure:
         """Leave the group, and return the reason why this rank has broken it, if it has."""
         self.groups.close()
         if self.failure.lost_gpu or self.groups.await_release():
             return self.failure
-        return Failure(self.failure.reason or "NCCL could not be aborted", in_nccl=True, lost_gpu=True)
+        return RankFailure(self.failure.reason or "NCCL could not be aborted", in_nccl=True, lost_gpu=True)
 
-    def _execute(self, given: Command | None) -> Reply:
+    def _execute(self, given: Command | None) -> RankReply:
         link, pool = self.link, self.pool
         command = link.announce(given)
         assert command is not None
@@ -141,7 +141,7 @@ class Rank:
                 differing = sorted({name for name, _ in theirs.items() ^ checksums[0].items()})
                 raise StepFailed((), Diverged(f"{', '.join(differing[:3])} on workers 0 and {rank}"))
         distinct_notes = tuple(dict.fromkeys(note for of_rank in notes for note in of_rank))
-        return Reply(result, list(usages), distinct_notes, [entry for of_rank in outputs for entry in of_rank])
+        return RankReply(result, list(usages), distinct_notes, [entry for of_rank in outputs for entry in of_rank])
 
     def stop(self, number: int) -> None:
         """End that command before its next block, from any thread."""

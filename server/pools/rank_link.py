@@ -22,7 +22,7 @@ from torch import Tensor
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, has_lost_gpu
 from fedgen.parameters import Array
-from fedgen.server.pools.group_failures import Failure, GroupBroken, breaking_group
+from fedgen.server.pools.group_failures import GroupBroken, RankFailure, breaking_group
 from fedgen.server.pools.limits import exhausted_memory
 from fedgen.server.pools.process_groups import ProcessGroups
 from fedgen.server.pools.rank_messages import byte_view, decode, encode
@@ -76,7 +76,7 @@ class _Header(NamedTuple):
     short: bytes
 
 
-class Link:
+class RankLink:
     """A rank's end of the group. All ranks must make the same calls in the same order.
 
     `moved_bytes` counts what this rank has sent and received, and `transfer_s` the time that this took after all ranks
@@ -139,7 +139,7 @@ class Link:
     def fail(self, error: Exception) -> NoReturn:
         """Raise StepFailed here, and on the other ranks in their next exchange. A lost GPU breaks the group instead."""
         if has_lost_gpu(error):
-            raise GroupBroken(Failure.of(error)) from error
+            raise GroupBroken(RankFailure.of(error)) from error
         self.gather(FAILURE, pickle.dumps(error))
         raise AssertionError
 
@@ -281,9 +281,9 @@ class Link:
         try:
             return torch.empty(size, dtype=torch.uint8, device=device)
         except RuntimeError as error:
-            failure = Failure.of(error)
+            failure = RankFailure.of(error)
             if place := exhausted_memory(str(error)):
-                failure = Failure(f"the {place} has too little memory for a transfer of {size:,} bytes")
+                failure = RankFailure(f"the {place} has too little memory for a transfer of {size:,} bytes")
             raise GroupBroken(failure) from error
 
 
@@ -320,4 +320,4 @@ def _by_stripe(tables: Sequence[Tensor], rows: int, size: int, width: int, devic
 
 def _require(is_authentic: bool) -> None:
     if not is_authentic:
-        raise GroupBroken(Failure("a message was not signed with the group's key, and was discarded"))
+        raise GroupBroken(RankFailure("a message was not signed with the group's key, and was discarded"))

@@ -22,7 +22,7 @@ INLINE_BYTES = 1024
 
 
 @dataclass(frozen=True)
-class Message:
+class RankMessage:
     """An encoded value. `parts` has its large tensors as uint8 with padding: those of the host, and of the device."""
 
     record: bytes
@@ -35,15 +35,15 @@ class Message:
         return host, device
 
 
-def encode(value: object) -> Message:
+def encode(value: object) -> RankMessage:
     file = io.BytesIO()
     encoder = _Encoder(file)
     encoder.dump(value)
-    return Message(file.getvalue(), encoder.parts)
+    return RankMessage(file.getvalue(), encoder.parts)
 
 
 def decode(record: bytes, buffers: Sequence[Tensor]) -> Any:
-    """Rebuild a value from an authenticated record and its joined `Message.parts`, of which large tensors are views."""
+    """Rebuild a value from an authenticated record and its joined `parts`, of which large tensors are views."""
     if pickle.STACK_GLOBAL not in record:  # it names no class or function, and so no tensor
         return pickle.loads(record)
     decoder = _Decoder(io.BytesIO(record))

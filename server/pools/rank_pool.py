@@ -31,15 +31,15 @@ from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.parameters import canonical
 from fedgen.rows import chunk_gram, columns_of
 from fedgen.server.pools.pool import Interrupt, Item, Kept, Placed, Result, Shared, StopRequested
-from fedgen.server.pools.rank_link import Link
-from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.rank_link import RankLink
+from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, reduce_stripe
 from fedgen.server.pools.transport import Chunks, NodeSums, Transport
 from fedgen.server.pools.worker_output import RECORDER
 
 Record = TypeVar("Record")
 
 
-class Key(NamedTuple):
+class RankValueKey(NamedTuple):
     """The handle of a value in the memory of one rank."""
 
     rank: int
@@ -62,7 +62,7 @@ class RankPool:
 
     remote = True
 
-    def __init__(self, worker: Worker, link: Link, interrupt: Interrupt) -> None:
+    def __init__(self, worker: Worker, link: RankLink, interrupt: Interrupt) -> None:
         self.link, self.nodes = link, [*map(str, range(link.size))]
         self.federation = worker.federation
         self.computing_s = 0.0
@@ -98,10 +98,10 @@ class RankPool:
             self.progress = 1.0, sum(placed.sizes), len(items)
             return with_leaves(results, RemoteRef, keep_here) if keep else results
 
-        def keep_here(ref: RemoteRef[Any]) -> RemoteRef[Key]:
+        def keep_here(ref: RemoteRef[Any]) -> RemoteRef[RankValueKey]:
             numbers.append(next(self._numbers))
             self._values[numbers[-1]] = ref.value
-            return RemoteRef(Key(link.rank, numbers[-1]), str(link.rank))
+            return RemoteRef(RankValueKey(link.rank, numbers[-1]), str(link.rank))
 
         try:
             replies = self.gather_own(f"map {ranks} {placed.sizes}", lambda: (compute(), len(numbers)))
@@ -122,7 +122,7 @@ class RankPool:
             except OutOfMemory as error:
                 add_gpu_note(self.federation.learner.trainer.make_room(error))
 
-    def _free_with(self, ref: RemoteRef[Key]) -> RemoteRef[Key]:
+    def _free_with(self, ref: RemoteRef[RankValueKey]) -> RemoteRef[RankValueKey]:
         """Free a value when its owner drops the handle. The other ranks run the same code, and need it no longer."""
         finalize(ref, self._values.pop, ref.value.number, None).atexit = False
         return ref
@@ -186,7 +186,7 @@ class RankPool:
     def hold_for_owner(self, value: Kept, rank: int) -> RemoteRef[Kept]:
         """Keep a value like `hold`, for tasks on that rank only."""
         number = next(self._agreed_numbers)
-        ref: RemoteRef[Any] = RemoteRef(Key(rank, number), str(rank))
+        ref: RemoteRef[Any] = RemoteRef(RankValueKey(rank, number), str(rank))
         if rank == self.link.rank:
             self._values[number] = value
             self._free_with(ref)
@@ -206,18 +206,20 @@ class RankPool:
     def localise(self, record: Record) -> Record:
         """Put values in the place of a record's handles, as `Worker.run` needs them. Their owners send the others'."""
         record, link = portable(record), self.link
-        borrowed: dict[Key, Any] = {}
+        borrowed: dict[RankValueKey, Any] = {}
         if self.lendable:
-            needed = sorted({tuple(key) for key in extract_leaves(record, Key)[1] if key.rank != link.rank})
+            needed = sorted({tuple(key) for key in extract_leaves(record, RankValueKey)[1] if key.rank != link.rank})
             requests = link.gather("borrow", needed)
-            lent: dict[int, dict[Key, Any]] = defaultdict(dict)
+            lent: dict[int, dict[RankValueKey, Any]] = defaultdict(dict)
             for reader, keys in enumerate(requests):
                 for rank, number in keys:
                     if rank == link.rank:
-                        lent[reader][Key(rank, number)] = self._values[number]
+                        lent[reader][RankValueKey(rank, number)] = self._values[number]
             for values in link.swap("lend", lent) if any(requests) else ():
                 borrowed |= values
-        return with_leaves(record, Key, lambda key: borrowed[key] if key in borrowed else self._values[key.number])
+        return with_leaves(
+            record, RankValueKey, lambda key: borrowed[key] if key in borrowed else self._values[key.number]
+        )
 
     def fetch(self, ref: RemoteRef[Kept]) -> Kept:
         key: Any = ref.value
@@ -265,7 +267,7 @@ class RankRows(SlicedRows):
             return []
         chunks = tuple(RemoteRef(pool.value_of(ref)) for ref in self.parts[rank])
         stripe = Stripe(columns_of(self.size, self.stripe)[rank], chunks)
-        return reduce_stripe(pool.federation, Reduction(last, self.functions, self.slice), stripe)
+        return reduce_stripe(pool.federation, SliceComputation(last, self.functions, self.slice), stripe)
 
 
 @dataclass(frozen=True)

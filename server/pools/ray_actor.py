@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.clients.project.snapshot import provide_working_directory
-from fedgen.clients.worker import Greeting, Worker, WorkerSetup, divided_data
+from fedgen.clients.worker import Worker, WorkerSetup, WorkerStartup, divided_data
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import sendable
 from fedgen.errors import FedgenError
@@ -25,10 +25,10 @@ from fedgen.machine.device import gpu_errors
 from fedgen.machine.faults import blame_machine_for_files, check_machine
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import share_heap
-from fedgen.server.pools.group_failures import Failure
+from fedgen.server.pools.group_failures import RankFailure
 from fedgen.server.pools.process_groups import Membership
-from fedgen.server.pools.rank import Command, Rank, Reply
-from fedgen.server.pools.ray_broadcast import RELAY_S, Receiver, Ref, Token
+from fedgen.server.pools.rank import Command, Rank, RankReply
+from fedgen.server.pools.ray_broadcast import RELAY_S, BroadcastReceiver, Ref, Token
 from fedgen.server.pools.ray_cluster import OnGpu, on_own_gpu, register_serializer, use_assigned_gpu
 from fedgen.server.pools.ray_workers import CpuProgress, TaskResult
 from fedgen.server.pools.worker_output import RECORDER, Output
@@ -46,7 +46,7 @@ SAMPLE_S = 1.0
 """The progress that a sample which was read counts as."""
 
 
-class RayWorker(Worker, Receiver):
+class RayWorker(Worker, BroadcastReceiver):
     """A worker as a Ray actor."""
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class RayWorker(Worker, Receiver):
         with RECORDER.recording():
             return divided_data(_for_this_job(setup))
 
-    def greet(self, setup: WorkerSetup, shared_data: Sequence[Ref] = (), spare_cores: int = 0) -> Greeting:
+    def greet(self, setup: WorkerSetup, shared_data: Sequence[Ref] = (), spare_cores: int = 0) -> WorkerStartup:
         """Start the worker, with the result of its node's `load` if `shared_data` has a handle."""
         setup = replace(_for_this_job(setup), spare_cores=spare_cores)
         for handle in shared_data:
@@ -93,8 +93,8 @@ class RayWorker(Worker, Receiver):
                 data, client_split = ray.get(handle)
                 setup = replace(setup, data=keep_received(setup.experiment, data), client_split=client_split)
         with RECORDER.recording():
-            greeting = self.start(setup)
-        return replace(greeting, node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+            startup = self.start(setup)
+        return replace(startup, node=str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
 
     def answer(self, keep: int, pickled: bytes, item: object, *leaves: object) -> object:
         """Run a pickled (task, shared input) on an item, and return `TaskResult`, followed by `keep` remote values."""
@@ -146,21 +146,21 @@ class RayWorker(Worker, Receiver):
         waited_s = rank.groups.waited_s if rank else 0.0  # a rank that waits for others does not hang
         return self._pulse.worked_s() + SAMPLE_S * progress.samples_read + waited_s
 
-    def prepare_rank(self, membership: Membership) -> Reply:
+    def prepare_rank(self, membership: Membership) -> RankReply:
         """Become a rank of a new group. Rank 0 returns the port at which the others find it."""
         self._rank = None  # which may know a failure of the last group
         try:
             check_combinations(self.federation.experiment, stage=Stage.RUN)  # this node may use TLS
             self._rank = Rank(self, membership)
-            return Reply(None if membership.rank else self._rank.groups.open_store())
+            return RankReply(None if membership.rank else self._rank.groups.open_store())
         except (FedgenError, OSError) as error:
-            return Reply(error=FedgenError(f"the worker on {membership.address} cannot join a group: {error}"))
+            return RankReply(error=FedgenError(f"the worker on {membership.address} cannot join a group: {error}"))
 
-    def answer_with_group(self, host: str, port: int) -> Reply:
+    def answer_with_group(self, host: str, port: int) -> RankReply:
         assert self._rank is not None
         return self._rank.join(host, port)
 
-    def answer_command(self, command: Command) -> Reply:
+    def answer_command(self, command: Command) -> RankReply:
         assert self._rank is not None
         return self._rank.execute(command)
 
@@ -177,8 +177,8 @@ class RayWorker(Worker, Receiver):
         return self._rank.groups.waiting_s if self._rank else 0.0
 
     @ray.method(concurrency_group=PULSE)
-    def rank_failure(self) -> Failure:
-        return self._rank.failure if self._rank else Failure()
+    def rank_failure(self) -> RankFailure:
+        return self._rank.failure if self._rank else RankFailure()
 
     @ray.method(concurrency_group=PULSE)
     def stop_command(self, number: int) -> None:
@@ -191,8 +191,8 @@ class RayWorker(Worker, Receiver):
         if self._rank and self._rank.groups.membership.key == key:
             self._rank.abort()
 
-    def leave_group(self) -> Failure:
-        return self._rank.leave() if self._rank else Failure()
+    def leave_group(self) -> RankFailure:
+        return self._rank.leave() if self._rank else RankFailure()
 
 
 def _for_this_job(setup: WorkerSetup) -> WorkerSetup:

@@ -180,7 +180,7 @@ class Broadcasts:
         self._fetcher.shutdown(wait=False, cancel_futures=True)
 
 
-class Receiver:
+class BroadcastReceiver:
     """The worker's side: the shared tensors that were announced to it, each fetched when a task first needs it."""
 
     def __init__(self) -> None:

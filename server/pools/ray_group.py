@@ -16,10 +16,10 @@ from fedgen.federation import Federation
 from fedgen.machine.device import Nondeterministic, OutOfMemory
 from fedgen.machine.faults import MachineFault
 from fedgen.machine.gpu_notes import add_gpu_note
-from fedgen.server.pools.group_failures import Failure, group_error
+from fedgen.server.pools.group_failures import RankFailure, group_error
 from fedgen.server.pools.pool import BlockFailure, Item, Node, Result, Shared, WorkLost
 from fedgen.server.pools.process_groups import Membership
-from fedgen.server.pools.rank import Command, Rank, Reply
+from fedgen.server.pools.rank import Command, Rank, RankReply
 from fedgen.server.pools.ray_broadcast import Ref
 from fedgen.server.pools.ray_cluster import is_reachable
 from fedgen.server.pools.ray_pool import POLL_S, RayPool
@@ -129,7 +129,7 @@ class RayGroup(RayPool):
                 add_gpu_note(note)
         return reply.result
 
-    def _result(self, ref: Ref, command: Command | None = None, on_progress: OnProgress | None = None) -> Reply:
+    def _result(self, ref: Ref, command: Command | None = None, on_progress: OnProgress | None = None) -> RankReply:
         """Wait for a reply while watching all members. A stop request is passed on if there is a `command`."""
         began, is_stopping = monotonic(), False
         while not self._ray.wait([ref], timeout=POLL_S)[0]:
@@ -149,7 +149,7 @@ class RayGroup(RayPool):
                 elif on_progress is not None:
                     self._report_progress(on_progress)
         try:
-            reply: Reply = self._ray.get(ref)
+            reply: RankReply = self._ray.get(ref)
         except self._ray.exceptions.RayError as error:
             raise self._end_broken_group(failed_call=f"a call of a worker failed ({in_short(error)})") from error
         if reply.broken is not None:
@@ -225,7 +225,7 @@ class RayGroup(RayPool):
             return False
         now = monotonic()
         for slot in tuple(self._slots):
-            if not slot.greeted and slot in self._slots and self._ray.wait([slot.greeting], timeout=0)[0]:
+            if not slot.greeted and slot in self._slots and self._ray.wait([slot.startup], timeout=0)[0]:
                 self._greet(slot)
         self._supervise()
         if waiting_since is not None:
@@ -255,14 +255,14 @@ class RayGroup(RayPool):
         for slot in self._members:
             getattr(slot.actor, name).remote(*arguments)
 
-    def disband(self) -> dict[WorkerSlot, Failure]:
+    def disband(self) -> dict[WorkerSlot, RankFailure]:
         """End the group, and replace the members that are dead, stuck or without a GPU. The others keep their state.
 
         Returns:
             The account of each member that has answered.
         """
         began, leaving = monotonic(), self._leave()
-        failures: dict[WorkerSlot, Failure] = {}
+        failures: dict[WorkerSlot, RankFailure] = {}
         while leaving := {ref: slot for ref, slot in leaving.items() if slot in self._slots}:
             for ref in self._ray.wait(list(leaving), num_returns=len(leaving), timeout=POLL_S)[0]:
                 slot = leaving.pop(ref)
@@ -281,10 +281,10 @@ class RayGroup(RayPool):
         self._survivors = [slot for slot in members or self._survivors if slot in self._slots]
         return failures
 
-    def _failure_of_stuck(self, slot: WorkerSlot) -> Failure:
+    def _failure_of_stuck(self, slot: WorkerSlot) -> RankFailure:
         asked = slot.actor.rank_failure.remote()
         failure = self._answer(asked) if self._ray.wait([asked], timeout=SUPERVISE_S)[0] else None
-        return failure if failure and failure.reason else Failure("NCCL did not return", in_nccl=True)
+        return failure if failure and failure.reason else RankFailure("NCCL did not return", in_nccl=True)
 
     def replace_survivors(self) -> None:
         """Replace all members of the ended group, as a GPU may be unusable in a process that has not noticed it."""

@@ -10,7 +10,7 @@ from itertools import chain
 from time import monotonic, sleep, thread_time
 from typing import Any, Literal
 
-from fedgen.basics.leaves import Leaf, RemoteRef, extract_leaves, with_leaves
+from fedgen.basics.leaves import LeafPlaceholder, RemoteRef, extract_leaves, with_leaves
 from fedgen.clients.remote import portable
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory
@@ -155,7 +155,7 @@ class RayPool(RaySupervisor):
         ready = self._ready()
         self._interrupt.check()
         for slot in tuple(self._slots):
-            if slot.greeting in ready and slot in self._slots:  # else all workers were replaced
+            if slot.startup in ready and slot in self._slots:  # else all workers were replaced
                 self._greet(slot)
             for flight in tuple(slot.running):
                 if flight.ref in ready and flight in slot.running:
@@ -169,8 +169,8 @@ class RayPool(RaySupervisor):
         self._usage.busy(busy_workers / max(1, self._running()))
 
     def _ready(self) -> set[Ref]:
-        """Wait up to POLL_S for a greeting or a result, and return all that have arrived."""
-        greetings = [slot.greeting for slot in self._slots if not slot.greeted]
+        """Wait up to POLL_S for a startup or a result, and return all that have arrived."""
+        greetings = [slot.startup for slot in self._slots if not slot.greeted]
         results = [flight.ref for slot in self._slots for flight in slot.running]
         if not greetings and not results:
             sleep(POLL_S)
@@ -207,11 +207,11 @@ class RayPool(RaySupervisor):
             alive = self._broadcasts.alive | job.shared.tensors.keys()
             slot.actor.share.remote(unsent, alive)
             slot.shared = (slot.shared & alive) | unsent.keys()
-        item_handles: dict[Ref, Leaf] = {}
+        item_handles: dict[Ref, LeafPlaceholder] = {}
 
-        def placeholder(handle: Ref) -> Leaf:
+        def placeholder(handle: Ref) -> LeafPlaceholder:
             """Return the handle's position among the arguments, which begin with the shared handles."""
-            return item_handles.setdefault(handle, Leaf(len(job.shared.handles) + len(item_handles)))
+            return item_handles.setdefault(handle, LeafPlaceholder(len(job.shared.handles) + len(item_handles)))
 
         outline = with_leaves(portable(item), self._ray.ObjectRef, placeholder)
         call = slot.actor.answer.options(num_returns=1 + job.keep)

@@ -13,7 +13,7 @@ from typing import Literal
 
 from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.readers import sources_of
-from fedgen.clients.worker import Greeting, introduction
+from fedgen.clients.worker import WorkerStartup, introduction
 from fedgen.errors import GPU_ASSERTION, FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, chosen_gpu, device_of, gpus
@@ -61,7 +61,7 @@ class SentBlock:
 
 @dataclass(eq=False)
 class WorkerSlot:
-    """The coordinator's record of one worker. It gets blocks after its greeting, and computes the oldest first.
+    """The coordinator's record of one worker. It gets blocks after its startup, and computes the oldest first.
 
     Attributes:
         failed: The number of earlier workers in this slot that did not start.
@@ -76,7 +76,7 @@ class WorkerSlot:
     """
 
     actor: Ref
-    greeting: Ref
+    startup: Ref
     failed: int = 0
     name: str = ""
     running: deque[SentBlock] = field(default_factory=deque)
@@ -92,7 +92,7 @@ class WorkerSlot:
 
     @property
     def greeted(self) -> bool:
-        return self.greeting is None
+        return self.startup is None
 
 
 SUPERVISE_S = 1.0
@@ -237,45 +237,45 @@ class RaySupervisor:
         return sum(slot.greeted for slot in self._slots)
 
     def _greet(self, slot: WorkerSlot) -> None:
-        """Handle a worker's answers while it starts: its node, whether its variables differ, and its greeting."""
+        """Handle a worker's answers while it starts: its node, whether its variables differ, and its startup."""
         try:
-            greeting: Greeting | str | bool = self._ray.get(slot.greeting)
+            startup: WorkerStartup | str | bool = self._ray.get(slot.startup)
         except self._ray.exceptions.RayError as error:
             self._retry_start(slot, error)
             return
-        if isinstance(greeting, str):
-            slot.node = greeting
+        if isinstance(startup, str):
+            slot.node = startup
             slot.since = monotonic()
             if slot.node in self._room.avoided:
                 self._dismiss(slot)
             elif self._setup.project.variables and not self._setup.project.has_baseline:
-                slot.greeting = slot.actor.compare_variables.remote(self._sent_setup)
+                slot.startup = slot.actor.compare_variables.remote(self._sent_setup)
             else:
                 self._send_setup(slot)
             return
-        if isinstance(greeting, bool):
-            if greeting and not self._setup.project.has_baseline:
+        if isinstance(startup, bool):
+            if startup and not self._setup.project.has_baseline:
                 self._setup = replace(self._setup, project=with_baseline(self._setup.project, self._interrupt))
                 self._sent_setup = self._ray.put(self._setup)
                 self._last_answer_at = monotonic()
             self._send_setup(slot)
             return
-        where = "this machine" if self._connection.own else f"node {greeting.node}"
-        if greeting.crowded and self._room.per_gpu > 1:
+        where = "this machine" if self._connection.own else f"node {startup.node}"
+        if startup.out_of_memory and self._room.per_gpu > 1:
             self._make_room(OutOfMemory())
             return
-        failure = greeting.failure and f"a Ray worker on {where} did not start: {greeting.failure}"
-        if fault := failure or self._machines.compare(greeting.introduction, where):
+        failure = startup.failure and f"a Ray worker on {where} did not start: {startup.failure}"
+        if fault := failure or self._machines.compare(startup.introduction, where):
             self._fetch_output(slot)
             self._avoid(slot.node, fault)
             return
-        for note in greeting.notes:
+        for note in startup.notes:
             self._note_once(note)
-        slot.greeting = None
+        slot.startup = None
         slot.since = monotonic()
         slot.failed = 0
-        slot.address = greeting.node
-        slot.name = f"process {greeting.pid} on {where}"
+        slot.address = startup.node
+        slot.name = f"process {startup.pid} on {where}"
 
     def _send_setup(self, slot: WorkerSlot) -> None:
         slot.since = monotonic()
@@ -283,7 +283,7 @@ class RaySupervisor:
             self._data_of_nodes[slot.node] = slot.actor.load.remote(self._sent_setup)
         data = [self._data_of_nodes[slot.node]] if self._shares_data else []
         cores = self._room.cores_of_worker(slot.node, len(self._slots)) if self._reads else 0
-        slot.greeting = slot.actor.greet.remote(self._sent_setup, data, cores - self._threads)
+        slot.startup = slot.actor.greet.remote(self._sent_setup, data, cores - self._threads)
 
     def _handle_fault(self, slot: WorkerSlot, fault: MachineFault) -> None:
         """Avoid the node of a worker that lacks something, unless that is a file which this machine lacks too."""

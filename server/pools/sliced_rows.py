@@ -41,7 +41,7 @@ class Reorder:
 
 
 @dataclass(frozen=True)
-class Reduction:
+class SliceComputation:
     """The computation on every slice of `width` columns: `functions` in order, then `last`."""
 
     last: Callable[[Tensor], Tensor]
@@ -84,14 +84,16 @@ class SlicedRows:
             return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
         items = self.stripes
         items.aggregate = lambda result: result if isinstance(result, RemoteRef) else None
-        results = self.pool.map(collect_stripe, items, Reduction(Tensor.contiguous, self.functions, self.slice), keep=1)
+        results = self.pool.map(
+            collect_stripe, items, SliceComputation(Tensor.contiguous, self.functions, self.slice), keep=1
+        )
         stripes: list[RemoteRef[Tensor] | Tensor] = results_of(results, FAILED)
         return torch.cat(
             [self.pool.fetch(part)[None] if isinstance(part, RemoteRef) else part for part in stripes], dim=1
         )
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
-        reduction = Reduction(function, self.functions, self.slice)
+        reduction = SliceComputation(function, self.functions, self.slice)
         results = self.pool.map(reduce_stripe, self.stripes, reduction)
         stripes = results_of(results, FAILED)
         return (chunk for stripe in stripes for chunk in stripe)
@@ -104,7 +106,7 @@ class SlicedRows:
         return Placed.of(items, round_robin(len(items), self.pool.nodes))
 
 
-def reduce_stripe(components: Components, reduction: Reduction, stripe: Stripe) -> list[Tensor]:
+def reduce_stripe(components: Components, reduction: SliceComputation, stripe: Stripe) -> list[Tensor]:
     """Map and reduce each slice of a stripe, for example to its Gram matrix."""
     first = stripe.columns.start
     reduction = upload(reduction, stripe.chunks[0].value.device)
@@ -115,7 +117,7 @@ def reduce_stripe(components: Components, reduction: Reduction, stripe: Stripe) 
     return results
 
 
-def collect_stripe(components: Components, reduction: Reduction, stripe: Stripe) -> RemoteRef[Tensor] | Tensor:
+def collect_stripe(components: Components, reduction: SliceComputation, stripe: Stripe) -> RemoteRef[Tensor] | Tensor:
     """The mapped rows[k, c] of a stripe. A single whole row, such as an aggregate, stays on the node as [c]."""
     rows = torch.cat(reduce_stripe(components, reduction, stripe), dim=1)
     return RemoteRef(rows[0]) if rows.shape == (1, stripe.columns.stop - stripe.columns.start) else rows

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import torch
 
-from fedgen.basics.reading import Readers
+from fedgen.basics.sample_loading import Readers
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.pools.forks import can_fork

@@ -33,7 +33,7 @@ class Warned:
 Output = list[Printed | Warned]
 
 
-class Recorder:
+class OutputRecorder:
     """Collects the output of this process. While it is `muted`, it keeps only warnings."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Recorder:
 class _Stream(io.TextIOBase):
     encoding = "utf-8"
 
-    def __init__(self, recorder: Recorder, stream: str) -> None:
+    def __init__(self, recorder: OutputRecorder, stream: str) -> None:
         self._recorder, self._stream = recorder, stream
         self.buffer = _Bytes(self)
 
@@ -111,7 +111,7 @@ class _Bytes(io.RawIOBase):
         return len(data)
 
 
-RECORDER = Recorder()
+RECORDER = OutputRecorder()
 
 Listener = Callable[[str], None]
 

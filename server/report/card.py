@@ -13,7 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.drawing.canvas import COLOURS, inline
 from fedgen.server.drawing.curves import Series, by_round
-from fedgen.server.selection import Points
+from fedgen.server.early_stopping import Points
 from fedgen.server.store.file_names import REPORT, RESOLVED, RESULT, STUDY
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.server.words import (

@@ -32,7 +32,7 @@ from fedgen.server.drawing.plot import (
     BELOW,
     BESIDE,
     Axis,
-    Key,
+    LegendEntry,
     Plot,
     PlotFrame,
     cell_axis,
@@ -226,7 +226,7 @@ def _write_values(plot: Plot, values: Numbers) -> None:
 def _draw_points(exhibit: Points) -> Canvas:
     """Groups of points; with more groups than colours, colours repeat and there is no legend."""
     canvas = Canvas(*((WIDE, 330) if is_wide(exhibit) else (WIDTH, HEIGHT)))
-    keys = [Key(name, colour) for name, colour in zip(exhibit.names, CLASSES, strict=False)]
+    keys = [LegendEntry(name, colour) for name, colour in zip(exhibit.names, CLASSES, strict=False)]
     named = len(exhibit.names) <= len(CLASSES) and any(exhibit.names)
     right = canvas.width - (legend_beside(canvas, keys, exhibit.groups) if named else 0) - BESIDE
     x, y = (number_axis(np.concatenate([points[:, way] for points in exhibit.panels.values()])) for way in (0, 1))

@@ -30,7 +30,7 @@ from fedgen.server.words import (
     round_name,
     upper_first,
 )
-from fedgen.settings.in_words import method_in_words, part_in_words
+from fedgen.settings.display_names import method_in_words, part_in_words
 
 STATE_WORDS = {
     "completed": "Completed: no round was skipped and no {member} failed.",

@@ -13,7 +13,7 @@ from fedgen.server.drawing.plot import (
     BESIDE,
     GAP,
     Axis,
-    Key,
+    LegendEntry,
     Plot,
     PlotFrame,
     cell_axis,
@@ -99,7 +99,7 @@ def _is_sorted(partition: StoredPartition) -> bool:
 
 def _bars(canvas: Canvas, partition: StoredPartition, member: str) -> None:
     counts = partition.counts
-    keys = [Key(name, CLASSES[place]) for place, name in enumerate(partition.classes)]
+    keys = [LegendEntry(name, CLASSES[place]) for place, name in enumerate(partition.classes)]
     beside = legend_beside(canvas, keys, "class")
     tops = counts.cumsum(1)
     sizes = counts.sum(1)

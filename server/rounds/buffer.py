@@ -26,7 +26,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.placement import in_ranges
 from fedgen.server.pools.pool import BlockFailure, Interrupt, Placed, SerialPool
-from fedgen.server.rounds.answers import given_up
+from fedgen.server.rounds.collect_results import find_earlier_failures
 from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, ScheduledRound
 from fedgen.server.rounds.exchange import Outcome
 from fedgen.server.rounds.loop import Session
@@ -110,7 +110,7 @@ class BufferedRound(ScheduledRound):
         settings = {field.name: getattr(session, field.name) for field in fields(session)}
         arrived = Arrived(**settings | {"pool": pool, "given_up": dict(session.given_up)})
         versions = {flight.client: flight.version for flight in (*self.buffer, *self.flights)}
-        failed = given_up(session, self.blocks)
+        failed = find_earlier_failures(session, self.blocks)
         due = {number: block for number, block in enumerate(self.blocks) if number not in failed}
         ready = self._train([*due.values()], versions)
         for number, block in due.items():

@@ -16,7 +16,7 @@ from fedgen.exhibits import Curve, Curves
 from fedgen.federation import Federation
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
-from fedgen.server.directions import MEANS, OF_CLIENTS, directions
+from fedgen.server.metric_directions import MEANS, OF_CLIENTS, directions
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.measures import Metrics, honest

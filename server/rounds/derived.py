@@ -14,7 +14,7 @@ from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, d
 from fedgen.aggregation.filtering import with_all_rows
 from fedgen.basics.once import Collect, Result, run_once
 from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
-from fedgen.clients.attacking import honest_among
+from fedgen.clients.attacking import find_honest_mean
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
@@ -44,7 +44,7 @@ class RowDerivation:
     refuse: Callable[[int, str], None]
     privacy_mechanism: PrivacyMechanism
     mechanism_context: MechanismContext
-    honest_among: Callable[[Decision], HonestMean | None]
+    find_honest_mean: Callable[[Decision], HonestMean | None]
     noisy: bool = False
     rejected: int = 0
     last: Aggregation | None = None
@@ -157,7 +157,7 @@ def derivation_of(
         refuse=partial(note_rejected, session),
         privacy_mechanism=federation.privacy_mechanism,
         mechanism_context=context_of(session, broadcast, context.clients, weights),
-        honest_among=partial(honest_among, federation),
+        honest_among=partial(find_honest_mean, federation),
         noisy=federation.run_info.noisy_updates,
         rejected=rejected,
     )

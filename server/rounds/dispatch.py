@@ -16,7 +16,8 @@ from fedgen.errors import FedgenError
 from fedgen.federation.scheduling import resampled_by
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.scheduling.selection import Candidates
-from fedgen.server.rounds.exchange import NOBODY, Outcome
+from fedgen.server.rounds.collect_results import NO_CLIENTS
+from fedgen.server.rounds.exchange import Outcome
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
 from fedgen.settings.conflicts import why_no_losses
@@ -130,7 +131,7 @@ class ScheduledRound(Round):
         self.receivers = self.lost = self.late = self.attempt = 0
         self._polled: dict[int, bool] = {}
         self._poll_s = 0.0
-        self._arrived = Flights(NOBODY.numpy(), np.empty(0), np.empty(0))
+        self._arrived = Flights(NO_CLIENTS.numpy(), np.empty(0), np.empty(0))
         self._waited = self.now
         self.blocks = self._setup() if broadcast.everyone else self.gather()
 
@@ -159,7 +160,7 @@ class ScheduledRound(Round):
             flights = self.dispatch(present, ceil(size * (1 + experiment.federation.over_selection) - 1e-9))
         else:
             blocks = self._cohort()
-            flights = self._flights(torch.cat([NOBODY, *blocks]).numpy())
+            flights = self._flights(torch.cat([NO_CLIENTS, *blocks]).numpy())
             size = len(flights.clients)
             if not flights.fates.any():
                 self._arrived = flights
@@ -176,7 +177,7 @@ class ScheduledRound(Round):
 
     def present(self) -> Array:
         """Return the clients bool[N] that have joined and are not away for some rounds."""
-        return ~self.federation.participants.gone(self.round)
+        return ~self.federation.participants.find_absent(self.round)
 
     def dispatch(self, idle: Array, count: int) -> Flights:
         """Select up to `count` of the clients idle bool[N] that are online, and send them the model now."""

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
 from fedgen.basics.once import run_once
-from fedgen.clients.attacking import apply_attack, attack_context_of, honest_among
+from fedgen.clients.attacking import apply_attack, build_attack_context, find_honest_mean
 from fedgen.clients.cohort import (
     BlockClients,
     BlockReport,
@@ -31,9 +31,7 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
 from fedgen.server.pools.pool import BlockFailure, Result, results_of
-from fedgen.server.rounds.answers import NOBODY as NOBODY
-from fedgen.server.rounds.answers import ExchangeResults, collect_results
-from fedgen.server.rounds.answers import note_failures as note_failures
+from fedgen.server.rounds.collect_results import ExchangeResults, collect_results
 from fedgen.server.rounds.derived import (
     RowDerivation,
     TooFewRows,
@@ -261,7 +259,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     limits = None  # the blocks have checked the updates already
     crafted_sizes: dict[int, int] = {}
     expected_f = federation.quorum(len(weights), len(results.rejected)).f
-    attack_context = attack_context_of(federation, replace(context, f=expected_f), weights, memory=attack_memory)
+    attack_context = build_attack_context(federation, replace(context, f=expected_f), weights, memory=attack_memory)
     if federation.attack.omniscient and bool(attack_context.byzantine.any()):
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
         rows, crafted_sizes = _encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
@@ -289,7 +287,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         lost=int(is_lost.sum()),
         attack_memory=attack_memory if has_memories else None,
         root=root if broadcast.reduce == "derive" else None,
-        honest=honest_among(federation, decision) if broadcast.uses_aggregator else None,
+        honest=find_honest_mean(federation, decision) if broadcast.uses_aggregator else None,
         crafted=crafted_sizes,
     )
 

@@ -46,7 +46,7 @@ from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.rejoin import pull_models
-from fedgen.server.rounds.star import note_redrawn
+from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
@@ -67,14 +67,14 @@ class Gossip(Loop):
         stopwatch = Stopwatch()
 
         # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
-        offline = federation.network.gone(round)
+        offline = federation.network.find_absent(round)
         state = pull_models(session.tables, run_state.state, round)
         broadcast = federation.method.broadcast(state, round)
         is_setup = broadcast.reduce != "aggregate"
         simulated_clock = PeerClock(session)
         absent = offline if is_setup else simulated_clock.absent_from_round(offline)
-        blocks = present(federation.cohort(round, everyone=True), absent)
-        note_redrawn(session, blocks)
+        blocks = remove_absent_peers(federation.cohort(round, everyone=True), absent)
+        log_resampled_attackers(session, blocks)
         if is_setup:
             return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
 
@@ -168,7 +168,7 @@ class Gossip(Loop):
         return honest_models.map(mean_row).collect()[0]
 
 
-def present(blocks: list[Tensor], absent: Array) -> list[Tensor]:
+def remove_absent_peers(blocks: list[Tensor], absent: Array) -> list[Tensor]:
     """Remove the absent peers, bool[N], from the blocks, and drop blocks that become empty."""
     remaining = [block[torch.from_numpy(~absent[block.numpy()])] for block in blocks]
     return [block for block in remaining if len(block)]

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.reading import ReadingReport
+from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients.cohort import BlockClients, BlockReport
 from fedgen.clients.remote import fetch_remote
 from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, select_rows
@@ -25,12 +25,12 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
+from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.placement import most_common
 from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_of
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.pools.transport import Transport
-from fedgen.server.rounds.tables import LocalTables, NodeTables
-from fedgen.server.selection import Stopping
+from fedgen.server.rounds.peer_storage import LocalTables, NodeTables
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.model_file import write_model

@@ -27,18 +27,18 @@ from fedgen.clients.remote import Remote
 from fedgen.contracts import Aggregation, Columns, Diagnostics
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.contracts.method import CLIENT
+from fedgen.diagnostics.notes import byzantine_exposure, is_f_relevant
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
 from fedgen.federation.components import Components
-from fedgen.federation.notes import byzantine_exposure, is_f_relevant
 from fedgen.federation.samples import with_domain_means
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import columns_of, inside
-from fedgen.server.directions import directions, spread
+from fedgen.server.metric_directions import directions, spread
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.loop import PendingState, Session, state_after
-from fedgen.server.rounds.tables import LocalTables
+from fedgen.server.rounds.peer_storage import LocalTables
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.topology.graph import Matrix
 from fedgen.tracking.record import Metrics as Metrics

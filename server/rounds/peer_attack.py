@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
-from fedgen.clients.attacking import apply_attack, attack_context_of
+from fedgen.clients.attacking import apply_attack, build_attack_context
 from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows
@@ -44,7 +44,7 @@ def attack_all_messages(
     # The attack sees whole models, that is, differences from zero.
     zeros = start.new_zeros(layout.size)
     context = federation.context(zeros, layout, peers, run_state.round, memory=run_state.rule_memory)
-    attack_context = attack_context_of(
+    attack_context = build_attack_context(
         federation,
         context,
         torch.from_numpy(weights)[peers],

@@ -25,12 +25,12 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.pools.shared_memory import is_common
-from fedgen.server.rounds.answers import NOBODY, given_up, note_failures, train
+from fedgen.server.rounds.collect_results import NO_CLIENTS, find_earlier_failures, map_blocks, note_failures
 from fedgen.server.rounds.loop import PendingState, Session, commit_clients, state_after
 from fedgen.server.rounds.peer_attack import attack_all_messages
+from fedgen.server.rounds.peer_storage import NodeTables
 from fedgen.server.rounds.peers import PeerTables, copy_table, place_plans, run_blocks, widen_rows
 from fedgen.server.rounds.plans import Plan
-from fedgen.server.rounds.tables import NodeTables
 from fedgen.server.store.checkpoint import RunState
 
 
@@ -61,7 +61,7 @@ class PeersAfterTraining:
     @property
     def peers(self) -> Tensor:
         """The peers that have trained and sent a model."""
-        return torch.cat([NOBODY, *(report.clients for report in self.reports)])
+        return torch.cat([NO_CLIENTS, *(report.clients for report in self.reports)])
 
     @property
     def kept(self) -> list[PendingState]:
@@ -140,7 +140,7 @@ def train_and_send(
     reports = [outcome for outcome in outcomes if not isinstance(outcome, BlockFailure)]
 
     # 2. The other peers keep their models.
-    trained_peers = torch.cat([NOBODY, *(report.clients for report in reports)]).sort().values
+    trained_peers = torch.cat([NO_CLIENTS, *(report.clients for report in reports)]).sort().values
     idle_peers = torch.from_numpy(np.setdiff1d(np.arange(peer_count), trained_peers.numpy()))
     if len(idle_peers):
         place(own_models, idle_peers, widen_rows(tables, start, idle_peers, layout.size, last_updates))
@@ -194,7 +194,7 @@ def _train_blocks(
     if session.pool.remote or is_common(own_models):
         yield from _train_on_workers(session, inputs, blocks, own_models)
         return
-    for result in train(session, train_peers, inputs, blocks, session.members_of, keep=1):
+    for result in map_blocks(session, train_peers, inputs, blocks, session.members_of, keep=1):
         if isinstance(result, BlockFailure):
             yield result
         else:
@@ -231,7 +231,7 @@ def _train_on_workers(
         max_pages = paging.pages * tables_per_block * max(len(plan) for plan in plans)
         return session.transport.broadcast(train_on_worker, items, shared, max_pages)
 
-    earlier_failures = given_up(session, blocks)
+    earlier_failures = find_earlier_failures(session, blocks)
     remaining = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     results = run_blocks(session.tables.plans(remaining, row_bytes + session.run_state.clients.row_bytes), run)
     for _, result in sorted((earlier_failures | results).items()):

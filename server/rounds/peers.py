@@ -22,8 +22,8 @@ from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peer_storage import LocalTables
 from fedgen.server.rounds.plans import Plan, run_plans
-from fedgen.server.rounds.tables import LocalTables
 
 SEEN_PREFIX = "seen."
 

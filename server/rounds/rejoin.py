@@ -9,20 +9,20 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of
-from fedgen.clients.attacking import apply_attack, attack_context_of, decode_arrivals
+from fedgen.clients.attacking import apply_attack, build_attack_context, decode_arrivals
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.pools.sliced_rows import Reorder
-from fedgen.server.rounds.tables import LocalTables
+from fedgen.server.rounds.peer_storage import LocalTables
 
 
 def returning(federation: Components, round: int) -> Array:
     """int64[k]: peers that were absent in the last round and are present in this one."""
     network = federation.network
-    return np.flatnonzero(network.gone(round - 1) & ~network.gone(round))
+    return np.flatnonzero(network.find_absent(round - 1) & ~network.find_absent(round))
 
 
 def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
@@ -37,7 +37,7 @@ def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
     if not len(back):
         return state
     graph = network.graph(round)
-    there = ~network.gone(round) & ~network.gone(round - 1)
+    there = ~network.find_absent(round) & ~network.find_absent(round - 1)
     near = {peer: graph.inbox(peer)[there[graph.inbox(peer)]] for peer in back.tolist()}
     asking = torch.tensor([peer for peer in near if len(near[peer])], dtype=torch.int64)
     if not len(asking):
@@ -68,7 +68,7 @@ def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Ten
     layout = federation.method.layout
     equal = torch.ones(len(there), dtype=torch.float64)
     context = federation.context(models.new_zeros(layout.size), layout, there, round)
-    attack_context = attack_context_of(federation, context, equal, start=select_rows(models, there))
+    attack_context = build_attack_context(federation, context, equal, start=select_rows(models, there))
     attacked = apply_attack(federation, tables.rows(models, there), attack_context)[0]
     return tables.table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
 

@@ -16,8 +16,8 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism
+from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import RowDerivation
-from fedgen.server.rounds.exchange import NOBODY
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
 
@@ -69,7 +69,7 @@ def ledger_expected(session: Session) -> Ledger:
     method = federation.method
     round = session.run_state.round
     asked = torch.cat(
-        [NOBODY, *federation.cohort(round, everyone=round < 0 or bool(federation.experiment.resampled_by))]
+        [NO_CLIENTS, *federation.cohort(round, everyone=round < 0 or bool(federation.experiment.resampled_by))]
     )
     return _charge_ledger(session, method.planned(round), asked, method.aggregates, federation.planned_steps)
 

@@ -17,9 +17,10 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import evaluate_clients
+from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import TooFewRows
 from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, message_sizes, row_bytes, static_bytes
-from fedgen.server.rounds.exchange import NOBODY, Outcome, exchange
+from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, note_cohort, note_trust, own_metrics
@@ -94,7 +95,7 @@ class StarLoop(Loop):
             state=state,
             broadcast=broadcast,
             inbox=outcome.inbox,
-            asked=torch.cat([NOBODY, *plan.blocks]),
+            asked=torch.cat([NO_CLIENTS, *plan.blocks]),
             reports=outcome.reports,
             counts=outcome.counts,
             metrics=client_metrics,
@@ -164,18 +165,18 @@ def _plan_round(session: Session, broadcast: Broadcast) -> Round:
         plan = ScheduledRound(session, broadcast)
     else:
         plan = Round(session, broadcast)
-    note_redrawn(session, plan.blocks)
+    log_resampled_attackers(session, plan.blocks)
     if broadcast.uses_aggregator and plan.blocks:
         note_cohort(session, plan.blocks)
     return plan
 
 
-def note_redrawn(session: Session, blocks: list[Tensor]) -> None:
+def log_resampled_attackers(session: Session, blocks: list[Tensor]) -> None:
     """Log the Byzantine clients of this round if they are resampled. Fixed ones are in partition.json."""
     federation = session.federation
     round = session.run_state.round
     if federation.experiment.byzantine.redraw:
-        cohort = torch.cat([NOBODY, *blocks])
+        cohort = torch.cat([NO_CLIENTS, *blocks])
         attackers = cohort[federation.byzantine_among(cohort, round)]
         session.journal.event("byzantine", round, clients=sorted(attackers.tolist()))
 

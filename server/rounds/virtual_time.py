@@ -31,7 +31,7 @@ from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.rejoin import pull_models, returning
-from fedgen.server.rounds.star import note_redrawn
+from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.rounds.tick_state import (
     ARRIVAL,
     MESSAGE,
@@ -57,7 +57,7 @@ class VirtualTime(Gossip):
 
         # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
         simulated_clock = PeerClock(session)
-        absent = simulated_clock.absent_from_tick(federation.network.gone(tick))
+        absent = simulated_clock.absent_from_tick(federation.network.find_absent(tick))
         broadcast = federation.method.broadcast(pull_models(session.tables, run_state.state, tick), tick)
         if broadcast.reduce != "aggregate":
             return run_setup_exchange(session, broadcast, federation.cohort(tick, everyone=True), evaluate, stopwatch)
@@ -66,7 +66,7 @@ class VirtualTime(Gossip):
         else:
             state = _create_tick_state(federation, broadcast)
         state = state.reset_changes(returning(federation, tick))
-        note_redrawn(session, federation.cohort(tick, everyone=True))
+        log_resampled_attackers(session, federation.cohort(tick, everyone=True))
 
         # 2. Peers whose training ends in this tick train and send.
         ready = np.flatnonzero((state.due <= tick) & ~absent)

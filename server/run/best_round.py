@@ -15,10 +15,10 @@ from fedgen.contracts.method import CLIENT
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
-from fedgen.server.directions import directions, reported_metrics
+from fedgen.server.early_stopping import Lead, Stopping, choosers
+from fedgen.server.metric_directions import directions, reported_metrics
 from fedgen.server.rounds.loop import Loop, Session
 from fedgen.server.rounds.measures import honest_participants
-from fedgen.server.selection import Lead, Stopping, choosers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import BEST
 from fedgen.server.store.model_file import needs_frozen_weights, write_model

@@ -51,14 +51,14 @@ _OF_STUDY: ContextVar[Hashes | None] = ContextVar("of_study", default=None)
 
 
 @dataclass(frozen=True)
-class Changes:
+class CodeChanges:
     """The variables that have `changed`, and what is `unknown`, as it cannot be compared."""
 
     changed: frozenset[str] = frozenset()
     unknown: frozenset[str] = frozenset()
 
-    def __or__(self, other: Changes) -> Changes:
-        return Changes(self.changed | other.changed, self.unknown | other.unknown)
+    def __or__(self, other: CodeChanges) -> CodeChanges:
+        return CodeChanges(self.changed | other.changed, self.unknown | other.unknown)
 
     def describe_changed(self, since: str) -> str:
         return f"{_listed(self.changed)}: used by your code, and changed since {since}"
@@ -72,7 +72,7 @@ def _listed(words: Iterable[str]) -> str:
 
 
 @dataclass
-class Present:
+class CurrentVariables:
     """The variables of this process, each of which is hashed once."""
 
     _known: dict[tuple[tuple[str, ...], Move | None, frozenset[str]], Variables] = field(default_factory=dict)
@@ -84,13 +84,13 @@ class Present:
         names = _custom_names(experiment)
         return {PYTHON: VERSION, PLACE: str(folder.resolve()), **self._read(names, None).hashes} if names else {}
 
-    def compare(self, before: Hashes, experiment: Experiment, folder: Path, only_model: bool = False) -> Changes:
+    def compare(self, before: Hashes, experiment: Experiment, folder: Path, only_model: bool = False) -> CodeChanges:
         """Compare with the hashes of the run in a folder; with `only_model`, those that its model reads."""
         names = _custom_names(experiment, only_model)
         if not names or _OF_STUDY.get() is not None:
-            return Changes()
+            return CodeChanges()
         if before.get(PYTHON) != VERSION:
-            return Changes(unknown=frozenset({"another version of fedgen or Python recorded them"}))
+            return CodeChanges(unknown=frozenset({"another version of fedgen or Python recorded them"}))
         # Earlier versions hashed every variable as a whole.
         whole = frozenset(before) - {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
         now = self._read(names, move_of(before.get(PLACE), folder), whole)
@@ -100,7 +100,7 @@ class Present:
         elif not changed:
             changed = (before.keys() - {PYTHON, PLACE}) ^ now.hashes.keys()
         unstable = {f"the run changes {name}" for name, value in now.hashes.items() if value and before.get(name) == ""}
-        return Changes(frozenset(changed), frozenset({*now.unknown, *unstable}))
+        return CodeChanges(frozenset(changed), frozenset({*now.unknown, *unstable}))
 
     def _read(self, names: tuple[str, ...], move: Move | None, whole: frozenset[str] = frozenset()) -> Variables:
         if (names, move, whole) not in self._known:
@@ -127,7 +127,7 @@ def compared_by_study(hashes: Hashes) -> Iterator[None]:
 
 def without_unstable(before: Hashes, experiment: Experiment, folder: Path) -> dict[str, str]:
     """Blank the hashes of the variables that the run itself has changed, such as a list of its losses."""
-    now = Present().hashes(experiment, folder)
+    now = CurrentVariables().hashes(experiment, folder)
     return {name: value if now.get(name) == value else "" for name, value in (now | dict(before)).items()}
 
 
@@ -151,15 +151,15 @@ def all_samples_record(dataset: Dataset) -> dict[str, str]:
     return {ALL_SAMPLES: whole} if whole else {}
 
 
-def compare_samples(before: Mapping[str, Any], dataset: Dataset) -> Changes:
+def compare_samples(before: Mapping[str, Any], dataset: Dataset) -> CodeChanges:
     """Compare a data set with the "data" of an environment.json."""
     is_same = dataset.sha256 == before["sha256"]
     if is_same and isinstance(dataset.samples, CustomSamples):
         if ALL_SAMPLES not in before:
             compared = "a sample of them" if dataset.samples.is_repeatable else "their number"
-            return Changes(unknown=frozenset({f"of the samples of {dataset.name!r}, only {compared} was compared"}))
+            return CodeChanges(unknown=frozenset({f"of the samples of {dataset.name!r}, only {compared} was compared"}))
         is_same = _hash_all(dataset.samples, inf) == before[ALL_SAMPLES]
-    return Changes(frozenset() if is_same else frozenset({dataset.name}))
+    return CodeChanges(frozenset() if is_same else frozenset({dataset.name}))
 
 
 def _hash_all(samples: CustomSamples, seconds: float) -> str:

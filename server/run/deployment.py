@@ -11,24 +11,24 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.data.index_lists import packed_lists
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_test_categories
-from fedgen.federation.notes import notes
 from fedgen.federation.resolve import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import has_gpu
 from fedgen.parameters import Tensors
+from fedgen.server.memory_plan.cluster_plan import check_cluster
+from fedgen.server.memory_plan.memory_check import check_room
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.local import LocalLoop
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of, idle_gpu_notes
-from fedgen.server.run.cluster_plan import check_cluster
 from fedgen.server.run.earlier_checks import problems_with_earlier_runs
 from fedgen.server.run.ending import notes_after
 from fedgen.server.run.forecast import round_s
-from fedgen.server.run.room_check import check_room
 from fedgen.server.store import file_names
 from fedgen.settings.choice import traits_of
 from fedgen.settings.experiment import Experiment

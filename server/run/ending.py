@@ -18,11 +18,11 @@ from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
+from fedgen.server.early_stopping import Stopping
 from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.run.baseline import beats_chance, compare_with_baseline
 from fedgen.server.run.divergence import LOWER_RATE, describe_divergence
 from fedgen.server.run.observers import Observers
-from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState, digest
 from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT

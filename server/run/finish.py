@@ -11,7 +11,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.own_model import has_custom_networks
+from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.machine.device import on_host
 from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report

@@ -7,18 +7,18 @@ from collections.abc import Sequence
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.diagnostics.step_memory import PassMemory, memory_plan, pass_memory
 from fedgen.federation import Federation
-from fedgen.federation.step_memory import PassMemory, memory_plan, pass_memory
 from fedgen.machine.device import OutOfMemory, gpus
 from fedgen.machine.ray_task import inherited_address
 from fedgen.models.saved import SavedModel
+from fedgen.server.memory_plan.cluster_plan import needs_from, nodes_of_cluster
+from fedgen.server.memory_plan.round_memory import Parts, Use, WorkerMemory, assumed_broadcast
 from fedgen.server.pools.limits import exhausted_memory, limit_reached
 from fedgen.server.pools.pool import Node, default_workers
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.adjustments import ADJUSTABLE, why_fixed
-from fedgen.server.run.cluster_plan import needs_from, nodes_of_cluster
 from fedgen.server.run.deployment import Deployment
-from fedgen.server.run.round_memory import Parts, Use, WorkerMemory, assumed_broadcast
 from fedgen.server.words import format_count
 
 SMALLER_MODEL = "choose a smaller model in a new run"

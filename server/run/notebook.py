@@ -33,7 +33,7 @@ def with_view(observers: Sequence[Observer]) -> Sequence[Observer]:
     return observers if notebook() is None else [NotebookView(), *observers]
 
 
-class Pace:
+class RateLimiter:
     """Does something at most once per second, and less often where it is slow, apart from the first time."""
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
@@ -74,7 +74,7 @@ class NotebookView(ProgressView):
         self.notes: list[str] = []
         self.data = ""
         self.output = LiveOutput()
-        self.pace = Pace(clock)
+        self.pace = RateLimiter(clock)
 
     def reading(self, what: str) -> None:
         self.output.show(f"<div>{escape(what)}</div>")

@@ -11,7 +11,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json
-from fedgen.server.directions import directions
+from fedgen.server.metric_directions import directions
 from fedgen.server.pools.pool import Usage
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment

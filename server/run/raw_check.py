@@ -66,7 +66,7 @@ def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tens
     try:
         with federation.seeded("method", "evaluate"):
             first = model.evaluate_module(module, x, y)["loss"][:count]
-            again = model.but(seed=model.seed ^ 1).evaluate_module(module, x[:count], y[:count])["loss"]
+            again = model.replace(seed=model.seed ^ 1).evaluate_module(module, x[:count], y[:count])["loss"]
     except Exception:  # the module has been scored, so it needs batches of another size
         raise_if_bug()
         return False

@@ -35,13 +35,13 @@ from fedgen.machine.linux import processor_name
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
-from fedgen.server.directions import directions
+from fedgen.server.metric_directions import directions
 from fedgen.server.run.adjustments import ADJUSTABLE, differs, why_fixed, with_fitting_engine
 from fedgen.server.run.changes import (
     VARIABLES,
-    Changes,
+    CodeChanges,
+    CurrentVariables,
     Hashes,
-    Present,
     all_samples_record,
     compare_samples,
     without_unstable,
@@ -249,11 +249,11 @@ class Recorded:
             now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
         return {**now, "run_id": uuid4().hex, **self.environment, **now}
 
-    def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Table, Changes]:
+    def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Table, CodeChanges]:
         """Return the present `code_record`, and the changed files or variables, which are an error unless `accept`."""
-        present, sources = Present(), own_sources.sources(experiment)
+        present, sources = CurrentVariables(), own_sources.sources(experiment)
         files = self._changed_files(sources)
-        changes = Changes(frozenset(files)) if files else self._changed_variables(present, experiment)
+        changes = CodeChanges(frozenset(files)) if files else self._changed_variables(present, experiment)
         if changes.changed and not accept:
             command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
             what = _describe_files(files) if files else changes.describe_changed("this run began")
@@ -264,7 +264,9 @@ class Recorded:
         is_recorded = self.environment["code"] is not None
         return own_sources.changed_files(code_at(self.environment, self.folder), sources) if is_recorded else []
 
-    def _changed_variables(self, present: Present, experiment: Experiment, only_model: bool = False) -> Changes:
+    def _changed_variables(
+        self, present: CurrentVariables, experiment: Experiment, only_model: bool = False
+    ) -> CodeChanges:
         return present.compare(self.environment.get(VARIABLES, {}), experiment, self.folder, only_model)
 
     def check_code(self, experiment: Experiment) -> None:
@@ -274,7 +276,7 @@ class Recorded:
 
     def warn_of_changed_model(self, experiment: Experiment) -> None:
         """Warn if the model's code, or a variable that it reads, has changed, as in a notebook's cell."""
-        if (changes := self._changed_variables(Present(), experiment, only_model=True)).changed:
+        if (changes := self._changed_variables(CurrentVariables(), experiment, only_model=True)).changed:
             what = changes.describe_changed(f"{self.folder} began")
             warnings.warn(f"{what}, so the model may not compute what it was trained to", stacklevel=2)
 

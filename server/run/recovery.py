@@ -38,7 +38,7 @@ class Recovery:
         self._deployment = deployment
         self.loop = deployment.loop(federation.experiment)
         if federation.experiment.runtime.is_collective:
-            from fedgen.server.run.resident_loop import ResidentLoop
+            from fedgen.server.run.collective_loop import ResidentLoop
 
             self.loop = ResidentLoop(self.loop)
         self.stopping = stopping_of(federation)

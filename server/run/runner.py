@@ -26,6 +26,7 @@ from fedgen.files.atomic import Unwritable
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
+from fedgen.server.memory_plan.cluster_plan import check_needs
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, WorkLost
 from fedgen.server.pools.shared_memory import Spare
@@ -35,7 +36,6 @@ from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.spending import draws_noise, overspent
 from fedgen.server.run import guard
 from fedgen.server.run.backend import Backend
-from fedgen.server.run.cluster_plan import check_needs
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.ending import note_end
 from fedgen.server.run.exclusions import exclusion_note
@@ -258,7 +258,7 @@ class Runner:
             self._deliver_model_again(run_state, journal, backend)
             return
         with self._usage.outside_rounds("starting workers"):
-            pool = self.loop.wrap_pool(Counted(self._pool(journal, backend), self.observers.backlog))
+            pool = self.loop.wrap_pool(Counted(self._start_pool(journal, backend), self.observers.backlog))
         if backend.name == "ray":
             self._ray_worker_count = len(pool.nodes)
         self.observers.doing("")
@@ -286,7 +286,7 @@ class Runner:
         finally:
             self._stop_pool(pool, run_state, journal, backend)
 
-    def _pool(self, journal: Journal, backend: Backend) -> Pool:
+    def _start_pool(self, journal: Journal, backend: Backend) -> Pool:
         return self._pool_factory.start(backend, partial(self._log_event, journal))
 
     def _stop_pool(self, pool: Pool, run_state: RunState, journal: Journal, backend: Backend) -> None:
@@ -304,7 +304,7 @@ class Runner:
     def _get_scoring_pool(self, journal: Journal, backend: Backend) -> Pool:
         """Return the pool of the rounds, or start one if no round was left to run."""
         if self._scoring_pool is None:
-            self._scoring_pool = self._exit_stack.enter_context(closing(self._pool(journal, backend)))
+            self._scoring_pool = self._exit_stack.enter_context(closing(self._start_pool(journal, backend)))
         return self._scoring_pool
 
     # The rounds.
@@ -455,7 +455,7 @@ class Runner:
         with ExitStack() as stack:
 
             def connect() -> Pool:
-                return stack.enter_context(closing(self._pool(journal, backend)))
+                return stack.enter_context(closing(self._start_pool(journal, backend)))
 
             try:
                 self._deliver_model(connect, run_state, journal)

@@ -25,8 +25,8 @@ from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.measure import BLOCK, finish_metric
 from fedgen.federation import Federation
+from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.learning import is_pretrained, module_with
-from fedgen.federation.own_model import has_own_model
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.samples import Evaluation, with_domain_means
 from fedgen.machine.device import HOST, on_host

@@ -28,7 +28,7 @@ from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.run.changes import Changes, Present, compare_samples
+from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.given_objects import changes_in, use_objects
@@ -127,7 +127,7 @@ def _run_in_new_folder(
     observers = with_view(observers)
     all_observers = build_observers(given_experiment, observers)
     # The variables of custom code are hashed now, as in a resume, because trial calls may change them.
-    variables = Present()
+    variables = CurrentVariables()
     variables.hashes(given_experiment, folder)
     with show_progress(observers):
         deployment = deployment_of(given_experiment, begins=True)
@@ -280,7 +280,7 @@ def _check_planned_rounds(runner: Runner, recorded: Recorded, completed_rounds: 
 
 
 def _note_changed_code(
-    runner: Runner, recorded: Recorded, experiment: Experiment, code_changes: Changes, is_accepted: bool
+    runner: Runner, recorded: Recorded, experiment: Experiment, code_changes: CodeChanges, is_accepted: bool
 ) -> None:
     """Note the code that has changed since the run began, and the code and samples that could not be compared."""
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)

@@ -14,8 +14,8 @@ from fedgen.basics.used_settings import (
     RULE,
     used_settings,
 )
+from fedgen.diagnostics.module_notes import attribute_note
 from fedgen.federation import Federation
-from fedgen.federation.module_notes import attribute_note
 from fedgen.server.words import format_count, join_words
 from fedgen.settings.idle import SettingValues
 from fedgen.tracking.record import RoundRecord

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from math import ceil
 from pathlib import Path
 
-from fedgen.basics.reading import ReadingReport
+from fedgen.basics.sample_loading import ReadingReport
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable, write_json

@@ -25,7 +25,7 @@ from fedgen.generative.labels import Labels
 from fedgen.server.drawing.canvas import mosaic, png
 from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported, load_generator
-from fedgen.server.samples.trained import UNLABELLED, Samples, TrainedGenerator, generators_of_run
+from fedgen.server.samples.trained import UNLABELLED, GeneratedSamples, TrainedGenerator, generators_of_run
 from fedgen.tracking.result import Result
 
 SUFFIXES = (".png", *TABLES, ".npz")
@@ -88,7 +88,7 @@ def class_names(generator: TrainedGenerator) -> tuple[str, ...]:
     return generator.classes if generator.has_labels else ("unlabelled",) * len(generator.classes)
 
 
-def write_samples(path: Path, samples: Samples, generator: TrainedGenerator, format: Format = "plain") -> None:
+def write_samples(path: Path, samples: GeneratedSamples, generator: TrainedGenerator, format: Format = "plain") -> None:
     """Write samples to a new file or folder. `format` applies to tables."""
     check_target(path, generator)
     if is_folder(path):
@@ -105,14 +105,14 @@ def write_samples(path: Path, samples: Samples, generator: TrainedGenerator, for
         raise SettingError(f"--out {str(path)!r} cannot be written: {error.strerror}") from error
 
 
-def arrays(samples: Samples, generator: TrainedGenerator) -> bytes:
+def arrays(samples: GeneratedSamples, generator: TrainedGenerator) -> bytes:
     """x, y, and the names of the classes, without pickle."""
     buffer = io.BytesIO()
     np.savez_compressed(buffer, x=samples.x, y=samples.y, classes=np.array(class_names(generator), dtype=np.str_))
     return buffer.getvalue()
 
 
-def write_image_files(folder: Path, samples: Samples, generator: TrainedGenerator) -> None:
+def write_image_files(folder: Path, samples: GeneratedSamples, generator: TrainedGenerator) -> None:
     """Write one PNG per sample as CLASS/NUMBER.png, the layout that the data set "images" reads."""
     names, digits = class_names(generator), len(str(len(samples.y) - 1))
     for number, (label, pixels) in enumerate(zip(samples.y, _pixels(samples, generator), strict=True)):
@@ -121,12 +121,12 @@ def write_image_files(folder: Path, samples: Samples, generator: TrainedGenerato
         write_files(folder, {f"{names[label]}/{number:0{digits}}.png": buffer.getvalue()})
 
 
-def _pixels(samples: Samples, generator: TrainedGenerator) -> Pixels:
+def _pixels(samples: GeneratedSamples, generator: TrainedGenerator) -> Pixels:
     x = torch.from_numpy(samples.x)
     return pixels_of(x, *(generator.shown or range_of("linear", x)))
 
 
-def sample_grid(samples: Samples, generator: TrainedGenerator) -> bytes:
+def sample_grid(samples: GeneratedSamples, generator: TrainedGenerator) -> bytes:
     """Draw a PNG grid in which every label begins a row. Raises SettingError for too many samples."""
     rows = label_rows(samples, generator)
     side = max(rows[0].shape[1:3])
@@ -139,14 +139,14 @@ def sample_grid(samples: Samples, generator: TrainedGenerator) -> bytes:
     return png(mosaic(rows, scale))
 
 
-def write_table(path: Path, samples: Samples, generator: TrainedGenerator, format: Format) -> None:
+def write_table(path: Path, samples: GeneratedSamples, generator: TrainedGenerator, format: Format) -> None:
     registry.tables().write_rows(path, generator.schema, generator.table(samples), format)
 
 
 WRITERS = {".png": sample_grid, ".npz": arrays}
 
 
-def label_rows(samples: Samples, generator: TrainedGenerator) -> list[Pixels]:
+def label_rows(samples: GeneratedSamples, generator: TrainedGenerator) -> list[Pixels]:
     """Rows of images, each of one label, in the order of the labels."""
     images = _pixels(samples, generator)
     most = int(np.bincount(samples.y).max())
@@ -167,7 +167,7 @@ def sample(
     own_code: bool = False,
     best: bool = False,
     where: Where = None,
-) -> Samples:
+) -> GeneratedSamples:
     """Draw synthetic samples from a trained generator.
 
     Args:
@@ -217,7 +217,7 @@ def sample_into(
     generator = open_generator(run, own_code, best)
     check_target(target, generator)
     chosen = generator.chosen(n, labels, seed, where)
-    samples = Samples(chosen.x.numpy(), chosen.y.numpy())
+    samples = GeneratedSamples(chosen.x.numpy(), chosen.y.numpy())
     write_samples(target, samples, generator, format)
     counts = np.bincount(samples.y, minlength=len(generator.classes))
     listed = ", ".join(f"{name}: {count}" for name, count in zip(generator.classes, counts, strict=True) if count)

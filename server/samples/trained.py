@@ -121,7 +121,7 @@ MOST_NUMBERS = 1 << 32
 """The maximum number of values in the samples of one call: 16 GiB."""
 
 
-class Samples(NamedTuple):
+class GeneratedSamples(NamedTuple):
     """x[n, ...] in the units of the data, and the number of each sample's class, y[n] int64."""
 
     x: NDArray[np.floating]
@@ -155,14 +155,14 @@ class TrainedGenerator:
         """Whether a sample belongs to the class of its label."""
         return self.sampler.conditional or int((self.label_distribution > 0).sum()) <= 1
 
-    def sample(self, n: int, labels: Labels = None, seed: int = 0, where: Where = None) -> Samples:
+    def sample(self, n: int, labels: Labels = None, seed: int = 0, where: Where = None) -> GeneratedSamples:
         """Draw n samples, the same for the same seed. Rows also obey the rules of the table's schema.
 
         `labels` and `where` are as in `fedgen.sample`. Raises SettingError for an unknown label, for n or seed out of
         range, and if almost no row satisfies `where`.
         """
         chosen = self.chosen(n, labels, seed, where)
-        return Samples(chosen.x.numpy(), chosen.y.numpy())
+        return GeneratedSamples(chosen.x.numpy(), chosen.y.numpy())
 
     def chosen(self, n: int, labels: Labels = None, seed: int = 0, where: Where = None) -> AcceptedSamples:
         """Draw like `sample`, and also count the rows that were drawn again."""
@@ -217,7 +217,7 @@ class TrainedGenerator:
             raise SettingError(f"{self.origin} learned from no table, so that its samples have no columns")
         return self.schema
 
-    def table(self, samples: Samples) -> dict[str, Array]:
+    def table(self, samples: GeneratedSamples) -> dict[str, Array]:
         """Decode samples to {column: cells}. Raises SettingError if they are not rows of a table."""
         return registry.tables().cells_of(self._columns, samples.x, samples.y)
 

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import ClassVar, TextIO
 
 from fedgen.files.progress import reporting_to
-from fedgen.server.selection import Directions, Points, SelectedRound, select_round
+from fedgen.server.early_stopping import Directions, Points, SelectedRound, select_round
 from fedgen.server.words import (
     OUTCOMES,
     format_count,

@@ -383,14 +383,14 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
     import torch
 
     from fedgen.contracts import ReportContext
-    from fedgen.geometry.changes import Changes
+    from fedgen.geometry.changes import AugmentationEffects
     from fedgen.ggeur.exhibits import UploadSummary, build_report_items
 
     arrays = {
         name: torch.from_numpy(np.array(record[name], np.float64))
         for name in ("label_distance", "embedding_distance", "similarity", "points")
     }
-    changes = Changes(
+    changes = AugmentationEffects(
         counts=torch.tensor(record["counts"]),
         same=np.nan if record["same"] is None else record["same"],
         different=np.nan if record["different"] is None else record["different"],

@@ -16,7 +16,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
-from fedgen.server.selection import Directions, Points, SelectedRound, best, select_round, unlearns
+from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
 from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import (
     COLUMNS,
@@ -125,9 +125,12 @@ class StoredRun:
         """
         record = old_formats.privacy(self.contents(PRIVACY), self.config)
         if record and WITHHELD not in record:
-            from fedgen.settings.gaps import Reading, find_gaps  # needs pydantic, which other reports do without
+            from fedgen.settings.privacy_gaps import (  # needs pydantic, which other reports do without
+                DataRecords,
+                find_gaps,
+            )
 
-            reading = Reading(self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {}))
+            reading = DataRecords(self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {}))
             record = withhold(record, find_gaps(self.config, reading))
         return with_epsilon(record)
 

@@ -11,12 +11,12 @@ from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import on_device
 from fedgen.machine.linux import available_bytes
+from fedgen.server.memory_plan.cluster_plan import needs_of
+from fedgen.server.memory_plan.round_memory import kept_rows
 from fedgen.server.pools.pool import Node
 from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.pools.ray_workers import WorkerPlaces, disconnect
-from fedgen.server.run.cluster_plan import needs_of
 from fedgen.server.run.loops import loop_of
-from fedgen.server.run.round_memory import kept_rows
 from fedgen.settings.experiment import Experiment
 
 PROCESS_BYTES = 250_000_000

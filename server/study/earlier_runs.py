@@ -20,7 +20,7 @@ from fedgen.federation.pretrained import DATASETS, hub_dataset, named_in, pin_re
 from fedgen.federation.samples import load_dataset
 from fedgen.files.keys import get
 from fedgen.server.experiment_file import read_text
-from fedgen.server.run.changes import Changes, Present, compare_samples
+from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.moved import code_at
 from fedgen.server.store.run_folder import read_object
@@ -128,7 +128,11 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
 
     Raises SettingError if data or (unless `accept_code`) code or its variables have changed since a run began.
     """
-    changes, hashes, present = _check_files_and_data(index, runs, accept_code), dict(index.variables), Present()
+    changes, hashes, present = (
+        _check_files_and_data(index, runs, accept_code),
+        dict(index.variables),
+        CurrentVariables(),
+    )
     for run in runs:
         folder = index.folder / file_names.RUNS / run.name
         if (folder / file_names.RESOLVED).is_file():
@@ -147,9 +151,9 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
     return replace(index, variables=hashes), notes
 
 
-def _check_files_and_data(index: Index, runs: Sequence[Planned], accept_code: bool) -> Changes:
+def _check_files_and_data(index: Index, runs: Sequence[Planned], accept_code: bool) -> CodeChanges:
     """Raise SettingError as `check_unchanged` does, and return what cannot be compared."""
-    changes = Changes()
+    changes = CodeChanges()
     begun = [folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()]
     now: own_sources.Sources = {}
     for run in {own_sources.named_modules(run.experiment): run for run in runs}.values() if begun else ():

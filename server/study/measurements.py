@@ -21,8 +21,8 @@ def _upload_mb(run: Run) -> float:
 def _memory_mb(run: Run) -> float:
     """Return the memory of the weights and one training step, by the plan that `fedgen run --check` prints."""
     from fedgen.data.hub import planning  # reading a study needs no torch
+    from fedgen.diagnostics.step_memory import memory_plan
     from fedgen.federation import Federation
-    from fedgen.federation.step_memory import memory_plan
     from fedgen.machine.process import process_kept
     from fedgen.server.run.recorded import Recorded
 

@@ -102,7 +102,7 @@ class Happened:
 
 
 @dataclass(frozen=True)
-class Message:
+class TerminalMessage:
     """Lines for the terminal: what a run's Ray workers have printed, or else a note that every view must show."""
 
     name: str
@@ -120,7 +120,7 @@ class Ended:
     metric: str = ""
 
 
-Report = Progress | Happened | Message | Ended
+Report = Progress | Happened | TerminalMessage | Ended
 
 
 class Reporter(Observer):
@@ -143,7 +143,7 @@ class Reporter(Observer):
 
     def note(self, message: str) -> None:
         if message.startswith((WAITING, NOTE_PREFIX)):
-            self.connection.send(Message(self.name, message, is_note=True))
+            self.connection.send(TerminalMessage(self.name, message, is_note=True))
         elif self._busy:
             self.connection.send(Happened(self.name, message))
 
@@ -152,7 +152,7 @@ class Reporter(Observer):
             self.note(activity)
 
     def on_output(self, text: str) -> None:
-        self.connection.send(Message(self.name, text))
+        self.connection.send(TerminalMessage(self.name, text))
 
     def round(self, record: RoundRecord) -> None:
         if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
@@ -431,7 +431,7 @@ class RunPool:
         if not self._has_noted_forks:
             self._has_noted_forks = True
             note = f"{BROKEN_FORKS.symptom}; the study continues without forks, with the same results"
-            self.listener(Message(job.name, note, is_note=True))
+            self.listener(TerminalMessage(job.name, note, is_note=True))
         return self._replace(member)
 
     def _restart(self, member: PoolProcess, job: RunJob, stopped: bool) -> None:
@@ -445,7 +445,7 @@ class RunPool:
     def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
         report = member.receive()
-        if isinstance(report, Message) and report.text.startswith(NOTE_PREFIX):
+        if isinstance(report, TerminalMessage) and report.text.startswith(NOTE_PREFIX):
             if report.text in self._project_notes:
                 return
             self._project_notes.add(report.text)

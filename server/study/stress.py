@@ -39,7 +39,7 @@ from fedgen.server.run.rejections import LIMITED
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
 from fedgen.server.study.plan import id_of
-from fedgen.server.study.stress_app import Schedule, failure_of, note_about
+from fedgen.server.study.stress_app import CohortSchedule, failure_of, note_about
 from fedgen.server.study.stress_suite import (
     MEAN,
     QUICK_ROUNDS,
@@ -178,7 +178,7 @@ def run_stress(
         _, first = run_cases({("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}, True)
         if broken := [run for run in first["", ATTACK_FREE] if not run.is_usable]:
             raise FedgenError(f"the app does not run without an attack: {broken[0].message}")
-        schedule = Schedule.of(first["", ATTACK_FREE], experiment)
+        schedule = CohortSchedule.of(first["", ATTACK_FREE], experiment)
     cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule)
     study, runs = run_cases(cases.settings, request.split == "validation")
     result = _result(study, runs, cases, request, _conditions(experiment, cases, request, seeds))

@@ -38,7 +38,7 @@ def failure_of(run: Run, kind: str) -> str:
 
 
 @dataclass(frozen=True)
-class Schedule:
+class CohortSchedule:
     """The clients that train in each round of an app's attack-free runs.
 
     Attributes:
@@ -54,7 +54,7 @@ class Schedule:
     has_statistics: bool
 
     @classmethod
-    def of(cls, runs: Sequence[Run], experiment: Experiment) -> Schedule:
+    def of(cls, runs: Sequence[Run], experiment: Experiment) -> CohortSchedule:
         """Read the runs. Raises SettingError if their replies hold no model."""
         cohorts, rounds = {}, []
         for run in runs:

@@ -15,14 +15,14 @@ from fedgen.attacks.function_backdoor import FunctionBackdoor
 from fedgen.attacks.label_flip import LabelFlip
 from fedgen.basics.json_types import Table
 from fedgen.data.hub import planning
+from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
-from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.checks import check_targets
 from fedgen.machine.process import process_kept
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.compare.stress_result import UNDEFENDED
-from fedgen.server.study.stress_app import Schedule
+from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.table import flat
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment, experiment_of
@@ -88,7 +88,7 @@ class Threat:
     per_cohort: int | None
 
     @classmethod
-    def of(cls, experiment: Experiment, schedule: Schedule | None = None) -> Threat:
+    def of(cls, experiment: Experiment, schedule: CohortSchedule | None = None) -> Threat:
         """Take the experiment's attackers; otherwise f of a round's updates, or a fifth if f is not set."""
         section, everyone = experiment.byzantine, experiment.data.clients
         cohort = experiment.cohort_size if schedule is None else schedule.cohort
@@ -113,7 +113,7 @@ class Cases:
     settings: dict[tuple[str, str], Table]
     skipped: dict[str, str]
     threat: Threat
-    schedule: Schedule | None = None
+    schedule: CohortSchedule | None = None
 
 
 def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry]]:
@@ -155,7 +155,7 @@ def cases_of(
     rules: Sequence[object],
     attacks: Sequence[object],
     quick: bool,
-    schedule: Schedule | None = None,
+    schedule: CohortSchedule | None = None,
 ) -> Cases:
     """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
     names, custom = split_attacks(attacks)
@@ -246,7 +246,7 @@ def _attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table
 
 
 def _inapplicable_attacks(
-    experiment: Experiment, tables: Mapping[str, Table], schedule: Schedule | None
+    experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None
 ) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
     with process_kept(), planning():
@@ -280,7 +280,7 @@ def _inapplicable_attacks(
 
 
 def _defences(
-    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: Schedule | None
+    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: CohortSchedule | None
 ) -> dict[str, Table]:
     """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own."""
     section = experiment.aggregation
@@ -302,7 +302,9 @@ def _defences(
     return defences
 
 
-def _bound_for_app(experiment: Experiment, label: str, settings: Table, attackers: int, schedule: Schedule) -> int:
+def _bound_for_app(
+    experiment: Experiment, label: str, settings: Table, attackers: int, schedule: CohortSchedule
+) -> int:
     """Return the f of a rule for an app that samples at most this many `attackers` in a round."""
     if _name(settings["aggregation.rule"]) == "auto":
         attackers = max(attackers, (schedule.min_replies - 1) // 4)

@@ -22,7 +22,7 @@ from fedgen.server.compare.scales import Sides
 from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_client_columns
 from fedgen.server.compare.targets import with_costs
 from fedgen.server.report.card import Card
-from fedgen.server.run.notebook import LiveOutput, Pace
+from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.run.result import Stopped
 from fedgen.server.screen.study_view import GOOD, StudyTally, StudyView
 from fedgen.server.screen.view_base import Clock
@@ -267,8 +267,8 @@ class NotebookStudyView(StudyView):
         self.tally = StudyTally(clock)
         self.notes: list[str] = []
         self.output = LiveOutput()
-        self.drawing = Pace(clock)
-        self.showing = Pace(clock)
+        self.drawing = RateLimiter(clock)
+        self.showing = RateLimiter(clock)
 
     def __exit__(self, *exception: object) -> None:
         if self.tally.runs:  # it has begun

@@ -58,7 +58,7 @@ from fedgen.server.study.earlier_runs import (
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
-from fedgen.server.study.processes import Ended, Happened, Message, Report, RunJob, RunPool
+from fedgen.server.study.processes import Ended, Happened, Report, RunJob, RunPool, TerminalMessage
 from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
 from fedgen.settings.experiment import Experiment, tables_of
@@ -309,7 +309,7 @@ class StudyRunner:
             return
         on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
         typical = next(on_gpus, runs[0].experiment)
-        at_once = _at_once(self.options.runs_at_once, typical, len(pending))
+        at_once = _count_concurrent_runs(self.options.runs_at_once, typical, len(pending))
         pickled = pickle_objects(run.experiment for run in pending)
         jobs = [self._job(run, pickled) for run in pending]
         listener = partial(_on_report, self.view, self.refused)
@@ -367,7 +367,7 @@ def _on_report(view: StudyView | None, refused: dict[str, str], report: Report) 
     """Show a process's report, and add a run that could not begin to `refused`."""
     if isinstance(report, Ended) and report.state == "refused":
         refused[report.name] = report.message
-    if isinstance(report, Message):
+    if isinstance(report, TerminalMessage):
         _show_message(view, report)
         return
     if view is None:
@@ -380,7 +380,7 @@ def _on_report(view: StudyView | None, refused: dict[str, str], report: Report) 
         view.progress(report.name, report.done, report.rounds, report.metric)
 
 
-def _show_message(view: StudyView | None, message: Message) -> None:
+def _show_message(view: StudyView | None, message: TerminalMessage) -> None:
     """Show the lines after the name of their run. Without a view, a note is a warning."""
     for line in message.text.splitlines():
         if view is not None:
@@ -404,7 +404,7 @@ def _gpus_to_divide(experiment: Experiment) -> int:
     return gpus() if device == "cuda" and chosen_gpu(device) is None and not _names_cluster(experiment) else 0
 
 
-def _at_once(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
+def _count_concurrent_runs(wanted: AtOnce, experiment: Experiment, runs: int) -> int:
     """Return the number of concurrent runs. "auto" fills the CPU cores or the GPUs, or begins with 1 for Ray."""
     runtime = experiment.runtime
     if runtime.sites is not None:  # sites train for one run at a time

@@ -13,7 +13,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import paths
 from fedgen.server.compare.labels import ends_in, find_keys, heads_of, short_names
 from fedgen.server.compare.scales import Axis, Sides
-from fedgen.server.selection import complaint
+from fedgen.server.early_stopping import complaint
 from fedgen.settings.choice import Count, Section, conflict
 from fedgen.settings.experiment import parts_first, set_in
 from fedgen.settings.explain import explain

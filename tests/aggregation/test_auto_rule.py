@@ -12,9 +12,9 @@ from messages import missing
 from fedgen import Experiment, SettingError, aggregate, load_experiment, registry, resume, run, sweep
 from fedgen.aggregation.history import History
 from fedgen.aggregation.mean import Mean
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.federation.auto_rule import apply_defence
-from fedgen.federation.notes import notes
 from fedgen.settings.names import check_names
 
 MOMENTUM = {"name": "worker_momentum", "beta": 0.7}

@@ -11,8 +11,8 @@ from fedgen.aggregation.delta_sum import with_delta
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.krum import MultiKrum
 from fedgen.aggregation.mean import Mean
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.parameters import Layout
 
 WRAPPERS = sorted(registry.members("rule_wrapper"))

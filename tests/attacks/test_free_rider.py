@@ -13,9 +13,9 @@ from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peer_storage import LocalTables
 from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.rejoin import pull_models, returning
-from fedgen.server.rounds.tables import LocalTables
 from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.store.checkpoint import RunState
 

@@ -19,8 +19,8 @@ from fedgen import FedgenError, SettingError, registry
 from fedgen.aggregation.mean import Mean
 from fedgen.attacks.function import FunctionAttack
 from fedgen.contracts import AttackContext, Context
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 from fedgen.server.study.stress_suite import cases_of
@@ -374,7 +374,9 @@ def test_the_reference_lists_every_field_that_a_class_receives():
     text = (ROOT / "docs/reference/classes.md").read_text()
     for kind in (Context, AttackContext):
         assert f"`fedgen.contracts.{kind.__name__}`" in text  # the page shows its docstring
-        assert re.findall(r"^ {4,8}(\w+):", kind.__doc__.partition("Attributes:")[2], re.MULTILINE) == [each.name for each in fields(kind)]
+        assert re.findall(r"^ {4,8}(\w+):", kind.__doc__.partition("Attributes:")[2], re.MULTILINE) == [
+            each.name for each in fields(kind)
+        ]
 
 
 def test_the_example_clips_each_layer_and_remembers_the_trend():

@@ -34,9 +34,9 @@ from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.federation import Federation
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows, columns_of
+from fedgen.server.commands.reference import listing
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.pools.sliced_rows import SlicedRows
-from fedgen.server.reference import listing
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from fedgen.basics.leaves import Leaf, RemoteRef, extract_leaves, restore_leaves, with_leaves
+from fedgen.basics.leaves import LeafPlaceholder, RemoteRef, extract_leaves, restore_leaves, with_leaves
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 
@@ -52,7 +52,7 @@ def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, firs
     assert restore_leaves(outline, [None] * first + leaves) == record
     assert all(isinstance(leaf, int) for leaf in leaves)
     places: list[int] = []
-    with_leaves(outline, Leaf, lambda leaf: places.append(leaf.number))
+    with_leaves(outline, LeafPlaceholder, lambda leaf: places.append(leaf.number))
     assert places == list(range(first, first + len(leaves)))
 
 

@@ -16,8 +16,8 @@ from fedgen import FedgenError, SettingError
 from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.side_channels import cap_weights
 from fedgen.contracts import AttackContext
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 from fedgen.server.compare.runs import read_runs

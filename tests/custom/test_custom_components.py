@@ -19,7 +19,7 @@ from fedgen.contracts import Aggregation, Rule
 from fedgen.data.partition import Dirichlet
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.server.directions import directions
+from fedgen.server.metric_directions import directions
 from fedgen.server.run.start import Result, RunFailed
 from fedgen.settings.experiment import Experiment
 

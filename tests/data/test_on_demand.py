@@ -21,9 +21,9 @@ from fedgen.basics import lazy_samples
 from fedgen.basics.lazy_samples import is_random, reads_on_demand
 from fedgen.custom.data_generators import RandomStates
 from fedgen.data import imported, scan
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.federation.samples import load_dataset
 from fedgen.server.pools.worker_records import setup_of
 from fedgen.server.run.result import Result

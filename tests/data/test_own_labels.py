@@ -382,7 +382,7 @@ def test_an_export_takes_bytes_and_names_further_outputs(tmp_path):
     net = Scaling()
     net.head = nn.Linear(192, 4)
     result = fedgen.run(experiment(labelled(0, 2), net, BYTES), tmp_path / "run")
-    exported = alone.Model(export_model(result.folder, tmp_path / "export"))
+    exported = alone.ExportedModel(export_model(result.folder, tmp_path / "export"))
     assert [each["prediction"] for each in exported.predict(BYTES)] == result.predict(BYTES).labels.tolist()
 
 

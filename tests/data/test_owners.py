@@ -14,9 +14,9 @@ from data_files import write
 
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.test_part import draw_test_mask
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 

@@ -11,8 +11,8 @@ from PIL import Image
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from fedgen import Experiment, SettingError
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.federation.samples import load_dataset
 from fedgen.server.store.pickled_objects import dumps
 

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_in
 
 import fedgen
 from fedgen.basics import lazy_samples
-from fedgen.basics.reading import ReadingReport
+from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients import readers
 from fedgen.clients.reader_process import Packed
 from fedgen.clients.request_loader import RequestLoader

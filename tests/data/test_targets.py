@@ -21,11 +21,11 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED, KINDS, TargetKind
 from fedgen.data.features import Features
 from fedgen.data.partition import Partition, Quantiles
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure
 from fedgen.federation import Federation
 from fedgen.federation.client_split import Holdings
-from fedgen.federation.notes import notes
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.start import Result
 from fedgen.settings.experiment import Experiment

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fedgen.data.text import Text
+from fedgen.data.text import EmbeddedSentences
 from fedgen.errors import SettingError
 
 OWN = """
@@ -34,12 +34,12 @@ def test_text_files_are_encoded_once(
     user_module("own_text", OWN)
     write_csv(tmp_path, "train.csv", ["banana,fruit", '"a, quoted",other', "kiwi,fruit"])
     write_csv(tmp_path, "test.csv", ["fig,fruit"])
-    source = Text(train="train.csv", test="test.csv", encoder="own_text:Lengths", norm=None)
+    source = EmbeddedSentences(train="train.csv", test="test.csv", encoder="own_text:Lengths", norm=None)
     dataset = source.load(tmp_path)
     assert dataset.x.tolist() == [[6, 3, 1], [9, 1, 1], [4, 0, 1]]
     assert dataset.classes == ("fruit", "other")
     assert dataset.y.tolist() == [0, 1, 0]
-    monkeypatch.setattr(Text, "_encode_samples", lambda *_: pytest.fail("encoded again"))
+    monkeypatch.setattr(EmbeddedSentences, "_encode_samples", lambda *_: pytest.fail("encoded again"))
     assert source.load(tmp_path).sha256 == dataset.sha256
 
 
@@ -60,4 +60,6 @@ def test_text_that_cannot_be_read_is_explained(
     for name in ("train.csv", "test.csv"):
         write_csv(tmp_path, name, ["banana,fruit"])
     with pytest.raises(SettingError, match=message):
-        Text(**{"train": "train.csv", "test": "test.csv", "encoder": "own_text:Lengths", **changes}).load(tmp_path)
+        EmbeddedSentences(**{"train": "train.csv", "test": "test.csv", "encoder": "own_text:Lengths", **changes}).load(
+            tmp_path
+        )

@@ -26,9 +26,9 @@ from fedgen.contracts.targets import ORDINARY
 from fedgen.errors import SettingError
 from fedgen.federation.checks import target_types
 from fedgen.server.cli import parser
-from fedgen.server.reference import key_table, listing
+from fedgen.server.commands.reference import key_table, listing
+from fedgen.server.commands.starters import STARTERS, STORED, written_for
 from fedgen.server.run.result import Result
-from fedgen.server.starters import STARTERS, STORED, written_for
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings import combinations

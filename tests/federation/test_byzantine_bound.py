@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fedgen import Experiment
+from fedgen.diagnostics.notes import low_f_note, notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import low_f_note, notes
 
 ALL = {"cohort": 12}
 RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}

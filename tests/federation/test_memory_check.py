@@ -6,7 +6,7 @@ import pytest
 
 from fedgen import Experiment
 from fedgen.errors import SettingError
-from fedgen.server.run import room_check as room
+from fedgen.server.memory_plan import memory_check as room
 from fedgen.server.run.loops import check_federation
 
 MODEL = 4 * (64 * 10 + 10)

@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn import functional
 
 import fedgen
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
-from fedgen.server.exports.alone import Model
+from fedgen.server.exports.alone import ExportedModel
 
 ENDS = {
     "": nn.Identity(),
@@ -221,7 +221,7 @@ def test_an_export_predicts_as_the_run_does(which, model, experiment, run_in, tm
     monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *_: None)  # tracing takes seconds
     result = run_in(experiment(which, **model, training={"method": "ditto"}))
     folder, x = fedgen.export(result.folder, tmp_path / "model", client=1), DATA[which][0][:3]
-    found = [each["probabilities"] for each in Model(folder).predict(x)]
+    found = [each["probabilities"] for each in ExportedModel(folder).predict(x)]
     found = [[*each.values()] if isinstance(each, dict) else each for each in found]
     np.testing.assert_allclose(found, fedgen.predict(result, x, client=1).probabilities, atol=1e-6)
 

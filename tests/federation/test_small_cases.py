@@ -11,9 +11,9 @@ import pytest
 from messages import missing
 
 from fedgen import Experiment, resume, run
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.federation.samples import load_dataset
 from fedgen.server.compare.differences import differing
 from fedgen.server.run.result import Result

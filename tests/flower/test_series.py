@@ -2,13 +2,13 @@
 
 import pytest
 
-from fedgen.flower.server.series import Series
+from fedgen.flower.server.series import MetricSeries
 
 
 def recorded(*rounds, initial=()):
     """Return the metrics of rounds that are given as {"source name": value}, and the notes."""
     notes = []
-    series = Series(lambda text, about: notes.append(text))
+    series = MetricSeries(lambda text, about: notes.append(text))
 
     def keyed(metrics):
         return {tuple(key.split()): value for key, value in dict(metrics).items()}

@@ -13,8 +13,8 @@ from torch.nn.utils.parametrizations import spectral_norm
 
 import fedgen
 from fedgen.custom import objects
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge

@@ -21,7 +21,7 @@ from fedgen.geometry.sampler import augment, draw
 from fedgen.geometry.shapes import geometry_of, shape_of, similarity
 from fedgen.geometry.statistics import Scatter, Statistics, merge, pooled, statistics_of
 from fedgen.geometry.uploads import LowRank, PackedUpload, SumsUpload, Upload, dense_bytes, size_bytes
-from fedgen.machine.generator import Noise
+from fedgen.machine.generator import DeviceNoise
 from fedgen.parameters import Layout
 
 EXACT = {"rtol": 1e-10, "atol": 1e-10}
@@ -353,7 +353,7 @@ def test_sampling_with_a_triangular_root_equals_the_dense_product() -> None:
     whole = torch.randn(300, 300, generator=torch.Generator().manual_seed(0))
     for root in (whole, whole.triu(), whole.triu()[:40], torch.zeros(2, 300)):
         out = torch.empty(1500, 300)
-        draw(out, torch.zeros(1, 300), root, 0.0, Noise(1))
+        draw(out, torch.zeros(1, 300), root, 0.0, DeviceNoise(1))
         generator, rows = torch.Generator().manual_seed(1), len(root) if root.any() else 0
         parts = [torch.empty(size, rows).normal_(generator=generator) for size in (1024, 476)]
         torch.testing.assert_close(out, torch.cat(parts) @ root[:rows], rtol=1e-4, atol=1e-4)

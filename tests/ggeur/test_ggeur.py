@@ -22,7 +22,7 @@ from fedgen.contracts import AttackContext, Rows, Samples
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.geometry.heads import ridge
-from fedgen.geometry.sampler import Recall
+from fedgen.geometry.sampler import AugmentationCache
 from fedgen.geometry.statistics import pooled, statistics_of
 from fedgen.geometry.uploads import size_bytes
 from fedgen.ggeur.method import COUNTS, MEANS, PROTOTYPES, ROOTS, TRUSTED, Ggeur
@@ -219,7 +219,7 @@ def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.
     monkeypatch.setattr("fedgen.geometry.sampler.MAX_CACHE_BYTES", 100)
     from fedgen.geometry.sampler import AugmentedSet
 
-    recall, places = Recall(), torch.arange(2)
+    recall, places = AugmentationCache(), torch.arange(2)
     made = [AugmentedSet(torch.zeros(20, 1), torch.zeros(20), 2) for _ in range(4)]
     for client in (0, 1):
         assert recall.get(client, (), places, lambda client=client: made[client]) is made[client]

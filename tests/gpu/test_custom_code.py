@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
 from fedgen.machine.generator import drawing_on_host
-from fedgen.server.gpu_doctor import distance
+from fedgen.server.doctor.gpu import distance
 
 CASES = {}
 """Name -> function that returns the tables of an experiment, as a script would write them for a device."""

@@ -12,8 +12,8 @@ from on_gpus import completed
 from peft_models import TOKENS, compute_loss, emulate_kernels, load_with_lora, tiny_7b_example, with_own_loss
 
 import fedgen
+from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
-from fedgen.federation.step_memory import memory_plan
 
 pytestmark = [pytest.mark.usefixtures("one_gpu"), pytest.mark.all_cases]
 

@@ -17,12 +17,12 @@ from torch.distributed import ProcessGroupGloo
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost
-from fedgen.server import transfer_doctor
+from fedgen.server.doctor import transfer as transfer_doctor
 from fedgen.server.pools import process_groups
-from fedgen.server.pools.group_failures import Failure, group_error
+from fedgen.server.pools.group_failures import RankFailure, group_error
 from fedgen.server.pools.pool import Usage
 from fedgen.server.pools.process_groups import Membership
-from fedgen.server.pools.rank import Command, Rank, Reply
+from fedgen.server.pools.rank import Command, Rank, RankReply
 from fedgen.server.pools.ray_group import confirm_connection
 from fedgen.server.pools.worker_output import show_output
 from fedgen.server.run.pool_factory import PoolFactory
@@ -136,7 +136,7 @@ class ForkedGroup:
             if rank not in replies:
                 if not self._pipes[rank].poll(0.5):
                     os.kill(pid, signal.SIGUSR1)
-                replies[rank] = self._receive(rank) if self._pipes[rank].poll(2) else Reply(broken=Failure())
+                replies[rank] = self._receive(rank) if self._pipes[rank].poll(2) else RankReply(broken=RankFailure())
         losses = [f"worker {rank} died" for rank, reply in replies.items() if reply is None]
         failures = {f"rank {rank} (a fork)": reply.broken for rank, reply in sorted(replies.items()) if reply}
         error = group_error(losses, failures, not self.is_intact, self._has_connected)

@@ -10,8 +10,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from fedgen import registry
+from fedgen.server.commands.starters import written_for
 from fedgen.server.experiment_file import pair
-from fedgen.server.starters import written_for
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.names import types_of
 from fedgen.settings.sections import ModelSection

@@ -105,7 +105,7 @@ def counted(experiment: Experiment, folder: Path, workers: int) -> tuple[list[Co
         patch.setattr(loop, "run_round", counting_run_round)
         patch.setattr(Recovery, "retrieve", lambda *arguments: None)
         if workers:
-            patch.setattr(Runner, "_pool", lambda runner, *others: GpuCluster(runner.federation, tracer, workers))
+            patch.setattr(Runner, "_start_pool", lambda runner, *others: GpuCluster(runner.federation, tracer, workers))
         with pytest.raises(CountedError):
             run(on_gpus, folder / "run")
     return rounds, sizes[0]

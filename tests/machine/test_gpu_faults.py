@@ -33,7 +33,7 @@ def made_for_inference() -> nn.Module:
 @pytest.mark.parametrize("settled", [False, True])
 def test_a_module_that_is_made_in_evaluation_mode_trains_in_training_mode(settled: bool, gpu: torch.device) -> None:
     model = Model(made_for_inference, cross_entropy, {}, settled=settled)
-    for placed in (model, model.but(device=gpu)):
+    for placed in (model, model.replace(device=gpu)):
         assert all(part.training for part in placed.scratch.modules())
 
 

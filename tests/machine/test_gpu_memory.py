@@ -20,7 +20,7 @@ from tracer import Tracer
 
 import fedgen.server.pools.ray_cluster
 import fedgen.server.pools.ray_workers
-from fedgen.clients.worker import Greeting
+from fedgen.clients.worker import WorkerStartup
 from fedgen.engines.stacked import Stacked
 from fedgen.engines.vmap import Vmap
 from fedgen.errors import FedgenError
@@ -126,10 +126,12 @@ def test_a_gpu_error_is_not_blamed_on_clients(
 
 def test_a_worker_that_finds_no_memory_at_its_start_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     pool = object.__new__(RayPool)
-    pool._ray = SimpleNamespace(get=lambda ref: Greeting(1, failure="the GPU has too little memory", crowded=True))
+    pool._ray = SimpleNamespace(
+        get=lambda ref: WorkerStartup(1, failure="the GPU has too little memory", out_of_memory=True)
+    )
     pool._connection = SimpleNamespace(own=True)  # type: ignore[assignment]
     pool._room = WorkerPlaces(pool._ray, 0, 4)
-    pool._slots = [WorkerSlot("actor", f"greeting {number}") for number in range(4)]
+    pool._slots = [WorkerSlot("actor", f"startup {number}") for number in range(4)]
     pool._on_event = lambda event, reason: reasons.append(reason)
     reasons: list[str] = []
     hired: list[int] = []

@@ -19,7 +19,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine import chacha, exact_noise
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import Noise, drawing_on_host
+from fedgen.machine.generator import DeviceNoise, drawing_on_host
 from fedgen.settings.experiment import Experiment
 
 
@@ -83,7 +83,7 @@ def test_secret_noise_of_a_gpu_is_normal_and_ignores_all_seeds() -> None:
 
 def test_comparisons_can_draw_on_the_host() -> None:
     with Tracer() as tracer, tracer.counting() as counts, drawing_on_host():
-        assert Noise(1, GPU).normal(5).tolist() == Noise(1).normal(5).tolist()
+        assert DeviceNoise(1, GPU).normal(5).tolist() == DeviceNoise(1).normal(5).tolist()
     assert counts.uploaded == 20
 
 

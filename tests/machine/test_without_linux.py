@@ -19,7 +19,7 @@ from without_linux import ATTRIBUTES, C_FUNCTIONS, FOLDERS
 from fedgen import Experiment, load_experiment, run
 from fedgen.federation import Federation
 from fedgen.machine import linux
-from fedgen.server import doctor
+from fedgen.server.doctor import machine as doctor
 from fedgen.server.run import backend
 from fedgen.server.run.chaos import descendants
 from fedgen.server.study import sweep
@@ -72,7 +72,7 @@ def test_another_backend_replaces_the_process_pool(
     chosen = backend.backend_of(Federation(experiment), {})
     assert chosen.name == expected
     assert "Linux" in chosen.reason
-    assert sweep._at_once("auto", experiment, runs=8) == (1 if expected == "ray" else 4)
+    assert sweep._count_concurrent_runs("auto", experiment, runs=8) == (1 if expected == "ray" else 4)
 
 
 def test_child_processes_are_found_by_their_command(macos: None) -> None:

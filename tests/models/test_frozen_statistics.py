@@ -8,8 +8,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import fedgen
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.models.resnet import ResNet
 
 

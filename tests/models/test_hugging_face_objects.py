@@ -10,9 +10,9 @@ from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 import fedgen
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
 pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
@@ -65,7 +65,7 @@ def test_copies_share_quantised_weights_and_keep_their_scales(folder, kind):
     given = load_with_lora(folder / "llama", kind).eval()
     expected = compute_loss(given, TEST_BATCH)  # this pass moves the scales of 8-bit weights
     model = Federation(with_own_loss({"name": given})).learner.model
-    copies = [model.fresh().eval(), model.but(settled=False).fresh().eval(), model.module.eval()]
+    copies = [model.fresh().eval(), model.replace(settled=False).fresh().eval(), model.module.eval()]
     assert all(torch.equal(compute_loss(module, TEST_BATCH), expected) for module in [*copies, given])
     places = [[weight.data_ptr() for weight in each.parameters() if not weight.requires_grad] for each in copies]
     assert places[0] == places[1] == places[2]

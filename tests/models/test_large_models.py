@@ -28,9 +28,9 @@ from fedgen import Experiment, Observer, RoundRecord, run
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.worker import Worker, WorkerSetup
 from fedgen.data.hub import planning
+from fedgen.diagnostics.step_memory import MemoryPlan, memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation, learning
-from fedgen.federation.step_memory import MemoryPlan, memory_plan
 from fedgen.models import pretrained
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel, Outputs

@@ -12,12 +12,12 @@ from messages import missing
 from paths import ROOT
 
 from fedgen import Experiment, run
-from fedgen.data.text import Text
+from fedgen.data.text import EmbeddedSentences
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.table import read_columns
 from fedgen.models import minilm
-from fedgen.models.text_encoder import MiniLm
+from fedgen.models.text_encoder import MiniLmEncoder
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[text]" runs this test')
 
@@ -63,7 +63,7 @@ def test_embeddings_are_the_mean_pooled_states_of_transformers(small: Path) -> N
     texts = ["Abba.", "b", "a b A x. " + 9 * "ab ", "", "[SEP] a\ufffd"]
     rows = [[2, 9, 8, 7, 10, 3], [2, 6, 3], [2, 5, 6, 5, 1, 10, 9, 9, 9, 3], [2, 3], [2, 1, 1, 1, 1, 3]]
     bert = transformers.AutoModel.from_pretrained(small).eval()
-    for row, found in zip(rows, MiniLm(tokens=10, batch=3, layers=(2, 1)).encode(texts), strict=True):
+    for row, found in zip(rows, MiniLmEncoder(tokens=10, batch=3, layers=(2, 1)).encode(texts), strict=True):
         states = bert(torch.tensor([row]), output_hidden_states=True).hidden_states
         expected = [torch.nn.functional.normalize(states[layer][0].mean(0), dim=0) for layer in (2, 1)]
         torch.testing.assert_close(found, torch.cat(expected))
@@ -73,7 +73,7 @@ def test_texts_are_encoded_once_and_truncated_ones_are_counted(small: Path, tmp_
     write_csv(tmp_path / "train.csv", ["a b a b a b,x", "a,y", "b,x"])
     write_csv(tmp_path / "test.csv", ["a b,x"])
     for _ in range(2):
-        dataset = Text(train="train.csv", test="test.csv", parameters={"tokens": 6}).load(tmp_path)
+        dataset = EmbeddedSentences(train="train.csv", test="test.csv", parameters={"tokens": 6}).load(tmp_path)
         assert dataset.input_shape == (WIDTH,)
         assert not missing(dataset.remarks[0], "train.csv", "1 of 3", "4 words")
     assert len(list((tmp_path / "encoded").iterdir())) == 1
@@ -102,7 +102,7 @@ def test_minilm_is_trained_under_the_names_of_stored_runs(small: Path, tmp_path:
 
 @pytest.mark.usefixtures("published")
 def test_minilm_gives_the_expected_sentence_similarities() -> None:
-    food, bread, baby = MiniLm().encode(
+    food, bread, baby = MiniLmEncoder().encode(
         ["A man is eating food.", "A man is eating a piece of bread.", "The girl is carrying a baby."]
     )
     assert float(food @ bread) == pytest.approx(0.7553, abs=1e-3)
@@ -115,4 +115,4 @@ def test_minilm_gives_the_embeddings_that_banking77_comes_with(data_dir: Path) -
     [texts] = read_columns(data_dir / "banking77" / "train.csv", ["text"])
     with np.load(data_dir / "banking77" / "minilm.npz") as file:
         expected = torch.from_numpy(file["x_train"][::200].astype(np.float32))
-    assert (MiniLm().encode(texts[::200]) * expected).sum(1).min() > 0.9999
+    assert (MiniLmEncoder().encode(texts[::200]) * expected).sum(1).min() > 0.9999

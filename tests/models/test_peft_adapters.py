@@ -15,9 +15,9 @@ from language_models import CHAT, CORPUS, TEXTS, finetuning, save_language_model
 from safetensors.torch import load_file, save_file
 
 import fedgen
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.cli import main
 from fedgen.server.run.loops import check_federation
 from fedgen.server.run.trained_model import trained_model

@@ -17,7 +17,7 @@ from fedgen.contracts.targets import Targets
 from fedgen.data.texts import pad_tokens
 from fedgen.federation import Federation
 from fedgen.models.pretrained import Transformers
-from fedgen.models.pretrained_tokens import Transformers as Tokens
+from fedgen.models.pretrained_tokens import TransformersTokenizer as Tokens
 
 transformers = pytest.importorskip("transformers", reason="pip install transformers runs this test")
 

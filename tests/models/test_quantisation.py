@@ -12,9 +12,9 @@ from safetensors.torch import load_file
 
 import fedgen
 from fedgen.data.hub import planning
+from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.step_memory import memory_plan
 from fedgen.models.quantised import marked_layers
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump

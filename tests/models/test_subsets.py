@@ -14,7 +14,7 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.models.last_layer import LastLayer, made_last
-from fedgen.models.low_rank import Lora, LowRank, merge_adapters
+from fedgen.models.low_rank import Lora, LowRankUpdate, merge_adapters
 from fedgen.models.stand_ins import copy_module
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
@@ -154,7 +154,7 @@ def test_adapters_beside_weights_compute_what_merged_weights_do(layer: str) -> N
     x = torch.randint(9, (3, 4)) if isinstance(module[0], nn.Embedding) else torch.randn(3, 4, 4)
     before = {name: value.clone() for name, value in module[0].state_dict().items()}
     Lora(rank=2, patterns=("0.weight",)).choose(module)
-    adapter = next(each for each in module.modules() if isinstance(each, LowRank))
+    adapter = next(each for each in module.modules() if isinstance(each, LowRankUpdate))
     nn.init.normal_(adapter.b)
     copy = copy_module(module)
     outputs = module[0](x)

@@ -16,8 +16,8 @@ import fedgen
 from fedgen import Experiment, Result, SettingError, registry
 from fedgen.attacks.base import BaseAttack
 from fedgen.contracts import PrivacyCost
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.machine.exact_noise import MORE, clipping_factors
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import clip_rows

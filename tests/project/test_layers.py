@@ -4,6 +4,7 @@ import ast
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterator
 from functools import cache
 from importlib.util import resolve_name
@@ -404,7 +405,7 @@ def importers(plugin: str) -> set[str]:
 
 
 def test_only_the_registry_the_command_line_and_the_facade_name_a_plugin() -> None:
-    assert importers("tables") == {"fedgen", "fedgen.registry", "fedgen.server.commands"}
+    assert importers("tables") == {"fedgen", "fedgen.registry", "fedgen.server.commands.single_run"}
     assert importers("sites") == {"fedgen.registry", "fedgen.server.cli"}
     assert importers("spsa") == {"fedgen.registry"}
     assert importers("fedsyn") == set()
@@ -421,3 +422,13 @@ def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:
     loaded = {room_of(name) for name in ended.stderr.split() if name.startswith("fedgen.")}
     assert "federation" in loaded
     assert not loaded & {"tables", "sites", "spsa", "fedsyn", "ggeur", "flower"}
+
+
+def test_no_two_classes_share_a_name():
+    names = Counter(
+        node.name
+        for path in modules().values()
+        for node in parse(path.read_text("utf-8")).body
+        if isinstance(node, ast.ClassDef)
+    )
+    assert [name for name, count in names.items() if count > 1] == []

@@ -29,7 +29,7 @@ EXEMPT = {
     "server/pools/rank_pool.py": "it passes the error on",
     "server/pools/ray_cluster.py": "it passes the error on",
     "server/run/runner.py": "the run fails, and raises a bug",
-    "server/workflow_doctor.py": "the process fails",
+    "server/doctor/workflows.py": "the process fails",
 }
 """File -> the reason why its handlers of all exceptions hide nothing."""
 

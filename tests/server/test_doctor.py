@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from fedgen.errors import FedgenError
-from fedgen.server import doctor
 from fedgen.server.cli import main
-from fedgen.server.doctor import Finding, as_text, examine
+from fedgen.server.doctor import machine as doctor
+from fedgen.server.doctor.machine import Finding, as_text, examine
 
 
 @pytest.fixture

@@ -16,9 +16,10 @@ from tracer import Tracer
 import fedgen.judging.judge
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.machine.device import gpus
-from fedgen.server import gpu_doctor, workflow_doctor
 from fedgen.server.cli import main
-from fedgen.server.gpu_doctor import CASES, TOLERANCE, GpuReport, MethodCheck, as_table, distance, experiment_of
+from fedgen.server.doctor import gpu as gpu_doctor
+from fedgen.server.doctor import workflows as workflow_doctor
+from fedgen.server.doctor.gpu import CASES, TOLERANCE, GpuReport, MethodCheck, as_table, distance, experiment_of
 from fedgen.server.run.start import run
 
 Output = pytest.CaptureFixture[str]
@@ -113,7 +114,7 @@ def test_every_gpu_of_ray_is_examined_once_by_a_process_of_its_own(monkeypatch: 
         sys.path.append(tests)
         from pretended import PretendedGpu
 
-        from fedgen.server import gpu_doctor
+        from fedgen.server.doctor import gpu as gpu_doctor
 
         gpu_doctor.CASES = {"mean": {"federation": {"cohort": 2}}}
         with PretendedGpu():

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from fedgen import registry
-from fedgen.server import starters as parts
-from fedgen.server.reference import listing
+from fedgen.server.commands import starters as parts
+from fedgen.server.commands.reference import listing
 
 
 @pytest.mark.parametrize("kind", [None, "rule", "gan_networks"])
 def test_listing_needs_no_torch(kind: str | None) -> None:
     program = (
-        "import sys; from fedgen.server.starters import list_components; "
+        "import sys; from fedgen.server.commands.starters import list_components; "
         f"print(list_components({kind!r})); print('torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

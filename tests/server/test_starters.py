@@ -10,8 +10,8 @@ from paths import ROOT
 
 from fedgen import run
 from fedgen.server.cli import main
+from fedgen.server.commands.starters import STARTERS, TEMPLATES
 from fedgen.server.experiment_file import load_experiment
-from fedgen.server.starters import STARTERS, TEMPLATES
 
 EXAMPLES = ROOT / "examples"
 

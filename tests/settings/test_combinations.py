@@ -10,9 +10,9 @@ import pytest
 from fedgen import Experiment
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import TargetKind
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.methods.feddyn import FedDyn
 from fedgen.methods.sgd import LocalSgd
 from fedgen.server.cli import main

@@ -22,8 +22,8 @@ from fedgen.server.report.header import subtitle
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import chosen_words
 from fedgen.server.words import graph_rows
+from fedgen.settings.display_names import KINDS, SETTINGS, part_in_words
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.in_words import KINDS, SETTINGS, part_in_words
 
 
 def known_settings() -> set[str]:

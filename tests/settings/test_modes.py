@@ -14,9 +14,9 @@ from messages import missing
 from paths import ROOT
 
 from fedgen.aggregation.krum import MultiKrum
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.methods.sgd import LocalSgd
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import Result

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from messages import missing
 
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.cli import main
 from fedgen.server.run.start import Result, resume
 from fedgen.server.store.journal import read_lines

@@ -13,9 +13,9 @@ from simulated_cluster import simulate
 
 from fedgen import Experiment, registry, replay, resume, stress
 from fedgen.aggregation.median import Median
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.store import checkpoint
 from fedgen.server.store.journal import read_lines
 from fedgen.spsa.commutative import add_units

@@ -19,7 +19,7 @@ from fedgen.server.run.result import RunFailed
 from fedgen.server.store.journal import read_lines, read_rounds
 from fedgen.spsa.exhibits import tabulate_last_step
 from fedgen.spsa.log import LogFormat, LogRecord, read_records
-from fedgen.spsa.replica import Messages
+from fedgen.spsa.replica import SpsaMessages
 
 ROUNDS = 12
 
@@ -365,6 +365,6 @@ def test_clients_learn_by_single_bytes(tmp_path: Path) -> None:
 
 def test_the_report_shows_the_derivatives_of_the_last_step() -> None:
     log_format = LogFormat(clients=4, samples=1, code="int8", hash_every=0)
-    received = Messages(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
+    received = SpsaMessages(np.array([0, 2, 3]), np.array([[5], [-7], [0]], np.int8))
     rows = tabulate_last_step(log_format, log_format.encode(LogRecord(0, received), b"")).rows
     assert [row[:3] for row in rows] == [(0, 5.0, "rises"), (2, -7.0, "falls"), (3, 0.0, "stays")]

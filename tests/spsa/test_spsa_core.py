@@ -15,7 +15,7 @@ from fedgen.spsa.codes import CODES, compute_scale, find_level
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import DamagedLog, LogFormat, LogRecord, read_records
 from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
-from fedgen.spsa.replica import Messages, Replica
+from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.streams import Streams
 
 WEIGHT_COUNT = 150
@@ -37,9 +37,9 @@ def compute_loss(replica: Replica, client: int) -> float:
     return float((replica.weights.double() - target).square().sum() / 2)
 
 
-def measure_round(replica: Replica, step: int, clients: list[int]) -> Messages:
+def measure_round(replica: Replica, step: int, clients: list[int]) -> SpsaMessages:
     sent = [replica.measure(step, client, lambda client=client: compute_loss(replica, client))[0] for client in clients]
-    return Messages(np.array(clients), np.stack(sent))
+    return SpsaMessages(np.array(clients), np.stack(sent))
 
 
 def generate_signs(step: int, number: int, size: int = WEIGHT_COUNT) -> Array:
@@ -102,7 +102,7 @@ def test_a_loss_that_is_not_finite_gives_no_derivative(code: str) -> None:
 def test_weight_decay_is_unbiased_on_the_grid() -> None:
     replica = build_replica(build_recipe(weight_decay=1e-5, lr=lambda step: 1.0), size=1000)
     before = replica.weights.clone()
-    zero_message = Messages(np.array([0]), np.zeros((1, 1), np.int8))
+    zero_message = SpsaMessages(np.array([0]), np.zeros((1, 1), np.int8))
     for step in range(200):
         replica.apply(step, zero_message)
     shrunk = (replica.weights / before)[before.abs() > 0.1]
@@ -175,7 +175,7 @@ def test_scales_and_steps_stay_within_bounds() -> None:
     for number in (0, 127):
         replica = build_replica(build_recipe(pool=4))
         for step in range(1200):
-            replica.apply(step, Messages(np.arange(2), np.full((2, 1), number, np.int8)))
+            replica.apply(step, SpsaMessages(np.arange(2), np.full((2, 1), number, np.int8)))
         assert np.isfinite(replica.recipe.code.encode(np.ones(1), replica.level)).all()
         assert float(replica.weights.abs().max()) <= replica.grid.limit
 
@@ -191,7 +191,7 @@ def run_steps(
         present_clients = [client for client in range(len(replicas)) if client not in absent_clients]
         sent = [replicas[client].measure(step, client, lambda client=client: compute_loss(replicas[client], client))[0]
                 for client in present_clients]  # fmt: skip
-        received = Messages(np.array(present_clients), np.stack(sent))
+        received = SpsaMessages(np.array(present_clients), np.stack(sent))
         for client in present_clients:
             replicas[client].apply(step, received)
         digest = replicas[present_clients[0]].digest() if log_format.has_hash(step) else b""
@@ -228,7 +228,7 @@ def test_a_log_ends_at_a_torn_record_and_names_a_damaged_one(code: str) -> None:
         clients = np.flatnonzero(generator.random(11) < 0.7)
         numbers = CODES[code].encode(generator.normal(size=(len(clients), 2)), -20)
         digest = bytes(32) if log_format.has_hash(step) else b""
-        written_records.append(LogRecord(step, Messages(clients, numbers), digest))
+        written_records.append(LogRecord(step, SpsaMessages(clients, numbers), digest))
         data = log_format.encode(written_records[-1], data)
         starts.append(len(log))
         log += data

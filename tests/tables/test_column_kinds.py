@@ -14,7 +14,7 @@ from data_files import load, write
 
 from fedgen import Experiment, run
 from fedgen.errors import SettingError
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.parameters import Array
 from fedgen.server.cli import main
 from fedgen.tables import columns as kinds
@@ -35,7 +35,7 @@ class Duration(NotationKind):
     plural = "durations"
 
     def numbers(
-        self, table: Table, name: str, cells: Collection[str], told: ReadingHints
+        self, table: CellTable, name: str, cells: Collection[str], told: ReadingHints
     ) -> tuple[Mapping[str, float], str]:
         found = {cell: FORM.fullmatch(cell) for cell in cells if "h" in cell or "min" in cell}
         minutes = {cell: 60.0 * int(each[1] or 0) + int(each[2] or 0) for cell, each in found.items() if each}

@@ -14,8 +14,8 @@ from data_files import load, write
 from messages import missing
 from sklearn.preprocessing import StandardScaler
 
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.federation.samples import load_dataset
 from fedgen.files.parquet import read_parquet
 from fedgen.server.run.result import Result

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgen.files.numerals import Numerals
-from fedgen.files.table import Table
+from fedgen.files.table import CellTable
 from fedgen.tables.column_kind import ReadingHints
 from fedgen.tables.columns import plain_numbers
 
@@ -39,7 +39,7 @@ def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], mark
         "count": [written(number, marks, 0) for number in numbers],
         "size": ["0" + marks[0] + "5"] * len(numbers),
     }
-    table = Table(columns, [(Path("t.csv"), row) for row in range(len(numbers))])
+    table = CellTable(columns, [(Path("t.csv"), row) for row in range(len(numbers))])
     assert [*map(float, plain_numbers(table, columns, ReadingHints([""])).columns["count"])] == numbers
 
 

@@ -20,7 +20,7 @@ from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import Targets
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.machine.generator import Noise
+from fedgen.machine.generator import DeviceNoise
 from fedgen.models.model import Model
 from fedgen.server.compare import runs as compared
 from fedgen.server.run.result import RunStopped
@@ -52,14 +52,14 @@ def short(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("area", [1 / 64, 0.25])
 def test_the_projection_of_masks_is_that_of_a_root_finder(area: float) -> None:
-    masks = 2 * Noise(0).normal(4, 1, 6, 9)
+    masks = 2 * DeviceNoise(0).normal(4, 1, 6, 9)
     for mask, projected in zip(masks, within_area(masks, area), strict=True):
         threshold = brentq(lambda t, mask=mask: float((mask - t).clamp(0, 1).mean()) - area, -20, 20)
         torch.testing.assert_close(projected, (mask - threshold).clamp(0, 1), atol=1e-4, rtol=0)
 
 
 def test_the_loss_is_its_formula_sample_by_sample() -> None:
-    noise = Noise(1)
+    noise = DeviceNoise(1)
     weights, old = noise.normal(2, 32, 3)
     images, y, chosen = noise.uniform(4, 2, 4, 4), torch.tensor([0, 2, 1, 1]), torch.tensor([1, 0, 0, 1])
     triggers = Triggers(noise.uniform(2, 1, 4, 4), noise.uniform(2, 2, 4, 4), torch.tensor([2, 1]), torch.zeros(2))
@@ -79,7 +79,7 @@ def test_the_grid_search_finds_a_trigger_that_has_no_gradient() -> None:
         corner = x[:, :, -3:, :3].mean((2, 3))
         return torch.stack([torch.zeros(len(x)), 5.0 * ((corner[:, 0] > 0.99) & (corner[:, 1] < 0.01))], 1)
 
-    masks, colours = best_squares(classify, Noise(2).uniform(20, 2, 12, 16), 9 / 192, Noise(3))
+    masks, colours = best_squares(classify, DeviceNoise(2).uniform(20, 2, 12, 16), 9 / 192, DeviceNoise(3))
     assert masks[1].sum() == masks[1, 0, -3:, :3].sum() == 9
     assert colours[1].flatten().tolist() == [1, 0]
 
@@ -90,7 +90,7 @@ def test_inversion_finds_the_place_colour_and_class_of_a_planted_trigger() -> No
         zero = torch.zeros(len(x))
         return torch.stack([zero, 10 * (patch[:, 0] - patch[:, 1]) - 5, zero], 1)
 
-    found = invert_triggers(classify, Noise(2).uniform(20, 2, 16, 16), torch.arange(3), 1 / 16, Noise(3))
+    found = invert_triggers(classify, DeviceNoise(2).uniform(20, 2, 16, 16), torch.arange(3), 1 / 16, DeviceNoise(3))
     assert found.masks[1, 0, 9:13, 2:6].mean() > 0.9
     assert found.patterns[1, :, 9:13, 2:6].mean((1, 2)).tolist() == pytest.approx([1, 0], abs=0.01)
     assert found.losses.argmin() == 1
@@ -100,7 +100,7 @@ def test_inversion_finds_the_place_colour_and_class_of_a_planted_trigger() -> No
 @pytest.mark.usefixtures("short")
 @pytest.mark.parametrize("shape", [(8, 8), (3, 8, 10), (8, 10, 3)])
 def test_any_image_layout_and_number_of_classes_and_nothing_else_changes(shape: tuple[int, ...]) -> None:
-    x, y = Noise(4).uniform(5, *shape), torch.tensor([0, 3, 11, 12, 5])
+    x, y = DeviceNoise(4).uniform(5, *shape), torch.tensor([0, 3, 11, 12, 5])
     layers = lambda: nn.Sequential(nn.Flatten(), nn.Dropout(), nn.Linear(x[0].numel(), 13), nn.BatchNorm1d(13))  # noqa: E731
     model = Model(layers, nn.functional.cross_entropy, {})
     row = model.row_of(model.module).detach()
@@ -220,7 +220,7 @@ def test_one_output_is_unlearned_as_the_second_of_two_logits(scale) -> None:
         model = Model(lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 1), last), cross_entropy, {}, form=form)
         return unlearn_backdoors(model, model.row_of(model.module).detach(), x, y, 2, 0.05, seed=7)
 
-    x, y, cross_entropy = Noise(4).uniform(6, 1, 8, 8), torch.arange(6) % 2, nn.functional.cross_entropy
+    x, y, cross_entropy = DeviceNoise(4).uniform(6, 1, 8, 8), torch.arange(6) % 2, nn.functional.cross_entropy
     form = OutputForm(Targets("classes", 2, ("0", "1")), scale, binary=True)
     found = unlearned(nn.Identity() if scale == "logits" else nn.Sigmoid(), form)
     torch.testing.assert_close(found, unlearned(Padded(), None), atol=1e-3, rtol=0)

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from fedgen.engines.backward.products import (
     ATEN,
     WRITTEN,
-    Conv2d,
-    Linear,
+    GanConv2d,
+    GanLinear,
     ManualBackward,
     PreparedLayer,
     Saved,
@@ -54,7 +54,9 @@ def chain_of(module: nn.Module, prefix: str) -> Chain:
     """Build the explicit form of a layer or a sequence. Raises SettingError if a layer has none."""
     layers = _layers(module, prefix)
     for before, layer in pairwise(layers):
-        if isinstance(layer, Relu | LeakyRelu) and isinstance(before, Linear | Conv2d | LayerNorm | GroupNorm):
+        if isinstance(layer, GanRelu | LeakyRelu) and isinstance(
+            before, GanLinear | GanConv2d | GanLayerNorm | GroupNorm
+        ):
             layer.in_place = True  # the previous layer does not save its output
     return Chain(tuple(layers))
 
@@ -101,7 +103,7 @@ class Norm:
 
 
 @manual_backward_of(nn.LayerNorm)
-class LayerNorm(Norm):
+class GanLayerNorm(Norm):
     """y = w (x - mean) / sqrt(variance + eps) + b over the last dimensions."""
 
     def __init__(self, module: nn.LayerNorm, prefix: str) -> None:
@@ -153,7 +155,7 @@ class PlainBackward:
 
 
 @manual_backward_of(nn.ReLU)
-class Relu(PlainBackward):
+class GanRelu(PlainBackward):
     """y = max(x, 0)."""
 
     def __init__(self, module: nn.ReLU, prefix: str) -> None:
@@ -194,7 +196,7 @@ class LeakyRelu(PlainBackward):
 
 
 @manual_backward_of(nn.Tanh)
-class Tanh(PlainBackward):
+class GanTanh(PlainBackward):
     """y = tanh(x)."""
 
     def forward(self, ready: PreparedLayer, x: Tensor) -> tuple[Tensor, Saved]:

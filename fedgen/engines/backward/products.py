@@ -120,7 +120,7 @@ def _length(vector: Tensor) -> float:
 
 @manual_backward_of(nn.Linear)
 @manual_backward_of(SpectralLinear)
-class Linear:
+class GanLinear:
     """y = x W^T / norm + b."""
 
     def __init__(self, module: nn.Linear, prefix: str) -> None:
@@ -149,7 +149,7 @@ class Linear:
 @manual_backward_of(nn.Conv2d)
 @manual_backward_of(SpectralConv2d)
 @manual_backward_of(nn.ConvTranspose2d)
-class Conv2d:
+class GanConv2d:
     """Convolutions and transposed ones, with images channels-last."""
 
     def __init__(self, module: nn.Conv2d | nn.ConvTranspose2d, prefix: str) -> None:

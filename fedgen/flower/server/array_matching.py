@@ -39,7 +39,7 @@ class Part:
 
 
 @dataclass(frozen=True, eq=False)
-class Match:
+class MatchedReply:
     """A training reply, as far as it holds the model.
 
     Attributes:
@@ -156,7 +156,7 @@ class Matcher:
         self._began_as_zeros: dict[tuple[str, Shape], bool] = {}
         self._holds_model: dict[tuple[str, Shape], bool] = {}
 
-    def match(self, message: Message, reply: Message) -> Match:
+    def match(self, message: Message, reply: Message) -> MatchedReply:
         sent_parts, parts = parts_of(message.content), parts_of(reply.content)
         sent = {name: array for part in sent_parts for name, array in part.arrays.items()}
         values = {name: array for part in parts for name, array in part.arrays.items()}
@@ -174,7 +174,7 @@ class Matcher:
         others = {name: decode_array(array) for name, array in arrays.items() if name not in values and array.data}
         bypassing = [("arrays", name) for name in values if sent and name not in covered]
         bypassing += [("integers or bytes", name) for name, array in others.items() if array.ndim]
-        return Match(
+        return MatchedReply(
             client=message.metadata.dst_node_id - private.FIRST_NODE,
             reply=reply,
             values={name: values[name] for name in sorted(trained if sent else values)},

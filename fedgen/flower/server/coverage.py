@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from fedgen.flower.server.array_matching import Match, size_of
+from fedgen.flower.server.array_matching import MatchedReply, size_of
 from fedgen.server.words import format_count, join_words
 
 NAMED = 3
@@ -29,7 +29,7 @@ class Coverage:
     has_start: bool = False
     bypassing: dict[str, dict[str, None]] = field(default_factory=dict)
 
-    def add(self, matches: Sequence[Match]) -> None:
+    def add(self, matches: Sequence[MatchedReply]) -> None:
         for match in matches:
             self.arrays, self.values = max(self.arrays, len(match.values)), max(self.values, size_of(match.values))
             self.has_start |= bool(match.counterparts)

@@ -27,14 +27,14 @@ from fedgen.flower.server.folder import nodes_note
 from fedgen.flower.server.grid import Deliver, SimulatedGrid, error_reply, start_workers
 from fedgen.flower.server.outputs import ServerOutputs
 from fedgen.flower.server.screening import Screened, Screening
-from fedgen.flower.server.series import Key, Series
+from fedgen.flower.server.series import Key, MetricSeries
 from fedgen.machine.generator import seed_global_generators
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Control, Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, note_not_finite
 from fedgen.server.rounds.peers import inbox_of_all
-from fedgen.server.rounds.star import StarLoop, note_redrawn
+from fedgen.server.rounds.star import StarLoop, log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.tensor_file import save_tensors
 from fedgen.server.words import format_count, round_name
@@ -84,7 +84,7 @@ class AppLoop(StarLoop):
         server = method.start_server()
         with private.observing() as created:
             context = Context(0, private.SERVER_NODE, {}, RecordDict(), dict(method.config))
-            recorder = Recorder(session, control, ServerOutputs(created, context))
+            recorder = RoundRecorder(session, control, ServerOutputs(created, context))
             grid = SimulatedGrid(session, recorder.exchange)
             context.run_id = grid.run.run_id
             private.enter_run(context.run_id)
@@ -134,7 +134,7 @@ def _is_training(kind: str) -> bool:
     return kind.partition(".")[0] == "train"
 
 
-class Recorder:
+class RoundRecorder:
     """Screens the replies to a ServerApp, and commits a round when the next one begins."""
 
     def __init__(self, session: Session, control: Control, outputs: ServerOutputs) -> None:
@@ -143,7 +143,7 @@ class Recorder:
         self._round = AppRound()
         self._sent: Mapping[str, Array] = {}
         self._digest = 0
-        self._series = Series(control.note)
+        self._series = MetricSeries(control.note)
         self._is_aggregated: dict[Key, bool] = {}
         self._coverage = ""
         self._failure: FedgenError | None = None
@@ -263,7 +263,7 @@ class Recorder:
         self._has_evaluated |= evaluated
         senders = current.trained if any(map(_is_training, current.groups)) else current.answered
         admitted = sorted(senders - screened.rejected.keys())
-        note_redrawn(session, [torch.tensor(sorted(senders), dtype=torch.int64)])
+        log_resampled_attackers(session, [torch.tensor(sorted(senders), dtype=torch.int64)])
         for client, reason in screened.rejected.items():
             journal.event("rejected", round, client=client, reason=reason)
         journal.event("admitted", round, clients=admitted, models=[*screened.models], statistics=screened.statistics)

@@ -17,7 +17,7 @@ from fedgen.parameters import Array, Layout
 
 @with_old_members
 @dataclass(frozen=True)
-class Model:
+class ModelArrays:
     """The arrays that a round starts from: floating-point arrays as one row, others unchanged.
 
     Arrays named running_... are statistics, which do not affect the decisions of a rule. An array that is not finite,
@@ -29,11 +29,11 @@ class Model:
     row: Tensor
 
     @classmethod
-    def of(cls, arrays: ArrayRecord) -> Model:
+    def of(cls, arrays: ArrayRecord) -> ModelArrays:
         return cls.of_values({name: array.numpy() for name, array in arrays.items() if _floating(array)}, arrays)
 
     @classmethod
-    def of_values(cls, values: Mapping[str, Array], arrays: ArrayRecord | None = None) -> Model:
+    def of_values(cls, values: Mapping[str, Array], arrays: ArrayRecord | None = None) -> ModelArrays:
         """Build the model of floating-point arrays that are already decoded."""
         values = {name: value for name, value in values.items() if np.isfinite(value).all()}
         dtype = torch.float64 if any(value.dtype == np.float64 for value in values.values()) else torch.float32

@@ -11,7 +11,7 @@ from flwr.app import Array as SentArray
 
 from fedgen.errors import SettingError
 from fedgen.flower.messages import WEIGHTS, arrays_of, decode_array, metrics_of
-from fedgen.flower.server.array_matching import Arrays, Match, kind_of, projection, size_of
+from fedgen.flower.server.array_matching import Arrays, MatchedReply, kind_of, projection, size_of
 from fedgen.parameters import Array
 
 VOTERS = 9
@@ -21,14 +21,14 @@ ASK = 'set training.method.replies = "weights" or "deltas"'
 
 
 @dataclass(frozen=True)
-class Step:
+class LastRoundReplies:
     """A reply of the last round, and the weighted and the plain mean of the replies that the ServerApp received."""
 
-    match: Match
+    match: MatchedReply
     means: tuple[Arrays, ...]
 
 
-class Reading:
+class ReplyKind:
     """The meaning of the model's arrays in the replies.
 
     The first replies suggest it: weights resemble the arrays that were sent, and changes do not. The next arrays that
@@ -49,10 +49,10 @@ class Reading:
         self.is_confirmed = self._is_set = setting != "auto"
         self.was_used = self._has_guess = self._is_doubtful = False
         self._keeps_looking = self._is_first = True
-        self._step: Step | None = None
+        self._step: LastRoundReplies | None = None
         self._rates: dict[str, float] = {}
 
-    def see_replies(self, matches: Sequence[Match], averages_weights: bool) -> None:
+    def see_replies(self, matches: Sequence[MatchedReply], averages_weights: bool) -> None:
         """Update `kind`. averages_weights: Whether the strategy is one of Flower's, which expect weights."""
         is_first, self._is_first = self._is_first, False
         if not is_first and not any(match.counterparts for match in matches):
@@ -81,7 +81,7 @@ class Reading:
                 f"weights or changes; if they are either, {ASK}, and the attack and the rule take them as they are"
             )
 
-    def expect_step(self, matches: Sequence[Match]) -> None:
+    def expect_step(self, matches: Sequence[MatchedReply]) -> None:
         """Remember the replies to one model, as the ServerApp receives them."""
         if self.is_confirmed or not matches:
             return
@@ -93,7 +93,7 @@ class Reading:
                 for name in matches[0].counterparts:
                     terms = (weight * decode_array(each[name]) for weight, each in zip(weights, replies, strict=True))
                     mean[name] = np.asarray(sum(terms) / weights.sum())
-        self._step = Step(matches[0], means)
+        self._step = LastRoundReplies(matches[0], means)
 
     def see_step(self, arrays: Mapping[str, SentArray]) -> None:
         """Compare the next model with the last replies. Raises SettingError if a used reading is wrong or unclear."""
@@ -159,7 +159,7 @@ def _use_of(before: Array, after: Array, means: Sequence[Array], rate: float = 1
     return ""
 
 
-def bypasses_arrays(match: Match, arrays: Mapping[str, SentArray]) -> bool:
+def bypasses_arrays(match: MatchedReply, arrays: Mapping[str, SentArray]) -> bool:
     """Return whether the next model, `arrays`, has changed more in what a reply omitted than the reply covers."""
     changed = 0
     for name, before in match.omitted.items():

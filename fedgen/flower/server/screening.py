@@ -14,17 +14,17 @@ from flwr.app import Array, Message
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, as_sent, decide
-from fedgen.clients.attacking import apply_attack, attack_context_of, decode_arrivals, honest_among
+from fedgen.clients.attacking import apply_attack, build_attack_context, decode_arrivals, find_honest_mean
 from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.flower import private
 from fedgen.flower.messages import WEIGHTS, arrays_of, encode_like, metrics_of, payload_bytes, vectors_beside_arrays
 from fedgen.flower.method import FlowerApp
-from fedgen.flower.server.array_matching import Match, Matcher
+from fedgen.flower.server.array_matching import MatchedReply, Matcher
 from fedgen.flower.server.coverage import Coverage
-from fedgen.flower.server.model import Model, flat_row
+from fedgen.flower.server.model import ModelArrays, flat_row
 from fedgen.flower.server.outputs import ServerOutputs
-from fedgen.flower.server.reply_kind import Reading, bypasses_arrays
+from fedgen.flower.server.reply_kind import ReplyKind, bypasses_arrays
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.loop import Session
@@ -37,8 +37,8 @@ from fedgen.settings.sections import AggregationSection
 class ReplyUpdate:
     """A reply as a change row[d] of the model that its client received. With `is_delta`, it holds the change itself."""
 
-    match: Match
-    model: Model
+    match: MatchedReply
+    model: ModelArrays
     is_delta: bool
 
     @property
@@ -104,9 +104,9 @@ class Screening:
         actors = {"the attack": self._has_attack, "admission": self._has_limit, "the rule": self._has_rule}
         self._actors = [name for name, is_set in actors.items() if is_set]
         self._matcher, self._coverage = Matcher(), Coverage()
-        self._reading = Reading(cast(FlowerApp, self.federation.method).replies)
+        self._reading = ReplyKind(cast(FlowerApp, self.federation.method).replies)
         self._memories: dict[tuple[object, int | None], tuple[Tensors, Tensors]] = {}
-        self._partial: Match | None = None
+        self._partial: MatchedReply | None = None
         self._has_attacked = False
 
     @property
@@ -172,7 +172,7 @@ class Screening:
             screened.skipped = "no update was admitted"
         return screened
 
-    def _check_form(self, matches: Sequence[Match], has_payload: bool) -> None:
+    def _check_form(self, matches: Sequence[MatchedReply], has_payload: bool) -> None:
         """Refuse encoded replies. One that omits much of the model may be partial, which the next model will show."""
         opaque = [match for match in matches if match.bypassing and not match.values]
         is_mixed = bool(opaque) and any(match.values for match in matches)
@@ -183,7 +183,7 @@ class Screening:
         if has_payload and any(match.values and not match.sent for match in matches):
             self._reading.require_setting()
 
-    def _screen_groups(self, groups: list[list[Match]], screened: Screened) -> None:
+    def _screen_groups(self, groups: list[list[MatchedReply]], screened: Screened) -> None:
         matches, state = [match for group in groups for match in group], self.session.run_state
         self._reading.see_replies(matches, self._outputs.averages_weights)
         if self._has_rule:
@@ -211,7 +211,7 @@ class Screening:
         if not screened.skipped:
             self._reading.expect_step([match for match in groups[0] if match.client not in screened.rejected])
 
-    def _check_groups(self, groups: list[list[Match]]) -> None:
+    def _check_groups(self, groups: list[list[MatchedReply]]) -> None:
         """Raise SettingError if the rule cannot be applied to each model, or if "auto" has misjudged the cohort."""
         experiment, asked = self.federation.experiment, self.federation.unresolved.aggregation
         rule, f, fewest = asked.rule.name, experiment.aggregation.f, len(groups[-1])
@@ -232,9 +232,9 @@ class Screening:
                 f"in a round; set aggregation.f = {max(1, (fewest - 1) // 4)}"
             )
 
-    def _updates(self, group: list[Match]) -> list[ReplyUpdate]:
+    def _updates(self, group: list[MatchedReply]) -> list[ReplyUpdate]:
         start = {name: value.astype(group[0].values[name].dtype, copy=False) for name, value in group[0].start.items()}
-        model, is_delta = Model.of_values(start), self._reading.kind == "deltas"
+        model, is_delta = ModelArrays.of_values(start), self._reading.kind == "deltas"
         if is_delta:  # the sign and scale of a change are the app's, so the new statistics are unknown
             model = replace(model, layout=Layout(model.layout.shapes, model.layout.dtype))
         return [ReplyUpdate(match, model, is_delta) for match in group]
@@ -257,7 +257,7 @@ class Screening:
         screened.rejected |= decision.admission.without(malformed).of(clients)
         if not self._has_rule:
             return
-        quorum, honest = decision.quorum, honest_among(federation, decision)
+        quorum, honest = decision.quorum, find_honest_mean(federation, decision)
         if not quorum.met:
             screened.skipped = (
                 f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} for f = {quorum.f}"
@@ -279,7 +279,7 @@ class Screening:
     ) -> tuple[Tensor, Tensor, dict[int, str]]:
         """Return rows and weights as they arrive, and why messages cannot be decoded; their rows are NaN."""
         federation, state = self.federation, self.session.run_state
-        attack_context = attack_context_of(
+        attack_context = build_attack_context(
             federation, replace(context, f=federation.quorum(len(rows)).f), weights, memory=state.attack_memory
         )
         self._has_attacked = True
@@ -298,15 +298,15 @@ class Screening:
         return rows, claimed, malformed
 
 
-def _form_of(match: Match) -> object:
+def _form_of(match: MatchedReply) -> object:
     return tuple((name, value.shape) for name, value in match.values.items())
 
 
-def _layout_of(match: Match) -> Layout:
+def _layout_of(match: MatchedReply) -> Layout:
     return Layout.of_state({name: value.shape for name, value in match.values.items()}, torch.float32)
 
 
-def _by_model(matches: Sequence[Match]) -> list[list[Match]]:
+def _by_model(matches: Sequence[MatchedReply]) -> list[list[MatchedReply]]:
     """Group the replies of the clients that trained the same model, the largest group first."""
     groups = defaultdict(list)
     for match in matches:
@@ -314,7 +314,7 @@ def _by_model(matches: Sequence[Match]) -> list[list[Match]]:
     return sorted(groups.values(), key=len, reverse=True)
 
 
-def _is_finite(match: Match) -> bool:
+def _is_finite(match: MatchedReply) -> bool:
     """Return whether the model's arrays are finite, except those that were not sent so, such as a mask of -inf."""
     broken = [name for name, value in match.values.items() if not np.isfinite(value).all()]
     return not any(np.isfinite(match.start[name]).all() for name in broken)

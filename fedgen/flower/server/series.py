@@ -40,7 +40,7 @@ def rank_as(alias: str, key: Key) -> tuple[bool, bool, bool] | None:
     return source != "server", bool(words & VALIDATION), "test" not in words
 
 
-class Series:
+class MetricSeries:
     """The series of a run. A metric keeps the name that it gets first, and an alias keeps its first source.
 
     Args:

@@ -20,7 +20,7 @@ from fedgen.aggregation.aggregate import rule_of
 from fedgen.contracts import Context
 from fedgen.flower.messages import WEIGHTS, metrics_of, to_legacy
 from fedgen.flower.private import LEGACY_INSTRUCTIONS
-from fedgen.flower.server.model import Model
+from fedgen.flower.server.model import ModelArrays
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import LocalRows
 from fedgen.streams import Streams
@@ -155,14 +155,14 @@ class RuleStrategy(FedAvg):
         self.streams = Streams(seed)
         self.memory: Tensors = {}
         self.numbers: dict[int, int] = {}
-        self.model: Model | None = None
+        self.model: ModelArrays | None = None
         self._is_legacy = False
         self._first: tuple[Grid, list[Message]] | None = None
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        self.model = Model.of(arrays)
+        self.model = ModelArrays.of(arrays)
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self._first = None if self.numbers or self._is_legacy else (grid, messages)
         return self._in_form(messages, server_round)
@@ -250,7 +250,9 @@ class RuleStrategy(FedAvg):
         """A 32-bit client number for random streams, as node ids have 64 bits."""
         return self.numbers.setdefault(node, len(self.numbers))
 
-    def _read(self, model: Model, replies: Sequence[Message]) -> tuple[list[Message], Tensor, Tensor, dict[int, str]]:
+    def _read(
+        self, model: ModelArrays, replies: Sequence[Message]
+    ) -> tuple[list[Message], Tensor, Tensor, dict[int, str]]:
         """Return the valid replies sorted by node, their rows and weights, and why the others are rejected."""
         read: list[Message] = []
         rows = []

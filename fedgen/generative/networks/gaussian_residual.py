@@ -15,7 +15,7 @@ from fedgen.basics.scaling import CHANNELS
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape
 from fedgen.generative.gan import BodyDiscriminator
-from fedgen.generative.gaussian import GaussianGenerator, Standardise
+from fedgen.generative.gaussian import GaussianGenerator, StandardisePixels
 from fedgen.generative.networks.mlp import SLOPE
 from fedgen.registry import register
 
@@ -55,7 +55,7 @@ class GaussianResidual(GanNetworks):
 
     def discriminator(self, shape: Shape) -> nn.Module:
         channels = self._channels(shape)
-        layers: list[nn.Module] = [Standardise(), WhitenedConv2d(shape[0], channels[0]), nn.LeakyReLU(SLOPE)]
+        layers: list[nn.Module] = [StandardisePixels(), WhitenedConv2d(shape[0], channels[0]), nn.LeakyReLU(SLOPE)]
         for inner, outer in pairwise(channels):
             layers += [nn.AvgPool2d(2, ceil_mode=True), _conv(inner, outer), nn.LeakyReLU(SLOPE)]
         height, width = (-(-side // 2 ** len(channels)) for side in shape[1:])

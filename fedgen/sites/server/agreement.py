@@ -31,7 +31,7 @@ from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.sites.client.keys import public_key
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.sites.client.request import Answer, Request, version_mismatch, versions
-from fedgen.sites.server.answers import Transport, by_reason
+from fedgen.sites.server.answers import SiteTransport, by_reason
 from fedgen.sites.server.sites_file import SitesFile
 from fedgen.topology.network import network_of
 from fedgen.version import __version__
@@ -170,7 +170,9 @@ POLL_S, MAX_POLL_S = 2.0, 15.0
 """The first and the longest interval between offers to missing sites. It grows, as each offer rereads the data."""
 
 
-def gather_sites(offer: Offer, transport: Transport, file: SitesFile, run: str, say: Callable[[str], None]) -> Roster:
+def gather_sites(
+    offer: Offer, transport: SiteTransport, file: SitesFile, run: str, say: Callable[[str], None]
+) -> Roster:
     """Send the offer until all awaited sites have joined. Raises FedgenError if one refuses or is too late.
 
     Sites that may join later are assumed to have the average number of samples.

@@ -89,7 +89,7 @@ def measures_of(answer: Answer | str) -> dict[str, float]:
         return {}
 
 
-class Transport(Protocol):
+class SiteTransport(Protocol):
     """Carries requests to sites by name, without reading or changing them."""
 
     def present(self) -> Collection[str]:

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.files.atomic import write_json
 from fedgen.parameters import Tensors
-from fedgen.server.directions import directions
+from fedgen.server.memory_plan.memory_check import check_room
+from fedgen.server.metric_directions import directions
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Builder, Deployment, FinalModel
-from fedgen.server.run.room_check import check_room
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.server.answers import ActivityCallback

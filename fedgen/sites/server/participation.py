@@ -34,7 +34,7 @@ from fedgen.sites.server.agreement import (
     offer_of,
     own_samples,
 )
-from fedgen.sites.server.answers import SHIFT, ActivityCallback, DirectRequest, Transport, ask_directly, reason_of
+from fedgen.sites.server.answers import SHIFT, ActivityCallback, DirectRequest, SiteTransport, ask_directly, reason_of
 from fedgen.sites.server.site_pool import SitePool
 from fedgen.sites.server.sites_file import SitesFile
 
@@ -179,7 +179,7 @@ def _roster(folder: Path) -> Roster:
         raise SettingError(f"{path} is damaged ({type(error).__name__}: {error}); restore it from a copy") from error
 
 
-def open_transport(file: SitesFile) -> Transport:
+def open_transport(file: SitesFile) -> SiteTransport:
     from fedgen.sites.superlink.link import SuperLinkTransport
 
     return SuperLinkTransport(file.keys.address, file.beside(file.keys.root_certificates), file.public_keys)

@@ -62,7 +62,7 @@ UNASKED = ClearMetadata(1.0, (), RowDetails({}, {}, 0))
 
 
 @dataclass
-class Sum:
+class SecureRound:
     """The server's state of the protocol in one round.
 
     `keys` are those of U1, `masks` has the mask keys and encrypted shares of U2, and `updates` the metadata of U3,
@@ -167,11 +167,13 @@ class SecureAggregation:
         means = {name: value / len(state.survivors) for name, value, is_undefined in values if not is_undefined}
         return dict.fromkeys(state.survivors, means)
 
-    def _run_protocol(self, items: Sequence[BlockClients], round: int, common: bytes) -> tuple[Sum, Tensor | None]:
+    def _run_protocol(
+        self, items: Sequence[BlockClients], round: int, common: bytes
+    ) -> tuple[SecureRound, Tensor | None]:
         """Run all rounds for a request. Return the state, and the sum int64[d] unless it stays masked."""
         self._items = {int(item.clients[0]): item for item in items}
         members = sorted(self._items)
-        state = Sum(round)
+        state = SecureRound(round)
         min_clients = self._experiment.min_clients_of(len(members))
         parameters = sum_parameters(self._manifest, round, state.name, members, min_clients)
         present = sorted({*members} & {*self._present()})
@@ -194,7 +196,7 @@ class SecureAggregation:
             self._note(f"secure aggregation was aborted: {by_reason(reasons)}")
         return state, None
 
-    def _unmask(self, state: Sum, parameters: SumParameters, request: str) -> Tensor | None:
+    def _unmask(self, state: SecureRound, parameters: SumParameters, request: str) -> Tensor | None:
         """Run rounds 3 and 4, ConsistencyCheck and Unmasking. Return the sum int64[d], or None if too few answer."""
         survivors = state.survivors
         signatures = self._collect(
@@ -232,14 +234,16 @@ class SecureAggregation:
         return dict(zip(details, answers, strict=True))
 
     def _step(
-        self, step: str, state: Sum, parameters: SumParameters, members: Collection[int], **details: Json
+        self, step: str, state: SecureRound, parameters: SumParameters, members: Collection[int], **details: Json
     ) -> Mapping[int, Answer | str]:
         """Send one of `SUM_STEPS` to these members, and return their answers."""
         details_by_member = {member: {"sum": state.name, **details} for member in members}
         return self._ask(sum_request(step, state.round), details_by_member, parameters.threshold)
 
 
-def _blocks(items: Sequence[BlockClients], state: Sum, total: Tensor | None, size: int) -> Iterator[TrainedBlock]:
+def _blocks(
+    items: Sequence[BlockClients], state: SecureRound, total: Tensor | None, size: int
+) -> Iterator[TrainedBlock]:
     """Yield one result per site. The total has an update of `size` elements, followed by the metrics."""
     metrics: Tensors = {}
     if total is not None:

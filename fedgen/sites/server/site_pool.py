@@ -17,7 +17,7 @@ from fedgen.clients.cohort import BlockClients, ExchangeInputs, SentUpdates, Tra
 from fedgen.clients.evaluate import Measuring, measure_clients
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
-from fedgen.server.directions import reported_metrics
+from fedgen.server.metric_directions import reported_metrics
 from fedgen.server.pools.pool import BlockFailure, Interrupt, Item, Kept, OnEvent, Result, SerialPool, Shared
 from fedgen.sites.client.offer import RunManifest
 from fedgen.sites.client.request import (
@@ -36,7 +36,7 @@ from fedgen.sites.server.answers import (
     DirectRequest,
     RowDetails,
     SharedLog,
-    Transport,
+    SiteTransport,
     Waiting,
     ask_directly,
     awaiting,
@@ -61,7 +61,7 @@ class SitePool:
     def __init__(
         self,
         federation: Federation,
-        transport: Transport,
+        transport: SiteTransport,
         manifest: RunManifest,
         timeout_s: float,
         interrupt: Interrupt,

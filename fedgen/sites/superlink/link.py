@@ -77,7 +77,7 @@ clientapp = "nothing:client"
 """An empty app, because every run of a SuperLink needs one."""
 
 
-class Link:
+class SuperLinkRun:
     """One run on a SuperLink that was started with `--isolation process`. Raises Unreachable if it is lost.
 
     `root` is its CA certificate, and `keys` has the sites' public keys, which a restarted SuperLink has forgotten.
@@ -259,13 +259,13 @@ Result = TypeVar("Result")
 
 
 class SuperLinkTransport:
-    """The `Transport` over a SuperLink, given the files of its CA certificate and of the sites' public keys."""
+    """The `SiteTransport` over a SuperLink, given the files of its CA certificate and of the sites' public keys."""
 
     def __init__(self, address: str, certificate: Path, keys: Mapping[str, Path]) -> None:
         self._address = address
         self._root = read_certificate(certificate)
         self._keys = key_bytes(keys)
-        self._link = Link(address, self._root, self._keys)
+        self._link = SuperLinkRun(address, self._root, self._keys)
         self._nodes: dict[str, int] = {}
 
     def present(self) -> Collection[str]:
@@ -317,7 +317,7 @@ class SuperLinkTransport:
             while True:
                 time.sleep(RECONNECT_S)
                 try:
-                    self._link = Link(self._address, self._root, self._keys)
+                    self._link = SuperLinkRun(self._address, self._root, self._keys)
                 except Unreachable:
                     if time.monotonic() > deadline:
                         raise

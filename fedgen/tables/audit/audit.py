@@ -21,7 +21,13 @@ from fedgen.server.run.loops import loop_of
 from fedgen.server.run.trained_model import trains_generator
 from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported
-from fedgen.server.samples.trained import RunGenerators, Samples, TrainedGenerator, generators_of_run, newest_state
+from fedgen.server.samples.trained import (
+    GeneratedSamples,
+    RunGenerators,
+    TrainedGenerator,
+    generators_of_run,
+    newest_state,
+)
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import AUDIT, AUDIT_PAGE
 from fedgen.server.store.guarantee import model_guarantee
@@ -185,7 +191,7 @@ def _subsample(people: People) -> People:
     return people.at(order[:MAX_PEOPLE])
 
 
-def refit_mixture(drawn: Samples, schema: Schema, classes: int) -> RowGenerator:
+def refit_mixture(drawn: GeneratedSamples, schema: Schema, classes: int) -> RowGenerator:
     """Fit a generator with a tractable density to the drawn rows."""
     counting = Counting(grids_of(schema), classes, Budget(0.0))
     sketch = counting.sketch_of(drawn.x)
@@ -223,7 +229,11 @@ def copies_among(generator: TrainedGenerator, groups: Groups) -> Copies:
     def rows(x: Array, y: Array) -> list[Hashable]:
         if generator.schema is None:  # without a schema, samples are compared to three decimals
             return [row.tobytes() for row in np.asarray(x, np.float32).reshape(len(x), -1).round(3)]
-        return [*zip(*(cells.astype(str).tolist() for cells in generator.table(Samples(x, y)).values()), strict=True)]
+        return [
+            *zip(
+                *(cells.astype(str).tolist() for cells in generator.table(GeneratedSamples(x, y)).values()), strict=True
+            )
+        ]
 
     people = (rows(each.x.numpy(), each.y.numpy()) for each in (groups.members, groups.others))
     return copies(rows(drawn.x, drawn.y), *people)

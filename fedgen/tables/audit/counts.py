@@ -21,9 +21,9 @@ from fedgen.tables.audit.findings import (
     ONE,
     SUMS,
     AttackFinding,
+    CanaryResult,
     Guessed,
     MeasuredNoise,
-    Planted,
     epsilon_shown,
     estimate_multiplier,
     max_epsilon_shown,
@@ -377,9 +377,9 @@ def _attack_one_client(run: RunGenerators, release: CountsRelease, noise: NoiseS
     yield release.membership_in(ONE, members, counts, deviation)
 
 
-def planted_record(noise: NoiseSampler, claimed: float) -> Planted:
+def planted_record(noise: NoiseSampler, claimed: float) -> CanaryResult:
     """Estimate a lower bound on epsilon with a canary record. `claimed` is the epsilon of the ledger."""
     delta = noise.method.delta
     lacking = any(each.lacking for each in noise.measured())
     shown = epsilon_shown(*noise.scores(), delta)
-    return Planted(shown, claimed, delta, RELEASES, max_epsilon_shown(RELEASES, delta), lacking)
+    return CanaryResult(shown, claimed, delta, RELEASES, max_epsilon_shown(RELEASES, delta), lacking)

@@ -116,7 +116,7 @@ CUTS = (0.9, 0.98, 0.99, 0.995, 0.999)
 
 
 @dataclass(frozen=True)
-class Planted:
+class CanaryResult:
     """The result of a canary test: the lower bound on epsilon `shown` at 95 % confidence, and the `claimed` one.
 
     `visible` is the largest epsilon that this number of releases can show. `lacking` is set if the measured noise is

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from fedgen.basics.verdict import Verdict
 from fedgen.server.drawing.page import page
 from fedgen.server.words import format_count
-from fedgen.tables.audit.findings import Attack, AttackFinding, Copies, MeasuredNoise, Planted
+from fedgen.tables.audit.findings import Attack, AttackFinding, CanaryResult, Copies, MeasuredNoise
 from fedgen.tables.audit.membership_inference import NeighbouringDatasets
 from fedgen.tables.audit.record import Audit, Released
 from fedgen.version import __version__
@@ -206,7 +206,7 @@ def _noise_row(noise: MeasuredNoise) -> tuple[str, str, str, str]:
     return noise.what, f"{noise.charged:.3g}", f"{noise.found:.3g} ± {noise.error:.1g}", verdict
 
 
-def _describe_canary(planted: Planted) -> Iterator[str]:
+def _describe_canary(planted: CanaryResult) -> Iterator[str]:
     yield (
         f"A canary was added to {planted.releases:,} releases with the noise of this run. Detecting it shows "
         f"that epsilon is at least {planted.shown:.2f}, with 95 % confidence; the ledger guarantees at most "

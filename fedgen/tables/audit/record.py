@@ -10,7 +10,7 @@ from typing import Literal
 from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.server.words import format_count, join_words, upper_first
-from fedgen.tables.audit.findings import AttackFinding, Copies, MeasuredNoise, Planted
+from fedgen.tables.audit.findings import AttackFinding, CanaryResult, Copies, MeasuredNoise
 from fedgen.tables.audit.membership_inference import NeighbouringDatasets
 
 What = Literal["rows", "samples", "model"]
@@ -61,7 +61,7 @@ class Attacked:
     """The results of all attacks on a release."""
 
     findings: tuple[AttackFinding, ...]
-    planted: Planted | None = None
+    planted: CanaryResult | None = None
     populations: tuple[NeighbouringDatasets, ...] = ()
     remarks: tuple[str, ...] = ()
     copies: Copies | None = None
@@ -107,7 +107,7 @@ class Audit:
     findings: tuple[AttackFinding, ...]
     copies: Copies | None
     noise: tuple[MeasuredNoise, ...]
-    planted: Planted | None
+    planted: CanaryResult | None
     worlds: tuple[NeighbouringDatasets, ...]
     remarks: tuple[str, ...]
     page: Path

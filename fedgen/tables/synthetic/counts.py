@@ -17,7 +17,7 @@ from fedgen.tables.synthetic.bins import Bins, Pairs
 from fedgen.tables.synthetic.digits import count_digits, estimate_digits, size_of_digits
 from fedgen.tables.synthetic.fit import FitSettings, Mixture, MixtureTask, fit_mixture
 from fedgen.tables.synthetic.grid import PARTS, SCALE, ColumnGrid, Numbers, Whole
-from fedgen.tables.synthetic.parts import Parts, refine_parts
+from fedgen.tables.synthetic.parts import ColumnParts, refine_parts
 from fedgen.tables.synthetic.ranks import LARGEST, Ranks
 from fedgen.tables.synthetic.shrinking import Margins, shrink_counts
 from fedgen.tables.synthetic.sketch import ColumnSketch, Intervals
@@ -312,11 +312,11 @@ class Counting:
             task = task.beside(products, counts) if noise else replace(task, products=products)
         return fit_mixture(task, fit, seed)
 
-    def cut(self, sketch: ColumnSketch) -> list[Parts]:
+    def cut(self, sketch: ColumnSketch) -> list[ColumnParts]:
         """Return the subdivision of each column of `pairs`."""
         columns = zip(self.parts(sketch), self.bins(sketch), sketch.columns, strict=True)
-        parts = [Parts.of(*each, sketch.total) for each in columns]
-        return parts if len(parts) > 1 else [*parts, Parts(np.zeros(1, np.int64), np.ones(1), np.ones(1))]
+        parts = [ColumnParts.of(*each, sketch.total) for each in columns]
+        return parts if len(parts) > 1 else [*parts, ColumnParts(np.zeros(1, np.int64), np.ones(1), np.ones(1))]
 
     # Statistics of a set of rows.
 

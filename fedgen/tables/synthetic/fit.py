@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.tables.synthetic.bins import Pairs
 from fedgen.tables.synthetic.grid import Numbers
-from fedgen.tables.synthetic.parts import Parts
+from fedgen.tables.synthetic.parts import ColumnParts
 from fedgen.tables.synthetic.ranks import Products
 from fedgen.tables.synthetic.sketch import project_counts
 
@@ -68,7 +68,7 @@ class MixtureTask:
     products: Products | None = None
 
     @classmethod
-    def of(cls, counts: Numbers, deviation: float, pairs: Pairs, parts: Sequence[Parts] = ()) -> MixtureTask:
+    def of(cls, counts: Numbers, deviation: float, pairs: Pairs, parts: Sequence[ColumnParts] = ()) -> MixtureTask:
         """Build the task from `Pairs.matrices`. Without `parts`, the marginals come from the pairwise counts."""
         column = torch.repeat_interleave(torch.arange(len(pairs.sizes)), torch.tensor(pairs.sizes))
         both = counts + counts.transpose(0, 2, 1)

@@ -23,7 +23,7 @@ from fedgen.tables.synthetic.counts import (
 )
 from fedgen.tables.synthetic.fit import Mixture
 from fedgen.tables.synthetic.grid import PARTS, ColumnGrid
-from fedgen.tables.synthetic.parts import Parts
+from fedgen.tables.synthetic.parts import ColumnParts
 from fedgen.tables.synthetic.sketch import TOTAL, ColumnSketch
 
 OF_COLUMNS, OF_PAIRS = 0.15, 0.85
@@ -97,7 +97,7 @@ class FirstCounting(Counting):
     def parts(self, sketch: ColumnSketch) -> list[Bins]:
         return self.bins(sketch)
 
-    def cut(self, sketch: ColumnSketch) -> list[Parts]:
+    def cut(self, sketch: ColumnSketch) -> list[ColumnParts]:
         return []
 
     @property

@@ -17,7 +17,7 @@ UNSEEN = 0.002
 
 
 @dataclass(frozen=True)
-class Parts:
+class ColumnParts:
     """A column's subdivision: part d is in bin[d], with shares[d] of the rows. Bins have intervals[bins] counts."""
 
     bin: Whole
@@ -25,12 +25,12 @@ class Parts:
     intervals: Numbers
 
     @classmethod
-    def of(cls, parts: Bins, bins: Bins, intervals: Intervals, total: float) -> Parts:
+    def of(cls, parts: Bins, bins: Bins, intervals: Intervals, total: float) -> ColumnParts:
         rows = intervals.likely(total)
         shares = np.bincount(parts.number, rows, parts.size) + 1e-6
         return cls(parts.within(bins), shares / shares.sum(), np.bincount(bins.number, rows > 0, bins.size).clip(1))
 
-    def beside(self, rows: Numbers, noisier: float) -> Parts:
+    def beside(self, rows: Numbers, noisier: float) -> ColumnParts:
         """Average with another estimate rows[bins], whose variance is `noisier` times that of an interval."""
         if not (rows > 0).any():
             return self
@@ -45,7 +45,7 @@ class Parts:
     def of_groups(self, rows: Numbers) -> Numbers:
         """Return the fractions [groups, parts] of all rows from rows[groups, bins], with linear trends within bins.
 
-        >>> halves = Parts(np.array([0, 0, 1, 1]), np.full(4, 0.25), np.ones(2))
+        >>> halves = ColumnParts(np.array([0, 0, 1, 1]), np.full(4, 0.25), np.ones(2))
         >>> (4 * halves.of_groups(np.array([[30.0, 70], [70, 30]]))).round(2).tolist()
         [[0.2, 0.4, 0.6, 0.8], [0.8, 0.6, 0.4, 0.2]]
         """
@@ -62,7 +62,7 @@ class Parts:
         return np.asarray(self.shares * of_parts / of_parts.sum(0))
 
 
-def refine_parts(columns: Sequence[Parts], margins: Margins, noisier: float) -> list[Parts]:
+def refine_parts(columns: Sequence[ColumnParts], margins: Margins, noisier: float) -> list[ColumnParts]:
     """Refine the parts with the marginals of the pairwise counts, whose relative variance is `noisier`."""
     return [
         parts.beside(rows.sum(0), noisier * len(rows) * variance)

@@ -66,7 +66,7 @@ def root_of(name: str, path: Path) -> Path:
 
 
 @dataclass
-class Selection:
+class FileSelection:
     """The `files` that travel with their contents, and the reason for each file or folder that is `left_out`."""
 
     send: Sequence[str]

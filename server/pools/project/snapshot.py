@@ -29,7 +29,14 @@ from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.environment import read_variables
-from fedgen.server.pools.project.files import TOO_LARGE, Selection, entries_of, root_of, source_of, user_module_files
+from fedgen.server.pools.project.files import (
+    TOO_LARGE,
+    FileSelection,
+    entries_of,
+    root_of,
+    source_of,
+    user_module_files,
+)
 from fedgen.server.pools.project.variables import record_variables, without_credentials
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import CARD
@@ -114,7 +121,7 @@ def take_snapshot(experiments: Sequence[Experiment], search_path: Sequence[str],
     variables = record_variables(reach, used, send)
     snapshot = replace(snapshot, modules=modules, used=used, edited=edited, variables=variables)
     code = {**named, **{name: path for name, path in modules.items() if name in wanted}}
-    return _with_files(snapshot, code, Selection(send, sources), "__main__" in reach.modules, for_cluster)
+    return _with_files(snapshot, code, FileSelection(send, sources), "__main__" in reach.modules, for_cluster)
 
 
 def _custom_parts(experiments: Sequence[Experiment]) -> list[str]:
@@ -148,7 +155,7 @@ def _read_modules() -> tuple[dict[str, Path], dict[Path, bytes]]:
 
 
 def _with_files(
-    snapshot: ProjectSnapshot, code: dict[str, Path], selection: Selection, uses_script: bool, for_cluster: bool
+    snapshot: ProjectSnapshot, code: dict[str, Path], selection: FileSelection, uses_script: bool, for_cluster: bool
 ) -> ProjectSnapshot:
     """Add the files around the modules `code`, and the environment variables that they read."""
     code = {name: Path(os.path.abspath(path)) for name, path in code.items()}
@@ -218,7 +225,7 @@ def _input_files(experiments: Sequence[Experiment]) -> dict[tuple[str, str], lis
 
 def _for_nodes(snapshot: ProjectSnapshot, send: Sequence[str]) -> ProjectSnapshot:
     """Add the contents of the input files, and remove the credentials and what describes this machine."""
-    requested = Selection(send)
+    requested = FileSelection(send)
     requested.add_requested([*filter(None, [snapshot.working_directory]), *snapshot.roots])
     unrequested = snapshot.files.keys() - requested.files.keys()
     secret = {path for path in unrequested if _is_credential(path, snapshot.roots)}

@@ -17,7 +17,7 @@ from fedgen.server.drawing.canvas import Canvas, Dots, Image, Path, TextLine, br
 from fedgen.server.drawing.chart import as_pdf, as_png, for_paper
 from fedgen.server.drawing.curves import CurveLine, by_round, curves
 from fedgen.server.drawing.graph import positions
-from fedgen.server.drawing.plot import MARKERS, Key, legend_above, number_axis
+from fedgen.server.drawing.plot import MARKERS, LegendEntry, legend_above, number_axis
 
 NUMBERS = st.floats(-1e30, 1e30, allow_subnormal=False)
 
@@ -124,7 +124,7 @@ def test_log_axes_have_plain_tick_labels(tmp_path: Path) -> None:
 )
 def test_a_legend_stays_within_the_figure(names: list[str]) -> None:
     canvas = Canvas()
-    height = legend_above(canvas, [Key(name, "blue", ()) for name in names])
+    height = legend_above(canvas, [LegendEntry(name, "blue", ()) for name in names])
     written = [shape for shape in canvas.shapes if isinstance(shape, TextLine)]
     assert max(text.x + breadth(text.words) for text in written) <= canvas.width
     assert max(text.y for text in written) < height < canvas.height / 3
@@ -135,5 +135,5 @@ def test_long_names_in_a_legend_stay_distinct() -> None:
         Canvas(300, 200),
         [f"own_attack:clip_layers_and_more, own_attack:{end}" for end in ("alie", "rewind")],
     )
-    legend_above(canvas, [Key(name, "blue", ()) for name in names])
+    legend_above(canvas, [LegendEntry(name, "blue", ()) for name in names])
     assert all(f"{end}<" in canvas.svg() for end in ("alie", "rewind"))

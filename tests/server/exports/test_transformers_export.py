@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from saved_models import save_models
 
 import fedgen
-from fedgen.server.exports.alone import Model
+from fedgen.server.exports.alone import ExportedModel
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
 
@@ -77,7 +77,7 @@ def run_card(exported, samples, monkeypatch):
     printed = []
     for code in re.findall("```python\n(.*?)```", (exported / "README.md").read_text(), re.DOTALL):
         code = code.replace("from model import load\n", "").replace('"a text"', repr(samples))
-        exec(code, {"print": printed.append, "load": lambda: Model(exported)})
+        exec(code, {"print": printed.append, "load": lambda: ExportedModel(exported)})
     return printed
 
 

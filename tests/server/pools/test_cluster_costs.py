@@ -14,14 +14,14 @@ from simulated_cluster import simulate
 from fedgen import Experiment, Observer, registry, run
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.server.memory_plan.cluster_plan import check_needs, needs_of
 from fedgen.server.pools import pool, process_pool
 from fedgen.server.pools.pool import Interrupt, Node, Usage
 from fedgen.server.pools.ray_pool import RayPool
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
-from fedgen.server.run.cluster_plan import check_needs, needs_of
+from fedgen.server.run.collective_loop import ResidentLoop
 from fedgen.server.run.loops import loop_of
-from fedgen.server.run.resident_loop import ResidentLoop
 
 
 def plan_inputs(case, memory_bytes=10**9, store_bytes=10**9):

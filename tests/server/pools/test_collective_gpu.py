@@ -13,9 +13,11 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from tracer import Counts, Tracer
 
 from fedgen import Observer, run
-from fedgen.server import exchange_doctor, gpu_doctor, transfer_doctor
 from fedgen.server.cli import main
-from fedgen.server.gpu_doctor import GpuReport
+from fedgen.server.doctor import collective as exchange_doctor
+from fedgen.server.doctor import gpu as gpu_doctor
+from fedgen.server.doctor import transfer as transfer_doctor
+from fedgen.server.doctor.gpu import GpuReport
 
 ON_GPU = {"training": {"device": "cuda"}}
 SMALL = {"model": {"name": "mlp", "hidden": [8]}, "aggregation": {"slice": 128}, "federation": {"rounds": 2}}
@@ -94,7 +96,7 @@ def test_the_doctor_compares_both_backends_and_writes_a_file(is_faulty, groups, 
     if is_faulty:
         monkeypatch.setattr(forked_group, "MockNccl", Damaging)
     monkeypatch.setattr(gpu_doctor, "examine_gpus", lambda address: [GpuReport("GPU", "mock", ())] * 2)
-    monkeypatch.setattr("fedgen.server.workflow_doctor.WORKFLOWS", {})
+    monkeypatch.setattr("fedgen.server.doctor.workflows.WORKFLOWS", {})
     monkeypatch.setattr(exchange_doctor, "CASES", {"mean": {"federation": {"cohort": 2, "rounds": 1}}})
     monkeypatch.setattr(transfer_doctor, "TRANSFER_BYTES", 2_000_000)
     monkeypatch.setattr(transfer_doctor, "LOSS_AFTER_S", 0.05)

@@ -16,9 +16,9 @@ from forked_group import MockNccl, forking
 from pretended import GPU
 
 from fedgen import RunFailed, RunStopped, run
-from fedgen.server import transfer_doctor
+from fedgen.server.doctor import transfer as transfer_doctor
 from fedgen.server.pools import process_groups, ray_group, ray_supervisor
-from fedgen.server.pools.group_failures import Failure, GroupBroken, group_error
+from fedgen.server.pools.group_failures import GroupBroken, RankFailure, group_error
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.pools.process_groups import Membership, ProcessGroups
 from fedgen.server.store.journal import read_lines
@@ -51,17 +51,17 @@ def nccl_error(kind, reason):
     ],
 )
 def test_a_failure_keeps_the_reason_and_knows_whether_the_gpu_is_lost(error, words, lost_gpu):
-    failure = Failure.of(error)
+    failure = RankFailure.of(error)
     assert failure.reason.endswith(words)
     assert failure.lost_gpu == lost_gpu
 
 
 def test_the_error_names_every_rank_with_a_reason_of_its_own_and_does_not_retry_without_memory():
     reasons = {"a": "Connection closed by peer", "b": "no driver", "c": "", "d": "no driver", "e": "no /dev/shm"}
-    error = group_error([], {name: Failure(reason) for name, reason in reasons.items()}, False, True)
+    error = group_error([], {name: RankFailure(reason) for name, reason in reasons.items()}, False, True)
     assert (type(error), str(error)) == (WorkLost, "b, d: no driver; e: no /dev/shm")
-    assert "by peer" in str(group_error([], {"a": Failure(reasons["a"])}, False, True))
-    assert not isinstance(group_error([], {"a": Failure("the GPU has too little memory")}, False, True), WorkLost)
+    assert "by peer" in str(group_error([], {"a": RankFailure(reasons["a"])}, False, True))
+    assert not isinstance(group_error([], {"a": RankFailure("the GPU has too little memory")}, False, True), WorkLost)
 
 
 class Refusing(MockNccl):

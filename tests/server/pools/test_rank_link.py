@@ -14,7 +14,7 @@ from fedgen.machine.generator import secret_bytes, shared_secret
 from fedgen.server.pools import process_groups
 from fedgen.server.pools.group_failures import GroupBroken
 from fedgen.server.pools.process_groups import Membership, ProcessGroups, interface_of, nccl_group
-from fedgen.server.pools.rank_link import Diverged, Link, StepFailed, _is_faster_in_steps
+from fedgen.server.pools.rank_link import Diverged, RankLink, StepFailed, _is_faster_in_steps
 
 KEY = bytes(32)
 
@@ -27,7 +27,7 @@ def on_ranks(work, keys=(KEY,) * 3):
     def main(own):
         own.connect("127.0.0.1", port)
         try:
-            return work(Link(own), groups)
+            return work(RankLink(own), groups)
         except (GroupBroken, StepFailed) as error:
             return error
 

@@ -8,7 +8,7 @@ import pytest
 import ray
 import torch
 
-from fedgen.server.pools.ray_broadcast import Broadcasts, Receiver
+from fedgen.server.pools.ray_broadcast import BroadcastReceiver, Broadcasts
 
 SIZE = 1 << 15
 
@@ -45,7 +45,7 @@ def test_a_worker_receives_the_coordinators_model_bit_for_bit(changed, sent, sto
     generator = torch.Generator().manual_seed(0)
     model, update = torch.randn(2, SIZE, generator=generator).unbind()
     broadcasts = Broadcasts(store)
-    worker, newcomer = Receiver(), Receiver()
+    worker, newcomer = BroadcastReceiver(), BroadcastReceiver()
     received(broadcasts, worker, model)
     aggregated(broadcasts, update)
     model = model + update
@@ -57,7 +57,7 @@ def test_a_worker_receives_the_coordinators_model_bit_for_bit(changed, sent, sto
 
 
 def test_old_models_are_freed(store):
-    broadcasts, worker = Broadcasts(store), Receiver()
+    broadcasts, worker = Broadcasts(store), BroadcastReceiver()
     model = torch.zeros(SIZE)
     models = []
     for _ in range(6):

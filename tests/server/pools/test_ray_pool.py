@@ -24,7 +24,7 @@ from fedgen.contracts import Context
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
-from fedgen.server.doctor import examine_nodes
+from fedgen.server.doctor.machine import examine_nodes
 from fedgen.server.pools import ray_cluster, ray_supervisor
 from fedgen.server.pools.pool import SHARE, BlockFailure, Interrupt
 from fedgen.server.pools.ray_cluster import connect

@@ -21,8 +21,8 @@ def test_a_worker_trains_on_what_it_is_sent(
 ) -> None:
     sent: WorkerSetup = pickle.loads(pickle.dumps(setup.setup_of(tiny(runtime={"data": "ship"}), (), local=False)))
     worker = Worker()
-    greeting = worker.start(sent)
-    assert not greeting.failure
+    startup = worker.start(sent)
+    assert not startup.failure
     clients = torch.arange(3)
     start = federation.method.initial_state(0)["model"]
     here, there = (each.block(clients, start, {}, 0).samples for each in (federation, worker.federation))

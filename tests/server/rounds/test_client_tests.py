@@ -12,9 +12,9 @@ import pytest
 import torch
 from sklearn.metrics import f1_score
 
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import metric_rows
 from fedgen.server.run.start import Result

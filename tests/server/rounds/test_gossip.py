@@ -26,7 +26,7 @@ from fedgen.methods.wrapper import MethodWrapper
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.measures import consensus_distance
-from fedgen.server.rounds.tables import LocalTables
+from fedgen.server.rounds.peer_storage import LocalTables
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.streams import Streams
@@ -346,9 +346,9 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
     churn = Churn(0.2, away, first, first + 8)
     streams = Streams(seed)
-    gone = np.array([churn.gone(streams, 40, round) for round in range(first + 8 + away)])
+    gone = np.array([churn.find_absent(streams, 40, round) for round in range(first + 8 + away)])
     assert not gone[:first].any()
-    assert not churn.gone(streams, 40, first + 8 + away).any()
+    assert not churn.find_absent(streams, 40, first + 8 + away).any()
     has_just_left = gone & ~np.vstack([np.zeros(40, bool), gone[:-1]])
     for round, peer in np.argwhere(has_just_left):
         assert gone[round : round + away, peer].all()
@@ -367,7 +367,7 @@ def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path:
         states.append(load_peer_states(resume(tmp_path / "run", rounds=rounds))["model"])
     returned = 0
     for round in range(1, 11):
-        has_returned = network.gone(round - 1) & ~network.gone(round)
+        has_returned = network.find_absent(round - 1) & ~network.find_absent(round)
         for peer in range(PEERS):
             model = states[round][peer]
             neighbours_models = [states[round - 1][neighbour] for neighbour in network.graph(round).inbox(peer)]

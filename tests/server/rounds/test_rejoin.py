@@ -11,8 +11,8 @@ from torch import Tensor
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
+from fedgen.server.rounds.peer_storage import LocalTables
 from fedgen.server.rounds.rejoin import pull_models, returning
-from fedgen.server.rounds.tables import LocalTables
 
 PEERS = 12
 
@@ -55,7 +55,7 @@ def test_only_returning_peers_pull_a_model() -> None:
     for peer in back:
         source = honest_source(federation, state, round, peer)
         assert source in federation.network.graph(round).inbox(peer)
-        assert not federation.network.gone(round)[source]
+        assert not federation.network.find_absent(round)[source]
     assert pull_models(LocalTables(federation), state, 0) is state
 
 
@@ -103,7 +103,7 @@ def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighb
     federation = Federation(experiment.replace(gossip={"topology": "complete"}, aggregation={"rule": "median", "f": 2}))
     for round in range(1, 12):
         back = returning(federation, round)
-        stayed = ~federation.network.gone(round) & ~federation.network.gone(round - 1)
+        stayed = ~federation.network.find_absent(round) & ~federation.network.find_absent(round - 1)
         state = torch.ones(PEERS, federation.method.layout.size).index_fill(0, torch.from_numpy(back), 0)
         after = pull_models(LocalTables(federation), {"model": state}, round)["model"][back]
         assert set(after.unique().tolist()) <= ({1.0} if stayed.sum() >= 5 else {0.0, 1.0})

@@ -19,7 +19,7 @@ from fedgen import Experiment, Observer, RoundRecord, resume, run
 from fedgen.data.digits import Digits
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.server.selection import Lead, Stopping
+from fedgen.server.early_stopping import Lead, Stopping
 from fedgen.server.store.journal import read_lines
 
 LOOPS: dict[str, dict[str, dict[str, Any]]] = {

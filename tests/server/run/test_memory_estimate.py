@@ -15,8 +15,8 @@ from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
+from fedgen.server.memory_plan.cluster_plan import check_needs
 from fedgen.server.pools.pool import Node
-from fedgen.server.run.cluster_plan import check_needs
 from fedgen.server.run.loops import loop_of
 from fedgen.server.run.memory_report import with_memory_advice
 
@@ -114,7 +114,7 @@ def test_a_rank_without_memory_ends_the_run_at_once_with_advice(gpu, tmp_path, m
         raise torch.OutOfMemoryError("CUDA out of memory.")
 
     forking(monkeypatch.setattr)
-    monkeypatch.setattr("fedgen.server.pools.rank_link.Link._copied_to", lacking)
+    monkeypatch.setattr("fedgen.server.pools.rank_link.RankLink._copied_to", lacking)
     chosen = experiment([COMMON, rule("median")], **COLLECTIVE)
     with pytest.raises(RunFailed, match=r"out of memory.*updates .*raise runtime\.workers"):
         run(chosen, tmp_path)

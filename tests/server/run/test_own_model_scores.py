@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.server.words import leading_metric
 
 FLIP = {"name": "label_flip", "source": 1, "target": 7}

@@ -12,7 +12,7 @@ from messages import missing
 import fedgen
 from fedgen.federation import Federation
 from fedgen.methods.sgd import LocalSgd
-from fedgen.server.exports.alone import Model
+from fedgen.server.exports.alone import ExportedModel
 from fedgen.server.screen.run_view import end_line
 
 GOSSIP = {
@@ -100,7 +100,7 @@ def test_predict_and_the_export_normalise_as_ggeur_does(tiny, run_in, digits, tm
     exported = fedgen.export(result.folder, tmp_path / "exported")
     assert result.message == ""
     assert accuracy_of(result.folder, digits) == accuracy_of(exported, digits) == result.metrics["accuracy"]
-    alone = Model(exported)
+    alone = ExportedModel(exported)
     loss = torch.nn.functional.cross_entropy(alone.outputs(alone.prepare(digits.test_x)), digits.test_y)
     assert float(loss) == pytest.approx(result.metrics["loss"], rel=1e-4)
 

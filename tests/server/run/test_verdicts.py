@@ -11,9 +11,9 @@ from torch import nn
 
 import fedgen
 from fedgen import registry
+from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.notes import notes
 from fedgen.fedsyn.method import FedSyn
 from fedgen.generative.base import GanNetworks
 from fedgen.judging.faults import CopyCheck, relative_spread

@@ -29,7 +29,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.cli import main
 from fedgen.server.drawing.canvas import mosaic, png
 from fedgen.server.samples.draw import label_rows
-from fedgen.server.samples.trained import Samples, TrainedGenerator, generators_of_run
+from fedgen.server.samples.trained import GeneratedSamples, TrainedGenerator, generators_of_run
 from fedgen.server.store.checkpoint import load_newest
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -197,7 +197,7 @@ def test_an_image_grid_has_a_row_for_every_label(channels: int) -> None:
 def test_a_run_gives_the_same_samples_for_the_same_seed(star: Path) -> None:
     first = fedgen.sample(star, 50, seed=1)
     again, other = fedgen.sample(str(star), 50, seed=1), fedgen.sample(star, 50, seed=2)
-    assert isinstance(first, Samples)
+    assert isinstance(first, GeneratedSamples)
     assert (first.x.shape, first.x.dtype, first.y.dtype) == ((50, 1, 8, 8), np.float32, np.int64)
     assert np.array_equal(first.x, again.x)
     assert np.array_equal(first.y, again.y)

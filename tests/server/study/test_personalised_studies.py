@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, FedgenError, run, stress, sweep
 from fedgen.federation import Federation
-from fedgen.server.selection import select_round
+from fedgen.server.early_stopping import select_round
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedgen.errors import SettingError
-from fedgen.server.starters import PATIENTS, TEMPLATES
+from fedgen.server.commands.starters import PATIENTS, TEMPLATES
 from fedgen.sites.server import demo
 
 ROWS = "hospital,age,ill\nBasel,61,yes\nGenf,47,no\nBern,52,no\nBasel,70,yes\n"

@@ -21,7 +21,7 @@ def test_the_server_does_not_wait_for_a_site_that_has_restarted(restart_s, expec
     )
     monkeypatch.setattr(link, "time", clock)
     monkeypatch.setattr(link, "read_certificate", lambda path: b"")
-    monkeypatch.setattr(link, "Link", lambda *arguments: fake)
+    monkeypatch.setattr(link, "SuperLinkRun", lambda *arguments: fake)
     transport = link.SuperLinkTransport("address", None, {})
     transport.present()
     assert [*transport.ask({"site": None}, 600, lambda: None)] == [("site", expected)]

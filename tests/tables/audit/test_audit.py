@@ -19,11 +19,11 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.cli import main
-from fedgen.server.samples.trained import Samples
+from fedgen.server.samples.trained import GeneratedSamples
 from fedgen.settings.experiment import Experiment
 from fedgen.tables.audit.audit import refit_mixture
 from fedgen.tables.audit.counts import CountsRelease, NoiseLevels
-from fedgen.tables.audit.findings import AttackFinding, Guessed, Planted, copies, of_membership, of_secret
+from fedgen.tables.audit.findings import AttackFinding, CanaryResult, Guessed, copies, of_membership, of_secret
 from fedgen.tables.audit.groups import Groups, People, match_class_shares
 from fedgen.tables.audit.page import render
 from fedgen.tables.audit.record import Audit, Released
@@ -129,7 +129,7 @@ def test_rows_that_copy_members_leak_and_rows_of_others_do_not() -> None:
     schema = federation.dataset.schema
     assert schema is not None
     for drawn, leak in ((groups.members, True), (groups.known, False)):
-        rows = Samples(drawn.x.numpy(), drawn.y.numpy())
+        rows = GeneratedSamples(drawn.x.numpy(), drawn.y.numpy())
         release = CountsRelease.of(refit_mixture(rows, schema, 2), groups, 2, np.zeros, NoiseLevels(0.0, inf))
         assert release.membership().leak == leak
 
@@ -338,5 +338,5 @@ def test_copies_cannot_be_seen_if_everybody_has_the_same_rows() -> None:
     [(2.0, 1.0, "does not hold"), (0.5, 1.0, "agrees"), (5.0, 20.0, "could not be tested")],
 )
 def test_a_canary_tests_only_an_epsilon_that_it_could_exceed(shown: float, claimed: float, words: str) -> None:
-    planted, released = Planted(shown, claimed, 1e-5, 1000, 9.0), Released("rows", (), 2, {}, None)
+    planted, released = CanaryResult(shown, claimed, 1e-5, 1000, 9.0), Released("rows", (), 2, {}, None)
     assert words in render(Audit("run", "rows", released, 500, 500, (), None, (), planted, (), (), Path()))

@@ -20,7 +20,7 @@ from fedgen.tables.synthetic.digits import undeclared_columns, with_digits
 from fedgen.tables.synthetic.drawn_schema import drawn_schema, grids_of
 from fedgen.tables.synthetic.fit import MARGINAL_WEIGHT, SIMILARITY_WEIGHT, FitSettings, MixtureTask
 from fedgen.tables.synthetic.grid import ColumnGrid
-from fedgen.tables.synthetic.parts import Parts
+from fedgen.tables.synthetic.parts import ColumnParts
 from fedgen.tables.synthetic.pooling import pool_counts
 from fedgen.tables.synthetic.ranks import WEIGHT, Products
 from fedgen.tables.synthetic.row_sampler import MixtureSampler, condition_sampler, spread
@@ -450,7 +450,7 @@ def test_gradients_match_autograd(cut: list[list[int]]) -> None:
     generator = torch.Generator().manual_seed(0)
     pairs = Pairs(2, (3, 2, 4))
     counts = pairs.matrices(np.random.default_rng(0).poisson(9, pairs.size).astype(float))
-    parts = [Parts(np.array(own), np.full(len(own), 1 / len(own)), np.ones(own[-1] + 1)) for own in cut]
+    parts = [ColumnParts(np.array(own), np.full(len(own), 1 / len(own)), np.ones(own[-1] + 1)) for own in cut]
     bins = np.array([0, 0, 1, 2, 3, 4, 5, 5, 6, 7, 8]) if cut else np.arange(9)
     scores, sums = torch.randn(len(bins), 2, generator=generator), torch.randn(2, 2, 2, generator=generator)
     products = Products(scores, sums + sums.mT, torch.full((2, 2), 4.0))

@@ -25,9 +25,9 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Pool, WorkLost
 from fedgen.server.pools.ray_group import RayGroup
-from fedgen.server.rounds import resident
+from fedgen.server.rounds import rank_commands
 from fedgen.server.rounds.loop import Loop, Session
-from fedgen.server.rounds.resident import JournalCalls, Placeholder, RoundReport
+from fedgen.server.rounds.rank_commands import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import PIECE_BYTES
@@ -86,7 +86,7 @@ class ResidentLoop(Loop):
         return self._inner.final_model(federation, state, round)
 
     def current_model(self, session: Session, round: int) -> Tensor:
-        model: Tensor = self._group.call(resident.read_model, round)
+        model: Tensor = self._group.call(rank_commands.read_model, round)
         return model
 
     def wrap_pool(self, pool: Pool) -> Pool:
@@ -114,14 +114,16 @@ class ResidentLoop(Loop):
         only_warns = torch.is_deterministic_algorithms_warn_only_enabled()
         arguments = evaluate, session.tries, session.stopping, only_warns
         try:
-            report: RoundReport = self._group.call(resident.run_round, *arguments, on_progress=self._backlog.estimate)
+            report: RoundReport = self._group.call(
+                rank_commands.run_round, *arguments, on_progress=self._backlog.estimate
+            )
         except FedgenError as error:
             if self._group.is_intact:
                 with suppress(WorkLost):
-                    _repeat(session, self._group.call(resident.read_unfinished_calls))
+                    _repeat(session, self._group.call(rank_commands.read_unfinished_calls))
             elif not isinstance(error, StopRequested):
                 run_state.tables = (
-                    self._group.ask_survivors(resident.read_whole_state, run_state.round) or run_state.tables
+                    self._group.ask_survivors(rank_commands.read_whole_state, run_state.round) or run_state.tables
                 )
             raise
         finally:
@@ -139,24 +141,24 @@ class ResidentLoop(Loop):
         self._mirrored = None
         group.form()
         log = session.journal.updates()
-        group.call(resident.begin, self._inner, run_state.round, run_state.ledger, session.given_up, log)
+        group.call(rank_commands.begin, self._inner, run_state.round, run_state.ledger, session.given_up, log)
         if run_state.round == -session.federation.method.setup_rounds:
-            group.call(resident.load_state, None)
+            group.call(rank_commands.load_state, None)
             return
         outline, tensors = extract_leaves(run_state.tables, Tensor)
         for number, tensor in enumerate(tensors):
             if isinstance(tensor, Sharded) and len(tensor):
                 for piece in tensor.pieces(PIECE_BYTES):
-                    group.call(resident.load_piece, number, piece)
-                tensors[number] = Placeholder(number, form_of(tensor), is_sharded=True)
+                    group.call(rank_commands.load_piece, number, piece)
+                tensors[number] = TensorPlaceholder(number, form_of(tensor), is_sharded=True)
         for name, clients, rows in run_state.clients.by_piece():
-            group.call(resident.load_clients, name, clients, rows)
-        group.call(resident.load_state, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
+            group.call(rank_commands.load_clients, name, clients, rows)
+        group.call(rank_commands.load_state, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
 
     def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
         """Let the run state stand for that of the workers after a round."""
         self._round = run_state.round = run_state.round + 1
-        run_state.tables = with_leaves(report.state_tree, Placeholder, self._remote)
+        run_state.tables = with_leaves(report.state_tree, TensorPlaceholder, self._remote)
         run_state.on_host = report.on_host
         run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
         for name, ((shape, dtype), changed) in report.changed_clients.items():
@@ -167,14 +169,14 @@ class ResidentLoop(Loop):
             run_state.clients.commit(torch.from_numpy(rows), {name: Sharded.of((shape, dtype), pages, 0 * rows, rows)})
         self._mirrored = run_state.state
 
-    def _remote(self, placeholder: Placeholder) -> Tensor:
-        read = partial(self._group.call, resident.read_tensor, self._round, placeholder.number)
+    def _remote(self, placeholder: TensorPlaceholder) -> Tensor:
+        read = partial(self._group.call, rank_commands.read_tensor, self._round, placeholder.number)
         if placeholder.is_sharded:
             return as_sharded(ResidentTable.of(placeholder.form, read))
         return ResidentTensor.of(placeholder.form, read)
 
     def _read_clients(self, name: str, clients: Tensor | None) -> Tensor:
-        state: Tensor = self._group.call(resident.read_clients, self._round, name, clients)
+        state: Tensor = self._group.call(rank_commands.read_clients, self._round, name, clients)
         return state
 
 

@@ -24,7 +24,7 @@ from fedgen.errors import SettingError
 from fedgen.machine.device import gpu_model, gpus, peak_gpu_bytes
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.linux import nvidia_driver_version, rdma_devices
-from fedgen.server.doctor import node_names
+from fedgen.server.doctor.machine import node_names
 from fedgen.server.pools.limits import soft_limit
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names

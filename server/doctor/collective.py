@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from fedgen.errors import FedgenError, SettingError
-from fedgen.server.gpu_doctor import ANSWER_S, EVERYONE, Tables, experiment_of
+from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, Tables, experiment_of
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names, run_folder
 from fedgen.settings.experiment import Experiment

@@ -21,16 +21,16 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
+from fedgen.diagnostics.attack_probe import undeclared_omniscience
+from fedgen.diagnostics.finetuning_notes import finetuning_notes
+from fedgen.diagnostics.function_notes import function_notes
+from fedgen.diagnostics.module_notes import module_notes
 from fedgen.federation import Federation
-from fedgen.federation.attack_probe import undeclared_omniscience
 from fedgen.federation.auto_rule import describe_auto
 from fedgen.federation.components import Components
-from fedgen.federation.finetuning_notes import finetuning_notes
-from fedgen.federation.function_notes import function_notes
 from fedgen.federation.gossip_notes import gossip_notes
-from fedgen.federation.module_notes import module_notes
+from fedgen.federation.input_trial import has_custom_networks
 from fedgen.federation.output_trial import output_notes
-from fedgen.federation.own_model import has_custom_networks
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array

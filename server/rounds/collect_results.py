@@ -51,7 +51,7 @@ from fedgen.server.rounds.plans import Plan, run_plans
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 from fedgen.server.words import round_name
 
-NOBODY = torch.empty(0, dtype=torch.int64)
+NO_CLIENTS = torch.empty(0, dtype=torch.int64)
 """The clients of a round in which all are away."""
 
 TINY_ROW_BYTES = 256
@@ -93,10 +93,10 @@ def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tenso
     results = [collector.results[number] for number in range(len(blocks))]
     failed_count = note_failures(session, blocks, results)
     reports = [result for result in results if isinstance(result, BlockReport)]
-    weights = torch.cat([NOBODY.double(), *(report.weights for report in reports)])
+    weights = torch.cat([NO_CLIENTS.double(), *(report.weights for report in reports)])
     return ExchangeResults(
         reports=reports,
-        clients=torch.cat([NOBODY, *(report.clients for report in reports)]),
+        clients=torch.cat([NO_CLIENTS, *(report.clients for report in reports)]),
         weights=weights,
         rejected={client: reason for report in reports for client, reason in report.rejected.items()},
         failed=failed_count,
@@ -128,7 +128,7 @@ class ResultCollector:
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
         session = self._session
-        results = train(session, train_block, self._inputs, self._blocks, session.members_of)
+        results = map_blocks(session, train_block, self._inputs, self._blocks, session.members_of)
         for number in range(len(self._blocks)):
             result = next(results)
             if isinstance(result, BlockFailure):
@@ -144,7 +144,7 @@ class ResultCollector:
         session = self._session
         block_count = len(self._blocks)
         workers = session.pool.nodes
-        self.results |= given_up(session, self._blocks)
+        self.results |= find_earlier_failures(session, self._blocks)
         costs = self._estimate_costs()
         # A block should run on the node that holds its clients' state; "" stands for any node.
         preferred_nodes = [""] * block_count
@@ -294,7 +294,7 @@ class ResultCollector:
         return None if total is None else StripeSums.of(total, total_weight)
 
 
-def given_up(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:
+def find_earlier_failures(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:
     """Return the blocks that failed before this run was resumed, by their number. They count as failed again."""
     failures = {}
     for number in range(len(blocks)):
@@ -304,7 +304,7 @@ def given_up(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:
     return failures
 
 
-def train(
+def map_blocks(
     session: Session,
     task: Callable[[Federation, Shared, BlockClients], Result],
     shared: Shared,
@@ -322,7 +322,7 @@ def train(
         item_of: Builds the inputs of one block from its clients.
         keep: The number of values in a result that stay with the worker.
     """
-    earlier_failures = given_up(session, blocks)
+    earlier_failures = find_earlier_failures(session, blocks)
     pending_blocks = [clients for number, clients in enumerate(blocks) if number not in earlier_failures]
 
     def build_item(index: int) -> BlockClients:

@@ -14,9 +14,9 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
+from fedgen.server.memory_plan.round_memory import WorkerMemory, foreign_neighbours, kept_rows
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, stripe_width
 from fedgen.server.pools.pool import Node
-from fedgen.server.run.round_memory import WorkerMemory, foreign_neighbours, kept_rows
 from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 

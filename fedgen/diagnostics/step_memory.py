@@ -143,7 +143,7 @@ def _frozen_bytes(model: Model) -> int:
 
 def _try_passes(federation: Federation) -> PassMemory | None:
     """Run one step and a short evaluation on the host."""
-    model, training = federation.learner.model.but(device=HOST), federation.experiment.training
+    model, training = federation.learner.model.replace(device=HOST), federation.experiment.training
     on_gpu, has_gradients = training.on_gpu, federation.declared.traits.gradients
     sample = _longest(federation.dataset.x[:TRIED], federation.dataset.y[:TRIED])
     batch = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))

@@ -23,7 +23,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import TOKENS
 from fedgen.machine.generator import evaluating, own_generator
-from fedgen.models.low_rank import ALL_LINEAR, LowRank, is_named
+from fedgen.models.low_rank import ALL_LINEAR, LowRankUpdate, is_named
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of, head_order
 from fedgen.models.pretrained import head_of
@@ -130,7 +130,7 @@ def _peft_targets(module: Pretrained, targets: Any, rank: Any) -> set[str]:
 def _adapted_names(module: Pretrained) -> set[str]:
     """Return the names of the weights that have an adapter, under each of their names in the model."""
     layers = module.model.named_modules(remove_duplicate=False)
-    paths = (path.rpartition(".")[0] for path, layer in layers if isinstance(layer, LowRank))
+    paths = (path.rpartition(".")[0] for path, layer in layers if isinstance(layer, LowRankUpdate))
     return {path.replace(".parametrizations.", ".") for path in paths}
 
 

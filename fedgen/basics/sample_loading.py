@@ -17,7 +17,7 @@ THREAD_NAME = "fedgen-readers"
 
 
 @dataclass(frozen=True)
-class Request:
+class SampleRequest:
     """Some samples of a source: a `SampleReader` with no seeds or one for each, or `CustomSamples` with one for all."""
 
     source: Any
@@ -60,10 +60,10 @@ class Readers:
         """Whether other processes read ahead."""
         return False
 
-    def expect(self, requests: Iterable[Request]) -> None:
+    def expect(self, requests: Iterable[SampleRequest]) -> None:
         """Announce the requests that will probably come next. They are computed only if they can be read ahead."""
 
-    def read(self, request: Request, read_here: Callable[[], Any]) -> Any:
+    def read(self, request: SampleRequest, read_here: Callable[[], Any]) -> Any:
         """Return the result of `read_here`, or the same from another process, which may leave it `Uncollated`."""
         return read_here()
 

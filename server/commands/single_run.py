@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
 
-from fedgen.server.study_commands import Add, add_json_option
+from fedgen.server.commands.studies import Add, add_json_option
 
 DOCTOR_FILE = "fedgen-doctor.json"
 
@@ -104,7 +104,7 @@ def add_doctor(add: Add) -> None:
 def _doctor(parsed: argparse.Namespace) -> int:
     """Exit code 1 if there is a problem; warnings do not count."""
     from fedgen.errors import FedgenError, SettingError
-    from fedgen.server.doctor import as_text, connection_problem, examine, examine_nodes
+    from fedgen.server.doctor.machine import as_text, connection_problem, examine, examine_nodes
 
     if parsed.gpu:
         return _doctor_of_gpus(parsed)
@@ -126,8 +126,10 @@ def _doctor(parsed: argparse.Namespace) -> int:
 def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
     """Exit code 1 if a GPU fails, differs from the CPU or from itself, or another check fails; 2 without a GPU."""
     from fedgen.machine.device import gpus
-    from fedgen.server import exchange_doctor, transfer_doctor, workflow_doctor
-    from fedgen.server.gpu_doctor import as_table, examine_gpus
+    from fedgen.server.doctor import collective as exchange_doctor
+    from fedgen.server.doctor import transfer as transfer_doctor
+    from fedgen.server.doctor import workflows as workflow_doctor
+    from fedgen.server.doctor.gpu import as_table, examine_gpus
     from fedgen.server.pools.ray_workers import workers_kept
 
     reports = examine_gpus(parsed.address)

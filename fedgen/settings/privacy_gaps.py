@@ -16,14 +16,14 @@ from fedgen.settings import features as f
 Tables = Mapping[str, Any]
 
 
-class Reading(NamedTuple):
+class DataRecords(NamedTuple):
     """The contents of columns.json and the intake of preparation.json. Both may be empty."""
 
     columns: Tables
     intake: Tables
 
 
-def find_gaps(tables: Tables, reading: Reading, unknown: str = "", also: frozenset[str] = frozenset()) -> list[str]:
+def find_gaps(tables: Tables, reading: DataRecords, unknown: str = "", also: frozenset[str] = frozenset()) -> list[str]:
     """Return why no epsilon holds for a noisy run, given further conditions `also` from the built components.
 
     `unknown` is the reason for anything without a row. By default that is skipped: stored runs may have retired keys.
@@ -42,7 +42,7 @@ def find_gaps(tables: Tables, reading: Reading, unknown: str = "", also: frozens
     return [*gaps, *_of_reading(tables, reading, fitted=not gaps)] if "data" in conditions else gaps
 
 
-def _conditions(tables: Tables, reading: Reading) -> set[str]:
+def _conditions(tables: Tables, reading: DataRecords) -> set[str]:
     release, dataset = get(tables, "privacy.release.name") or "none", get(tables, "data.dataset.name")
     epsilon = get(tables, "privacy.epsilon") is not None
     parts = [get(tables, "training.method") or {}, *(get(tables, "training.wrappers") or ())]
@@ -67,7 +67,7 @@ def _has_epsilon(part: Tables) -> bool:
     return isinstance(part.get("epsilon"), float | int)
 
 
-def _of_reading(tables: Tables, reading: Reading, fitted: bool) -> Iterator[str]:
+def _of_reading(tables: Tables, reading: DataRecords, fitted: bool) -> Iterator[str]:
     """Yield what the data reader has taken from the samples; with `fitted`, also what rows may have reported."""
     columns, intake = reading
     if columns and not columns.get("declared"):
@@ -94,12 +94,12 @@ def gaps_of(experiment: Any, built: object, with_schema: bool = True) -> list[st
     setup, tables = f.ExperimentSetup(experiment, built), experiment.model_dump()
     if not (f.EPSILON | f.RELEASE | f.OWN_NOISE).match(setup):
         return []
-    reading, custom = Reading({}, {}), list[str]()
+    reading, custom = DataRecords({}, {}), list[str]()
     also = frozenset({"server"} if f.CENTRAL_NOISE.match(setup) else ())
     with suppress(f.Undecided):
         dataset = setup.built("dataset")
         columns = {} if dataset.schema is None else dataset.schema.record() if with_schema else {"declared": True}
-        reading = Reading(columns, dataset.intake.record() if dataset.intake else {})
+        reading = DataRecords(columns, dataset.intake.record() if dataset.intake else {})
         custom += _of_samples(setup)
     with suppress(f.Undecided):
         amplifies = ":" in setup["byzantine.attack"].name and setup.declared("byzantine.attack").omniscient

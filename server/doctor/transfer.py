@@ -14,7 +14,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.process import process_kept
-from fedgen.server.exchange_doctor import BACKENDS, collective_experiment, first_line
+from fedgen.server.doctor.collective import BACKENDS, collective_experiment, first_line
 from fedgen.server.pools.pool import Interrupt, WorkLost
 from fedgen.server.pools.rank import Rank
 from fedgen.server.pools.ray_group import RayGroup

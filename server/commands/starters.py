@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
-TEMPLATES = Path(__file__).parent / "templates"
+TEMPLATES = Path(__file__).parents[1] / "templates"
 PATIENTS = "patients.csv"
 
 
@@ -24,7 +24,7 @@ class Starter:
         for path in new:
             path.write_bytes((TEMPLATES / path.name).read_bytes())
         if self.drawn and not (folder / self.drawn).exists():
-            from fedgen.server.starter_images import draw_images
+            from fedgen.server.commands.starter_images import draw_images
 
             draw_images(folder / self.drawn)
             new.append(folder / self.drawn)
@@ -63,7 +63,7 @@ def list_components(kind: str | None = None) -> str:
     wanted = [kind] if kind else [home for home in registry.HOMES if registry.places(home)]
     if all(home in parts and _names(parts[home]) == [*registry.places(home)] for home in wanted):
         return "\n\n".join(parts[home] for home in wanted)
-    from fedgen.server.reference import listing  # a part has been added since, or the kind is not known
+    from fedgen.server.commands.reference import listing  # a part has been added since, or the kind is not known
 
     return listing(kind)
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from fedgen.basics.amounts import human_bytes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.server.memory_plan.round_memory import assumed_broadcast
 from fedgen.server.pools.limits import free_bytes
-from fedgen.server.run.round_memory import assumed_broadcast
 
 
 @dataclass(frozen=True)

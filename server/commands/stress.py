@@ -6,7 +6,7 @@ import argparse
 import json
 import sys
 
-from fedgen.server.study_commands import Add, add_json_option, add_run_config, parse_runs_at_once, parse_seeds
+from fedgen.server.commands.studies import Add, add_json_option, add_run_config, parse_runs_at_once, parse_seeds
 
 
 def add_stress(add: Add) -> None:

@@ -22,10 +22,10 @@ from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
+from fedgen.diagnostics.step_memory import PassMemory, optimizer_rows
 from fedgen.engines.choose import ALONE
 from fedgen.engines.vmap_on_gpu import recorded_bytes
 from fedgen.federation import Federation
-from fedgen.federation.step_memory import PassMemory, optimizer_rows
 from fedgen.machine.exact_noise import GPU_TRIES
 from fedgen.models import functional
 from fedgen.models.saved import SavedModel
@@ -34,7 +34,7 @@ from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
 from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
 from fedgen.server.rounds.measures import PEERS
-from fedgen.server.rounds.tables import homes
+from fedgen.server.rounds.peer_storage import homes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 
 PERTURBED_BYTES = 1 << 24

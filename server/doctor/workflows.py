@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fedgen.errors import FedgenError
-from fedgen.server.gpu_doctor import ANSWER_S, EVERYONE, ROUNDS, experiment_of
+from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, ROUNDS, experiment_of
 from fedgen.server.run.start import resume, run
 from fedgen.server.study.sweep import sweep
 from fedgen.tracking.result import Result

@@ -28,7 +28,7 @@ from fedgen.rows import LocalRows, apply, columns_of
 from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of
 from fedgen.server.pools.pool import Placed, results_of
 from fedgen.server.pools.shared_memory import Spare
-from fedgen.server.pools.sliced_rows import Reduction, Reorder, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, reduce_stripe
 from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.plans import Plan
 
@@ -160,7 +160,7 @@ class NodeTables(LocalTables):
         if not isinstance(updates, SlicedRows):
             return as_sharded(updates.collect())
         blocks = self.blocks(len(peers))
-        shared = Reduction(Tensor.contiguous, updates.functions, updates.slice), len(blocks[0])
+        shared = SliceComputation(Tensor.contiguous, updates.functions, updates.slice), len(blocks[0])
         chunks = results_of(self._pool.map(cut_into_blocks, updates.stripes, shared, len(blocks)), FAILED)
         items = Placed.of(list(zip(*chunks, strict=True)), [self.node_of(peers[block]) for block in blocks])
         paging = Paging.of(blocks, 4 * updates.size)
@@ -227,7 +227,7 @@ def cut_into_stripes(
 
 
 def cut_into_blocks(
-    components: Components, shared: tuple[Reduction, int], stripe: Stripe
+    components: Components, shared: tuple[SliceComputation, int], stripe: Stripe
 ) -> tuple[RemoteRef[Tensor], ...]:
     """The mapped rows of a stripe, in blocks of so many rows."""
     reduction, block = shared

@@ -21,19 +21,19 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
-from fedgen.basics.reading import ReadingReport
+from fedgen.basics.sample_loading import ReadingReport
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, portable, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Tensors, canonical
 from fedgen.privacy.ledger import Ledger
+from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.pools.rank import Rank
 from fedgen.server.pools.rank_messages import INLINE_BYTES, byte_view
 from fedgen.server.pools.rank_pool import CollectiveTransport, RankPool
 from fedgen.server.rounds.loop import Loop, Session
-from fedgen.server.selection import Stopping
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
 from fedgen.tracking.record import RoundRecord
@@ -48,7 +48,7 @@ JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
 @dataclass(frozen=True)
-class Placeholder:
+class TensorPlaceholder:
     """Stands for tensor `number` of the state tree, which stays with the ranks."""
 
     number: int
@@ -189,14 +189,14 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
     session = resident.session
     run_state = session.run_state
 
-    def join_pieces(placeholder: Placeholder) -> Tensor:
+    def join_pieces(placeholder: TensorPlaceholder) -> Tensor:
         return concat_rows(resident.loaded_pieces.pop(placeholder.number))
 
     if state_tree is None:
         run_state.state = resident.loop.initial_handles(session.federation)
     else:
         state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
-        run_state.tables = with_leaves(state_tree, Placeholder, join_pieces)
+        run_state.tables = with_leaves(state_tree, TensorPlaceholder, join_pieces)
     run_state.state = resident.loop.resident_state(session)
     run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
@@ -240,10 +240,10 @@ def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_w
     return report
 
 
-def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | Placeholder:
+def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | TensorPlaceholder:
     """Return a small tensor itself, and a placeholder for a large or remote one."""
     if isinstance(tensor, Remote) or tensor.nbytes > INLINE_BYTES:
-        return Placeholder(number, form_of(tensor), is_sharded=isinstance(tensor, Sharded))
+        return TensorPlaceholder(number, form_of(tensor), is_sharded=isinstance(tensor, Sharded))
     return on_host(tensor)
 
 

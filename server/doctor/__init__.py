@@ -1,0 +1,1 @@
+"""`fedgen doctor`: checks of machines, GPUs, the collective transport and whole workflows."""
