@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedgen.basics.json_types import Table
+from fedgen.basics.json_types import Json, Table
 from fedgen.custom import objects
 from fedgen.custom.naming import check_unchanged
 from fedgen.errors import SettingError
@@ -48,8 +48,11 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     changes = {key: now.get(key) for key in now | begun if now.get(key) not in (begun.get(key), resolved.get(key))}
     if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
         del changes[READING]
-    for key, value in changes.items():
+    for key, value in list(changes.items()):
         if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
+            continue
+        if _differs_only_in_auto(value, begun.get(key)):  # a default may have become "auto"; the run keeps its value
+            del changes[key]
             continue
         why = ""
         if any(objects.references_in([value, begun.get(key)])):
@@ -62,6 +65,15 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
             f"same, or start a new run{why}"
         )
     return changes
+
+
+def _differs_only_in_auto(given: Json, stored: Json) -> bool:
+    """Return whether a value equals the stored one, except where it is "auto"."""
+    if isinstance(given, list) and isinstance(stored, list):
+        return len(given) == len(stored) and all(map(_differs_only_in_auto, given, stored))
+    if isinstance(given, dict) and isinstance(stored, dict):
+        return given.keys() == stored.keys() and all(_differs_only_in_auto(given[key], stored[key]) for key in given)
+    return given in ("auto", stored)
 
 
 def _flat(experiment: Experiment) -> Table:

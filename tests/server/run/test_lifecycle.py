@@ -404,3 +404,22 @@ def test_a_method_with_nothing_set_learns_or_says_why_not(
     assert result.state == "degraded"
     assert "1 model learned next to nothing" in result.message
     assert remedy in read_lines(result.folder / "events.jsonl")[-1]["reason"]
+
+
+@pytest.mark.parametrize(("method", "earlier_default"), [("spsa", {"eps": 0.001}), ("ggeur", {"penalty": 0.03})])
+def test_a_run_keeps_its_value_if_the_default_has_become_auto(method, earlier_default, tmp_path):
+    def experiment_with(parameters):
+        choice = {"name": method, **parameters}
+        return Experiment(
+            data={"clients": 4},
+            model={"name": "logistic"},
+            training={"method": choice} if method == "spsa" else {"wrappers": [choice]},
+            federation={"rounds": 1, "cohort": 1.0},
+            runtime={"backend": "serial"},
+            tracking={"report": False},
+        )
+
+    run(experiment_with(earlier_default), tmp_path / "run")
+    resumed = resume(tmp_path / "run", experiment=experiment_with({}), rounds=2)
+    uninterrupted = run(experiment_with(earlier_default).replace(federation={"rounds": 2}), tmp_path / "whole")
+    assert resumed.sha256 == uninterrupted.sha256
