@@ -93,7 +93,13 @@ _RENAMED = {
     "evaluation.measure": {"finished_each": "finish_metrics"},
     "exhibits": {"Exhibit": "ReportItem"},
     "files.folders": {"located": "locate"},
-    "geometry.sampler": {"Augmented": "AugmentedSet", "Recall": "AugmentationCache"},
+    "geometry.sampler": {
+        "Augmented": "AugmentedSet",
+        "Recall": "AugmentationCache",
+        "COLUMNS": "BLOCK_COLUMNS",
+        "DRAWN_TOGETHER": "NOISE_BATCH_SIZE",
+        "MOST_BYTES": "MAX_CACHE_BYTES",
+    },
     "geometry.shapes": {"truncated": "truncate_axes"},
     "geometry.uploads": {
         "Packed": "PackedUpload",
@@ -162,7 +168,8 @@ _MEMBERS = {
         "takes": "target_types",
         "trainings": "step_multiplier",
     },
-    "Model": {"arranged": "arrange", "but": "replace", "goals": "objectives", "moved": "apply_update"},
+    "Model": {"arranged": "arrange", "but": "replace", "goals": "objectives"},
+    "ModelArrays": {"moved": "apply_update"},
     "Partition": {"takes": "target_types"},
     "PrivacyMechanism": {"expects": "fixed_divisor"},
     "RunInfo": {"sharers": "noise_shares"},
@@ -190,7 +197,7 @@ _FIELDS = {
 _ARGUMENTS = {
     **{f"{base}.exhibits": {"occasion": "context"} for base in ("Attack", "Method", "Rule")},
     **{name: {"rows": "updates"} for name in ("aggregate", "apply_rule", "best_rows", "finite_gram")},
-    **{f"{name}.of": {"view": "attack_context"} for name in ("Draws", "Replace")},
+    **{f"{name}.of": {"view": "attack_context"} for name in ("AttackerDraws", "Replace")},
     **{f"{name}.__call__": {"slab": "chunk"} for name in ("Combine", "Distort", "Replace", "Scaled")},
     **{name: {"slab": "chunk"} for name in ("apply", "carrier", "chunk_gram", "chunk_squares", "total", "wide")},
     **{f"Measure.{name}": {"said": "values"} for name in ("finish", "tally")},
@@ -363,8 +370,7 @@ def with_old_members(part: Made) -> Made:
     base = part.__name__
     rows = _members_of(base)
     for row in rows:
-        if base != "Model" or hasattr(part, row.new):  # two classes have this name
-            setattr(part, row.old, _OldMember(row))
+        setattr(part, row.old, _OldMember(row))
     if fields := [row._replace(kind="argument") for row in rows if row.kind == "field"]:
         part.__init__ = _with_old_arguments(part.__init__, fields, base)  # type: ignore[misc]
     _accept_old_arguments(part, base)

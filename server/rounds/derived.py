@@ -74,7 +74,7 @@ class RowDerivation:
         reasons = decision.admission.of(self.context.clients)
         self._refuse(reasons)
         self.quorum = decision.quorum
-        self.honest = self.honest_among(decision)
+        self.honest = self.find_honest_mean(decision)
         if not decision.quorum.met:
             reason = next(iter(reasons.values()), "")
             raise TooFewRows(
@@ -157,7 +157,7 @@ def derivation_of(
         refuse=partial(note_rejected, session),
         privacy_mechanism=federation.privacy_mechanism,
         mechanism_context=context_of(session, broadcast, context.clients, weights),
-        honest_among=partial(find_honest_mean, federation),
+        find_honest_mean=partial(find_honest_mean, federation),
         noisy=federation.run_info.noisy_updates,
         rejected=rejected,
     )

@@ -154,6 +154,10 @@ ROOMS: dict[str, set[str]] = {
         *("files", "machine", "settings", "data", "evaluation", "models", "topology"),
         *("training", "engines", "privacy", "aggregation", "compression", "scheduling"),
     },
+    "diagnostics": {
+        *("aggregation", "data", "engines", "evaluation", "federation", "machine", "models", "privacy", "settings"),
+        *("topology", "training"),
+    },
     "flower": {"data", "machine", "methods", "training"},
     "ggeur": {"geometry", "machine", "methods", "privacy", "settings", "training"},
     "fedsyn": {
@@ -237,22 +241,25 @@ PACKAGES: dict[str, set[str]] = {
     "screen": set(),
     "drawing": set(),
     "report": {"store", "drawing"},
-    "run": {"store", "pools", "rounds", "screen", "report"},
+    "memory_plan": {"store", "pools", "rounds"},
+    "run": {"store", "pools", "rounds", "screen", "report", "memory_plan"},
     "exports": {"store", "run"},
     "samples": {"store", "drawing", "rounds", "run", "exports"},
     "compare": {"store", "drawing", "report"},
-    "study": {"store", "pools", "screen", "run", "compare", "report"},
+    "study": {"store", "pools", "screen", "run", "compare", "report", "memory_plan"},
+    "doctor": {"store", "pools", "rounds", "run", "study"},
+    "commands": {"store", "pools", "screen", "report", "run", "exports", "samples", "compare", "study", "doctor"},
 }
 """Package of the server -> packages it may import."""
 
-BESIDE = {"words", "directions", "selection"}
+BESIDE = {"words", "metric_directions", "early_stopping"}
 """Modules of the server that every package may import; `run` may import them all."""
 
 
 def strangers(source: str, module: str) -> list[str]:
     """What a module of a package of the server imports of the server although its package may not."""
     package = module.removeprefix("fedgen.server.").partition(".")[0]
-    files = {"experiment_file"} if package in ("run", "study") else set()
+    files = {"experiment_file"} if package in ("run", "study", "doctor", "commands") else set()
     allowed = PACKAGES[package] | {package} | BESIDE | files
     found = []
     for line, name in imports(parse(source), module.rpartition(".")[0]):
