@@ -19,8 +19,8 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.machine.device import on_host
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 
-INPUT_NAMES = ("x", "input", "inputs", "image", "images", "data", "features")
-LABEL_NAMES = ("y", "label", "labels", "target", "targets")
+INPUT_NAMES = ("x", "xs", "input", "inputs", "img", "imgs", "image", "images", "data", "features")
+LABEL_NAMES = ("y", "ys", "label", "labels", "target", "targets")
 """The names of the first two parameters by which a backdoor differs from an attack on updates."""
 
 DEFAULT_SHARE = 0.5
@@ -100,6 +100,8 @@ class FunctionBackdoor(BaseAttack):
             raise FedgenError(f"{expected}; its result has no tensors ({error})") from error
         if new_x.shape != x.shape or new_y.shape not in ((), y.shape):
             raise FedgenError(f"{expected}; it returned {list(new_x.shape)} and {list(new_y.shape)}")
+        if (on_host(x).isfinite() & ~new_x.isfinite()).any():
+            raise FedgenError(f"{self.name} returned inputs that are not finite")
         classes = self.run_info.targets.classes
         is_class = (new_y >= 0) & (new_y < classes) & (new_y == new_y.long())
         is_valid = is_class | (new_y == on_host(y))  # the data may mark samples without a label
