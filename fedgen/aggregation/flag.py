@@ -5,6 +5,8 @@ The steps of the paper's algorithm 1:
 1. Normalise the updates: `Flag.weigh_batch`. It needs only their inner products.
 2. Fit the subspace to them (equation 5): `flag_subspace.py`.
 3. Project the sum of the updates onto it: `Flag.weigh_batch` returns that projection as a coefficient per update.
+
+The rule weighs k sets of n updates at once, such as the inboxes of gossip peers.
 """
 
 from __future__ import annotations
@@ -88,12 +90,17 @@ class Flag(BatchedGramRule):
     classification = Classification("robust", free=("form", "length", "rank", "iterations", "regularisation", "pairs"))
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
-        """Return the coefficients [k, n] with which each of k sets of n updates sums to its aggregate."""
+        """Return the coefficients [k, n] with which each set of updates sums to its aggregate.
+
+        grams[k, n, n] has the inner products of the updates g_i, and `cosines` those of the x_i. `project` takes the
+        inner products of a vector with the x_i, which for sum_j c_j x_j are cosines @ c.
+        """
         n = grams.shape[1]
         norms = np.sqrt(diagonals(grams))
         inverse_norms = inverse(norms)  # they turn coefficients of the x_i into those of the g_i
         cosines = grams * inverse_norms[:, :, None] * inverse_norms[:, None, :]
-        rank = min(self.rank or (n + 2) // 2, n)
+        default_rank = (n + 2) // 2  # ceil((n + 1) / 2)
+        rank = min(self.rank or default_rank, n)
 
         if self.form == "weighted":
             shares = Voices().weigh_batch(grams, context).by_row["voice"]
@@ -104,11 +111,13 @@ class Flag(BatchedGramRule):
             coefficients = is_used * inverse_norms * projection * _masked_median(norms, is_used)
         elif self.form == "paper":
             subspace = self._fit_subspace(cosines, rank, self.iterations)
-            coefficients = inverse_norms * subspace.project(np.matvec(cosines, norms)) / n
+            projection = subspace.project(np.matvec(cosines, norms))  # of sum_i |g_i| x_i, the sum of the updates
+            coefficients = inverse_norms * projection / n
         else:
             subspace = self._fit_subspace(cosines, rank, self.iterations)
             scale = np.median(norms, axis=1, keepdims=True) / n if self.length == "median" else 1 / rank
-            coefficients = inverse_norms * subspace.project(cosines.sum(2)) * scale
+            projection = subspace.project(cosines.sum(2))  # of sum_i x_i
+            coefficients = inverse_norms * projection * scale
         return Weighing(coefficients, by_row={"value": subspace.values})
 
     def _fit_subspace(self, cosines: Array, rank: int, iterations: int) -> FittedSubspace:

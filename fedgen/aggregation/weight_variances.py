@@ -47,8 +47,10 @@ def measure_variances_of_updates(updates: Rows, reference: Tensor, layout: Layou
     """Return the variances float64[n, t] of the models reference[d] + updates[n, d], without gathering the updates."""
     sizes = np.array([prod(layout.shapes[name]) for name in layout.weights])
     by_slice = on_host(updates.map(SliceMoments(reference, layout)).collect()).numpy()
-    slices = by_slice.shape[1] // max(1, 2 * len(sizes))
-    moments = by_slice.reshape(len(by_slice), slices, 2, len(sizes)).sum(1) / sizes
+    slice_count = by_slice.shape[1] // max(1, 2 * len(sizes))
+    # The axes are [update, slice of columns, sum or sum of squares, weight tensor].
+    sums_by_slice = by_slice.reshape(len(by_slice), slice_count, 2, len(sizes))
+    moments = sums_by_slice.sum(1) / sizes
     means = moments[:, 0]
     mean_squares = moments[:, 1]
     variances: Array = np.maximum(mean_squares - means**2, 0)
@@ -82,7 +84,7 @@ def rescale_weights(models: Tensor, factors: Array, layout: Layout) -> None:
             continue
         values = models[:, layout.columns_of(name)]
         factor = to_device_of(factors[:, index], values).to(values.dtype)[:, None]
-        values.mul_(factor)
+        values.mul_(factor)  # in place, the formula is v * factor + mean(v) * (1 - factor)
         original_mean = values.mean(1, keepdim=True).div(factor)
         values.add_(original_mean.mul_(1 - factor))
 
@@ -92,8 +94,16 @@ def mix_running_variances(
 ) -> None:
     """Add the variance between the peers' running means to the averaged running variances of merged[k, d].
 
-    This is the law of total variance: var = E[var_j] + E[mean_j^2] - E[mean_j]^2. The expectation E gives
-    own_models[k, d] the weight 1 - share[k], and sent[N, d] the weights share * weights.
+    This is the law of total variance: var = E[var_j] + E[mean_j^2] - E[mean_j]^2, where E averages over a receiver and
+    its neighbours j. Running means and variances are the statistics of layers such as BatchNorm.
+
+    Args:
+        merged: [k, d], the averaged models of k receivers. They are changed in place.
+        own_models: [k, d], their models before averaging, which have the weight 1 - share in E.
+        sent: [N, d], the models that were sent, which have the weights share * weights.
+        weights: Sparse [k, N], each receiver's normalised weights of these models.
+        share: [k], the total weight of each receiver's neighbours.
+        layout: The layout of a model.
     """
     own_share = to_device_of(1 - share[:, None], merged)
     neighbours_share = to_device_of(share[:, None], merged)

@@ -1,7 +1,8 @@
 """What the methods that train a GAN share.
 
 A GAN is one flat vector, or row, with a range of columns for the generator and one for the discriminator. A method may
-send only one of the two networks, and leave the other with its client.
+send only one of the two networks, and leave the other with its client. In shapes, d is the size of a GAN, p that of
+one network, and n the number of clients in a block.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ EMA = "ema"
 """The state key of the generator's exponential moving average, from which samples are drawn."""
 
 EMA_WARMUP_UPDATES = 10
+"""After t updates, the decay of that average is at most (1 + t) / (this + t), so that it soon forgets its start."""
 
 LABEL_DISTRIBUTION = "label_law"
 """The key of the label distribution in an update and in the server's state."""
@@ -187,7 +189,10 @@ class Generative(Method):
         return self.apply_updates(state, inbox, round)
 
     def update_average(self, mean: Tensor, generator: Tensor, decay: float, updates: int) -> Tensor:
-        """Return the generator's new moving average. The decay is smaller during the first updates."""
+        """Return the generator's new moving average, decay * mean + (1 - decay) * generator.
+
+        `updates` is the number of earlier updates. The decay is smaller during the first ones.
+        """
         decay = min(decay, (1 + updates) / (EMA_WARMUP_UPDATES + updates))
         return torch.lerp(generator, mean, decay)
 
@@ -205,6 +210,7 @@ class Generative(Method):
         layout = self.learner.model.layout
         selected = range(layout.size)[columns]
         shapes = {name: shape for name, (span, shape) in layout.columns.items() if span.start in selected}
+        # `running` maps the name of a running variance, such as BatchNorm's, to that of its running mean.
         running = {variance: mean for variance, mean in layout.running.items() if variance in shapes}
         return Layout(shapes, statistics=layout.statistics, running=running)
 

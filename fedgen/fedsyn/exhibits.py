@@ -30,6 +30,7 @@ CLOSEST_PAIRS = 10
 MAX_GRID_ROWS = 10
 REAL_PER_ROW = 3
 MAX_GENERATED_PER_ROW = 10
+MIN_GENERATED_PER_ROW = 2
 MAX_GRID_VALUES = 2**17
 """The grid of images has fewer columns if the generated ones would exceed this number of pixel values."""
 
@@ -58,7 +59,7 @@ def draw_sample_grid(generators: Generators, model: Model, seed: int, dataset: D
     """Draw one row per class, with its first real samples (zeros if there are none) and generated ones."""
     classes = torch.arange(min(len(dataset.classes), MAX_GRID_ROWS))
     columns_that_fit = MAX_GRID_VALUES // (len(classes) * dataset.x[0].numel())
-    columns = min(MAX_GENERATED_PER_ROW, max(2, columns_that_fit))
+    columns = min(MAX_GENERATED_PER_ROW, max(MIN_GENERATED_PER_ROW, columns_that_fit))
     samples = generators.sampler(model).draw_values(classes.repeat_interleave(columns), seed)
     rows = []
     for label, generated in enumerate(samples.split(columns)):
@@ -83,7 +84,7 @@ def tabulate_classes(evaluator: SampleEvaluator, samples: Tensor, labels: Tensor
     """Tabulate the accuracy per class of classifiers trained on the generated samples."""
     class_count = len(dataset.classes)
     accuracies = evaluator.tstr(samples, labels, dataset.test_x, dataset.test_y, class_count).per_class
-    # A class without test samples has no accuracy, and comes last.
+    # A class without test samples has the accuracy NaN. A value above 1 makes it come last.
     worst_accuracy = torch.stack(list(accuracies.values())).nan_to_num(2).min(0).values
     test_counts = torch.bincount(dataset.test_y, minlength=class_count).tolist()
     generated_counts = torch.bincount(labels, minlength=class_count).tolist()
@@ -157,6 +158,7 @@ def _tabulate_distances(check: CopyCheck) -> Table:
 def _show_closest_pairs(check: CopyCheck, scaling: Scaling | None) -> Images:
     """Show the samples that are much nearer to one training sample than to any other."""
     nearest, second_nearest = check.generated.distances.unbind(1)
+    # With this floor, a sample within `check.close` of a training sample has at most the ratio 1/2 of a near copy.
     ratios = (nearest / second_nearest.clamp_min(2 * check.close)).nan_to_num(0)
     closest = ratios.argsort(stable=True)[:CLOSEST_PAIRS]
     pairs = torch.cat([check.samples[closest], check.training[check.generated.index[closest]]])

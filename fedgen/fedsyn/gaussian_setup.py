@@ -1,4 +1,8 @@
-"""The setup exchange of a generator that starts from class Gaussians: GGEUR's exchange, on flattened images."""
+"""The setup exchange of a generator that starts from class Gaussians: GGEUR's exchange, on flattened images.
+
+Such a generator holds each class's mean and principal axes as buffers, with one axis per latent dimension. Before round
+0, the clients send these statistics of their own samples, and the server pools them.
+"""
 
 from __future__ import annotations
 

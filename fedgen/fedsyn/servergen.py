@@ -1,4 +1,8 @@
-"""A generator that the server trains against discriminators that the clients train."""
+"""A generator that the server trains against discriminators that the clients train.
+
+In shapes, p is the size of the generator, q that of a discriminator, n the number of discriminators, and b the number
+of samples that each of them scores in a step.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +170,7 @@ class ServerGen(Generative):
         assert inbox.derive is not None
         updates = collect_updates()
         clients = inbox.clients
-        senders = len(clients)
+        sender_count = len(clients)  # the server's own row, if there is one, follows those of the senders
         if inbox.root is not None:  # a rule such as FLTrust adds a discriminator that the server has trained itself
             updates = torch.cat([updates, inbox.root[None].to(updates)])
             clients = torch.cat([clients, torch.tensor([self.run_info.clients])])
@@ -174,21 +178,26 @@ class ServerGen(Generative):
         label_distributions = on_host(normalise_distribution(reported_distributions))
 
         shares = inbox.weights / inbox.weights.sum()
-        mean_distribution = shares @ label_distributions[:senders]
+        mean_distribution = shares @ label_distributions[:sender_count]
         new_state = {**state, LABEL_DISTRIBUTION: mean_distribution.to(state[LABEL_DISTRIBUTION])}
         for step in range(self.generator_steps):
             gradients = self._compute_gradients(
                 inbox, new_state, discriminators, label_distributions, clients, round, step
             )
-            root_update = None if inbox.root is None else -gradients[senders]
-            update = inbox.derive(Derived(-gradients[:senders], self.layout, new_state["model"], root_update)).aggregate
-            new_state = self._step_generator(new_state, update, round, round * self.generator_steps + step)
+            # The rule aggregates updates, which are negative gradients.
+            root_update = None if inbox.root is None else -gradients[sender_count]
+            client_updates = Derived(
+                rows=-gradients[:sender_count], layout=self.layout, reference=new_state["model"], root=root_update
+            )
+            update = inbox.derive(client_updates).aggregate
+            previous_steps = round * self.generator_steps + step
+            new_state = self._step_generator(new_state, update, round, previous_steps)
 
         changed = {name: value for name, value in new_state.items() if value is not state.get(name)}
         if STORED_DISCRIMINATORS not in state:
             return changed, None
-        reported_counts = (inbox.weights[:, None] * label_distributions[:senders]).to(updates)
-        return changed, torch.cat([discriminators[:senders], reported_counts], 1)
+        reported_counts = (inbox.weights[:, None] * label_distributions[:sender_count]).to(updates)
+        return changed, torch.cat([discriminators[:sender_count], reported_counts], 1)
 
     def _compute_gradients(
         self,

@@ -1,7 +1,8 @@
 """Draws labelled samples from trained generators.
 
 A run has one generator, or one per client or peer. `Generators` holds their parameters as flat rows, and turns them
-into a `Sampler`, which has a module and needs nothing else from the run.
+into a `Sampler`, which has a module and needs nothing else from the run. A generator maps noise z and a label y to a
+sample x. Samples are in *training units* until the scaling of the training data, if there was any, is undone.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ class Generators(GeneratorState):
             calibrated.append(tensors | measure_buffers(gan.generator, inputs))
         if self.sample_filter is None:
             return calibrated, None
-        # With a filter there is only one generator, which is still loaded.
+        # With a filter there is only one generator, which is still loaded, and `inputs` has its batches.
         discriminator_inputs = []
         with torch.no_grad(), own_generator(), evaluating(gan):
             seed_generator(0)
@@ -186,13 +187,15 @@ class Sampler(StandaloneGenerator):
         return self.form.shape
 
     def draw_values(self, labels: Tensor, seed: int) -> Tensor:
+        """Draw like `draw`, but in the units of the original data."""
         x = self.draw(labels, seed)
         return x if self.scaling is None else self.scaling.restored(x)
 
     def draw(self, labels: Tensor, seed: int) -> Tensor:
         """Draw x[n, ...] with the labels int64[n], in training units and each from a randomly chosen generator."""
         with own_generator(), torch.no_grad(), evaluating(self.generator):
-            try_channels_last(self.generator, torch.zeros(2, self.form.latent, device=self.device))
+            trial_noise = torch.zeros(2, self.form.latent, device=self.device)
+            try_channels_last(self.generator, trial_noise)
             seed_generator(seed)
             if self.sample_filter is None:
                 x = self._generate(labels, seed)
@@ -214,6 +217,7 @@ class Sampler(StandaloneGenerator):
         return samples
 
     def _generate_filtered(self, sample_filter: LoadedFilter, labels: Tensor, seed: int) -> Tensor:
+        """Generate more samples than `labels` asks for, and keep those that the discriminators score highest."""
         with evaluating(sample_filter.gan):
             candidate_labels = sample_filter.discriminators.list_candidates(labels)
             candidates = self._generate(candidate_labels, seed)

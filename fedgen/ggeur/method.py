@@ -1,7 +1,9 @@
 """GGEUR: participants augment their embeddings with samples from the pooled class covariances.
 
 The geometry is what the server derives from the pooled statistics, and sends to every participant: the count and mean
-of each class, and a root of its covariance. A prototype is the class mean of one participant.
+of each class, and a root of its covariance. A root is a matrix R[r, d] with R^T R = the covariance, so that z R has
+that covariance for standard normal z[r]. A prototype is the class mean of one participant. A head is a linear
+classifier of the embeddings.
 """
 
 from __future__ import annotations
@@ -163,13 +165,13 @@ class Ggeur(GgeurParameters):
 
     def initial_state(self, replica: int) -> Tensors:
         classes = self.run_info.targets.classes
-        covariances = 1 if self.upload == "second_moment" else classes
+        covariance_count = 1 if self.upload == "second_moment" else classes
         root_rows = self._effective_rank if self.upload == "low_rank" else self.features
         geometry = {
             COUNTS: torch.zeros(classes),
             MEANS: torch.zeros(classes, self.features),
-            ROOTS: torch.zeros(covariances, root_rows, self.features),
-            REMAINDERS: torch.zeros(covariances),
+            ROOTS: torch.zeros(covariance_count, root_rows, self.features),
+            REMAINDERS: torch.zeros(covariance_count),
             TRUSTED: torch.zeros(self.run_info.clients),
         }
         if self.prototypes:
@@ -220,13 +222,15 @@ class Ggeur(GgeurParameters):
         class_counts = self.run_info.class_counts
         if class_counts is None:
             return real_counts
-        minimum_count = 1 if self.epsilon else self.minimum_count
+        minimum_count = 1 if self.epsilon else self.minimum_count  # under noise, no class is withheld
+        # The following tensors are [N, C]. A client can generate a class if some client has sent its statistics, and
+        # if it has a centre for the new samples: the pooled mean, or else samples of its own.
         sends_class = (class_counts >= minimum_count).long()
         has_centre = (class_counts > 0) | (self.mode == "centred")
         can_generate = sends_class.any(0) & has_centre
         missing_samples = (torch.tensor(self.target) - class_counts).clamp_min(0) * can_generate
-        other_prototypes = sends_class.sum(0) - sends_class
-        return real_counts + (missing_samples + self.prototypes * other_prototypes).sum(1)
+        other_prototype_counts = sends_class.sum(0) - sends_class
+        return real_counts + (missing_samples + self.prototypes * other_prototype_counts).sum(1)
 
     def augment_block(self, tensors: Tensors, block: Block) -> Block:
         """Return the block with generated samples after the real ones.
@@ -373,7 +377,7 @@ class Ggeur(GgeurParameters):
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Add the augmentation's report items once, after the setup exchange."""
         inner_items = super().exhibits(state, context)
-        if context.round != -1:
+        if context.round != -1:  # the last exchange before round 0
             return inner_items
         changes = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
         return [*inner_items, *build_report_items(changes, self._summarise_uploads(state), context)]

@@ -1,6 +1,7 @@
 """The setup exchange of GGEUR: the statistics that a participant sends, and how the server pools them.
 
-The exchange takes place once, before round 0. A row is one participant's encoded statistics.
+The exchange takes place once, before round 0. A row is one participant's encoded statistics: the count,
+mean and covariance of its samples of each of C classes, which have d features.
 """
 
 from __future__ import annotations
@@ -52,13 +53,14 @@ class StatisticsExchange:
         encoding: The format of a row.
         classes: The number of classes.
         minimum_count: The number of distinct samples below which a participant withholds a class.
-        bound: The bound of `robust_pooled`, or None for plain pooling.
+        bound: The limit on a participant's counts and norms, in multiples of the participants' median (see
+            `robust_pooled`). None means plain pooling.
         needs_rows: Whether the server needs each participant's row, and not only the pool.
         noise: The mechanism that makes the sum of the rows private, if any.
         repeatable: Whether that noise comes from the seeded streams.
         by_class: Whether robust pooling also compares the holders of each class.
         legacy_pooling: Whether it does so as earlier releases did.
-        client_effects: Whether to remove the clients' effects from the pool.
+        client_effects: Whether to remove from the pool the shift that each client's domain adds to its class means.
         phase: The name of the exchange in broadcasts.
         setting: The setting that asks for the exchange, for error messages.
     """
@@ -135,7 +137,8 @@ class StatisticsExchange:
         if self.client_effects:
             counts = torch.stack(list(accepted.counts.values()))
             statistics = remove_client_effects(statistics, counts, means)
-        return StatisticsPool(statistics=statistics, clients=inbox.clients[list(accepted.means)], means=means.float())
+        accepted_positions = list(accepted.means)  # its keys are the positions of the rows in the inbox
+        return StatisticsPool(statistics=statistics, clients=inbox.clients[accepted_positions], means=means.float())
 
     def _decode_sum(self, summed_row: Tensor) -> Statistics:
         """Decode the sum of the rows, without invalid classes or, under noise, those whose count is below one."""

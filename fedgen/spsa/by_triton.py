@@ -30,10 +30,9 @@ def _launch(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: fl
     """Launch the kernel. Varying arguments go in one tensor, as Triton would recompile for some integer values."""
     if not len(weights):
         return
-    words = np.array([*streams.key, *streams.counter, *streams.numbers], np.uint32).view(np.int32)
-    arguments = torch.cat([torch.from_numpy(words), on_host(table).view(torch.int32)]).to(
-        weights.device, non_blocking=True
-    )
+    philox_inputs = np.array([*streams.key, *streams.counter, *streams.numbers], np.uint32).view(np.int32)
+    arguments = torch.cat([torch.from_numpy(philox_inputs), on_host(table).view(torch.int32)])
+    arguments = arguments.to(weights.device, non_blocking=True)
     programs = triton.cdiv(len(weights), TILE)
     add_directions[(programs,)](weights, len(weights), arguments, limit, len(streams.numbers), bits, TILE)
 
@@ -47,6 +46,7 @@ def add_directions(  # type: ignore[no-untyped-def]
     The int32 `arguments` are Philox's key (2 words), the end of its counter (2 words), the numbers of the directions,
     and the bits of the float32 table.
     """
+    # A program changes TILE = BLOCKS * PER_BLOCK weights, as a matrix with one row per block of Philox.
     PER_BLOCK: tl.constexpr = 128 // BITS  # a block of Philox has 128 bits
     BLOCKS: tl.constexpr = TILE // PER_BLOCK
     blocks = tl.program_id(0).to(tl.int64) * BLOCKS + tl.arange(0, BLOCKS)
@@ -56,10 +56,12 @@ def add_directions(  # type: ignore[no-untyped-def]
     seed = tl.load(arguments).to(tl.uint32).to(tl.uint64) | (tl.load(arguments + 1).to(tl.uint32).to(tl.uint64) << 32)
     step = zeros + tl.load(arguments + 2).to(tl.uint32)
     purpose = zeros + tl.load(arguments + 3).to(tl.uint32)
+    # Each direction contributes BITS bits to a weight's index in the table.
     index = tl.zeros((BLOCKS, PER_BLOCK), tl.uint32)
     for direction in tl.static_range(DIRECTIONS):
         number = zeros + tl.load(arguments + 4 + direction).to(tl.uint32)
         w0, w1, w2, w3 = tl.philox(seed, blocks.to(tl.uint32), number, step, purpose)
+        # Of the block's four 32-bit words, select the one that has the weight's bits.
         low = tl.where(first_bit < 32, w0[:, None], w1[:, None])
         high = tl.where(first_bit < 96, w2[:, None], w3[:, None])
         word = tl.where(first_bit < 64, low, high)

@@ -15,6 +15,9 @@ import torch
 
 from fedgen.parameters import Array
 
+LEVELS_PER_OCTAVE = 4
+"""The number of levels after which the scale has doubled."""
+
 LARGEST_LEVEL = 400
 """The bound on the level's magnitude, which covers derivatives from 2^-100 to 2^100."""
 
@@ -25,7 +28,8 @@ def compute_scale(level: int) -> float:
     >>> [compute_scale(level) for level in (-4, 0, 1, 4, 5)]
     [0.5, 1.0, 1.25, 2.0, 2.5]
     """
-    return (4 + level % 4) / 4 * 2.0 ** (level // 4)
+    octave, level_in_octave = divmod(level, LEVELS_PER_OCTAVE)
+    return (LEVELS_PER_OCTAVE + level_in_octave) / LEVELS_PER_OCTAVE * 2.0**octave
 
 
 def find_level(size: float) -> int:
@@ -34,12 +38,18 @@ def find_level(size: float) -> int:
     >>> find_level(1.3), find_level(0.5)
     (1, -4)
     """
-    exponent = int(np.frexp(size)[1]) - 1
-    return 4 * exponent + int(4 * (size / 2.0**exponent - 1))
+    octave = int(np.frexp(size)[1]) - 1  # 2**octave <= size < 2**(octave + 1)
+    level_in_octave = int(LEVELS_PER_OCTAVE * (size / 2.0**octave - 1))
+    return LEVELS_PER_OCTAVE * octave + level_in_octave
 
 
 class Code(ABC):
-    """A quantiser of derivatives in units of `compute_scale(level)`."""
+    """A quantiser of derivatives in units of `compute_scale(level)`.
+
+    Attributes:
+        bits: The size of a number on the wire and in the log.
+        dtype: The type of a number in memory.
+    """
 
     bits: ClassVar[int]
     dtype: ClassVar[torch.dtype] = torch.int8
@@ -69,6 +79,7 @@ class Code(ABC):
         return numbers.tobytes()
 
     def unpack(self, data: bytes, count: int) -> Array:
+        """Read `count` numbers from the result of `pack`."""
         return np.frombuffer(data, np.int8, count)
 
 
@@ -84,7 +95,7 @@ class LinearCode(Code):
 
     @property
     def largest_number(self) -> int:
-        return (1 << self.bits - 1) - 1
+        return (1 << (self.bits - 1)) - 1
 
     def choose_first_level(self, typical: float) -> int:
         return find_level(typical / self.target_number)
@@ -100,13 +111,14 @@ class LinearCode(Code):
         return np.clip(numbers, -self.largest_number, self.largest_number)
 
     def choose_next_level(self, numbers: Array, level: int) -> int:
+        """Move by an octave if the numbers are far from the target, and by one level if they are somewhat off."""
         ratio = np.median(np.abs(numbers.astype(np.int64))) / self.target_number
         if ratio > 3:
-            level += 4
+            level += LEVELS_PER_OCTAVE
         elif ratio > 3 / 2:
             level += 1
         elif ratio < 1 / 4:
-            level -= 4
+            level -= LEVELS_PER_OCTAVE
         elif ratio < 3 / 4:
             level -= 1
         return max(-LARGEST_LEVEL, min(level, LARGEST_LEVEL))
@@ -114,21 +126,23 @@ class LinearCode(Code):
     def pack(self, numbers: Array) -> bytes:
         if self.bits == 8:
             return super().pack(numbers)
-        nibbles = np.append(numbers, np.zeros(len(numbers) % 2, np.int8)).astype(np.uint8) & 15
-        return (nibbles[::2] | nibbles[1::2] << 4).tobytes()
+        # Two numbers of 4 bits share a byte, with the first in its low half.
+        padded = np.append(numbers, np.zeros(len(numbers) % 2, np.int8))
+        nibbles = padded.astype(np.uint8) & 0x0F
+        return (nibbles[::2] | (nibbles[1::2] << 4)).tobytes()
 
     def unpack(self, data: bytes, count: int) -> Array:
         if self.bits == 8:
             return super().unpack(data, count)
         pairs = np.frombuffer(data, np.uint8)
-        nibbles = np.stack([pairs & 15, pairs >> 4], axis=1).reshape(-1)[:count].astype(np.int8)
-        return (nibbles ^ 8) - 8  # the fourth bit is the sign
+        nibbles = np.stack([pairs & 0x0F, pairs >> 4], axis=1).reshape(-1)[:count].astype(np.int8)
+        return (nibbles ^ 8) - 8  # in two's complement, 8 .. 15 stand for -8 .. -1
 
 
 class LogCode(Code):
     """A logarithmic quantiser at a fixed level. It covers 0, and 32 octaves in steps of 14 to 25 %.
 
-    |derivative| = compute_scale(level + |number|) * 2^-16
+    |derivative| = compute_scale(level + |number| - number_at_level), and the number has the derivative's sign.
     """
 
     bits = 8

@@ -39,7 +39,8 @@ def choose_eps(trainer: Trainer) -> float:
     if not has_low_precision(trainer):
         return FLOAT32_EPS
     gains = sorted(_list_gains(trainer.model.skeleton))
-    # The upper quartile ignores both the norms between whole matrices and a whole head on top of adapters.
+    # The upper quartile ignores the small gains of normalisation layers in a model that is trained in full, and the
+    # large gain of a fully trained head on top of adapters.
     gain = gains[3 * (len(gains) - 1) // 4]
     return max(FLOAT32_EPS, float(f"{OUTPUT_CHANGE / gain:.2g}"))
 
@@ -53,7 +54,7 @@ def _list_gains(module: nn.Module) -> Iterator[float]:
     elif isinstance(module, Spread):
         yield _compute_weight_gain(module.signs)
     elif isinstance(getattr(module, "scaling", None), dict) and hasattr(module, "lora_A"):
-        peft_layer: Any = module
+        peft_layer: Any = module  # a LoRA layer of the library peft, which may have several adapters
         yield max(_compute_adapter_gain(peft_layer.scaling[name], rank) for name, rank in peft_layer.r.items())
     else:
         trained_weights = [weight for weight in module.parameters(recurse=False) if weight.requires_grad]

@@ -27,6 +27,7 @@ from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.streams import Streams, Words32
 
 PURPOSE = "spsa"
+"""The name of the random stream of the directions."""
 
 DIRECTIONS_PER_PASS = 8
 """The number of directions of signs that one pass over the weights can add."""
@@ -38,7 +39,13 @@ MOST_CACHED_DIRECTIONS = 1 << 8
 
 @dataclass(frozen=True)
 class DirectionStreams:
-    """The directions `numbers` of a step: one stream of random words each."""
+    """The streams of random 32-bit words from which k directions of a step are made.
+
+    Attributes:
+        seed: The seed that all clients share.
+        step: The step in which the directions are drawn.
+        numbers: The index of each direction within that step. These are not the quantised numbers that clients send.
+    """
 
     seed: int
     step: int
@@ -57,6 +64,7 @@ class DirectionStreams:
 
     @property
     def key(self) -> tuple[int, int]:
+        """The two words of Philox's key: the low and the high half of the seed."""
         return self.seed & 0xFFFFFFFF, self.seed >> 32
 
 
@@ -121,9 +129,8 @@ def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], tab
     """
     streams = _build_streams(seed, step, numbers)
     _check_weights(weights)
-    choose_kernel(weights).add_signs(
-        weights.detach(), streams, _check_table(table, 2 ** len(numbers)), _round_limit(limit)
-    )
+    kernel = choose_kernel(weights)
+    kernel.add_signs(weights.detach(), streams, _check_table(table, 2 ** len(numbers)), _round_limit(limit))
 
 
 def add_bytes(weights: Tensor, seed: int, step: int, number: int, table: Tensor, limit: float = inf) -> None:
@@ -161,6 +168,7 @@ def choose_gpu_kernel(device: torch.device) -> Kernel:
 def _run_example(kernel: Kernel, device: torch.device) -> Tensor:
     """Return the result of both functions of a kernel on a small vector."""
     weights = torch.zeros(5000, device=device)
+    # The seed and the number have their highest bits set, which shows any confusion of signed and unsigned integers.
     streams = DirectionStreams(seed=2**63 + 1, step=2, numbers=(2**31 + 3,))
     kernel.add_signs(weights, streams, torch.tensor([-0.5, 0.5]), inf)
     kernel.add_bytes(weights, streams, torch.arange(256.0), 250.0)
@@ -179,10 +187,15 @@ def _numba_is_installed() -> bool:
 def _build_streams(seed: int, step: int, numbers: Sequence[int]) -> DirectionStreams:
     if not 1 <= len(numbers) <= DIRECTIONS_PER_PASS:
         raise SettingError(f"numbers: expected 1 to 8 directions, got {len(numbers)}; call once for every 8")
-    for name, number, bits in (("seed", seed, 64), *(("numbers", number, 32) for number in numbers)):
-        if not 0 <= number < 2**bits:
-            raise SettingError(f"{name}: expected 0 .. 2**{bits} - 1, got {number}")
+    _check_unsigned("seed", seed, bits=64)
+    for number in numbers:
+        _check_unsigned("numbers", number, bits=32)
     return DirectionStreams(seed, step, tuple(numbers))
+
+
+def _check_unsigned(name: str, value: int, bits: int) -> None:
+    if not 0 <= value < 2**bits:
+        raise SettingError(f"{name}: expected 0 .. 2**{bits} - 1, got {value}")
 
 
 def _check_weights(vector: Tensor) -> None:
@@ -200,6 +213,7 @@ def _check_table(table: Tensor, size: int) -> Tensor:
 
 
 def _round_limit(limit: float) -> float:
+    """Round the limit to float32, so that all kernels clamp to the same value."""
     if not limit > 0:
         raise SettingError(f"limit: expected a positive number, got {limit}")
     return float(np.float32(limit))

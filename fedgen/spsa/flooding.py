@@ -3,7 +3,8 @@
 A peer forwards every message once, in the hop after it first received it, to all neighbours but the one that it came
 from. Packets have sequence numbers. A receiver that has missed one, because it was lost, a peer was offline or the link
 is new, sends a bitmap of the messages that it has, and the neighbour replies with the others. In a *hop*, one packet
-crosses each link. The *origin* of a message is the peer that has measured it.
+crosses each link. The *origin* of a message is the peer that has measured it, and its step and origin are
+its *name*. Two messages *conflict* if they have the same name, because a Byzantine origin has signed both.
 """
 
 from __future__ import annotations
@@ -28,7 +29,14 @@ NOBODY = -1
 
 @dataclass(frozen=True)
 class Hop:
-    """The e online links of a hop. `fails` marks late or lost packets, and `forged` altered ones, which are dropped."""
+    """The conditions of one hop, on the e directed links whose peers are both online.
+
+    Attributes:
+        receivers, senders: int64[e], the peers at the ends of each link.
+        fails: bool[e], whether the packet is late or lost.
+        forged: bool[e], whether the sender alters the packet, so that the receiver drops it.
+        message_bytes: The size of one message.
+    """
 
     receivers: Array
     senders: Array
@@ -39,9 +47,13 @@ class Hop:
 
 @dataclass(frozen=True)
 class Moves:
-    """Changes of the N peers' weights along the directions of m messages, which `steps` and `origins` name.
+    """Changes of the N peers' weights along the directions of m messages, each of which has s directions.
 
-    A peer adds the grid `units`, int64[m, s] or each peer's own [N, m, s], `times`[N, m] times: 1, 0 or -1.
+    Attributes:
+        steps, origins: int64[m], the step and the origin of each message, which determine its directions.
+        units: int64[m, s], the length of the move along each direction, in units of the grid (see `grid`). It is
+            [N, m, s] if the peers move by different lengths.
+        times: [N, m], 1 if a peer applies the message, -1 if it undoes it, and otherwise 0.
     """
 
     steps: Array
@@ -61,12 +73,14 @@ class Flood:
     """The m messages that some of the N peers still lack, named by `steps` and `origins`, and the state of all links.
 
     Attributes:
-        partners: int64[m], the offset 1 or -1 of an adjacent conflicting message with the same name, otherwise 0.
-        contents: [m, s], the grid units of a message, or its derivatives if a rule aggregates them.
+        partners: int64[m]. Conflicting messages are adjacent: message i conflicts with message i + partners[i], where
+            the offset is 1 or -1. It is 0 for a message without a conflict.
+        contents: [m, s], the grid units of a message's s directions, or its derivatives if a rule aggregates them.
         known: bool[N, m], whether a peer has a message.
         sources: int32[N, m], the peer from which a message came if it is still to be forwarded, otherwise `NOBODY`.
         complete: bool[N, N], whether receiver i has everything that sender j has forwarded so far.
-        sent, arrived: The bytes int64[N, N] that j has sent to i, and the total int64[] that has arrived.
+        sent: int64[N, N], the bytes that sender j has sent to receiver i since the run began.
+        arrived: int64[], how many of all these bytes have arrived.
     """
 
     steps: Array
@@ -151,13 +165,7 @@ class Flood:
         message_counts[needs_repair] = is_requested.sum(1)
 
         # 2. Packets and requests cost bytes, whether or not they arrive.
-        has_packet = needs_repair | (message_counts > 0)
-        packet_bytes = np.where(has_packet, PACKET_HEADER_BYTES + message_counts * hop.message_bytes, 0)
-        request_bytes = np.where(needs_repair, PACKET_HEADER_BYTES + ceil(len(self.steps) / 8), 0)
-        sent = self.sent.copy()
-        sent[receivers, senders] += packet_bytes
-        sent[senders, receivers] += request_bytes
-        arrived = self.arrived + (packet_bytes + request_bytes)[~hop.fails].sum()
+        sent, arrived = self._add_traffic(hop, message_counts, needs_repair)
 
         # 3. Each pair of a link and a message is a transfer. Receivers forward in the next hop what is new to them.
         push_links, fresh_columns = np.nonzero(is_pushed)
@@ -168,6 +176,7 @@ class Flood:
         is_new = is_delivered[links] & ~self.known[receivers[links], messages]
         new_links = links[is_new]
         sources = np.full_like(self.sources, NOBODY)
+        # If several neighbours deliver the same message, the one with the highest number counts as its source.
         np.maximum.at(sources, (receivers[new_links], messages[is_new]), senders[new_links].astype(np.int32))
         known = self.known | (sources != NOBODY)
 
@@ -175,6 +184,18 @@ class Flood:
         complete = self.complete & (self.sources[:, fresh_messages] == NOBODY).all(1)
         complete[receivers[is_delivered], senders[is_delivered]] = True
         return replace(self, known=known, sources=sources, complete=complete, sent=sent, arrived=np.asarray(arrived))
+
+    def _add_traffic(self, hop: Hop, message_counts: Array, needs_repair: Array) -> tuple[Array, Array]:
+        """Return `sent` and `arrived` after a hop with message_counts[e], and a request where needs_repair bool[e]."""
+        has_packet = needs_repair | (message_counts > 0)
+        packet_bytes = np.where(has_packet, PACKET_HEADER_BYTES + message_counts * hop.message_bytes, 0)
+        bitmap_bytes = ceil(len(self.steps) / 8)
+        request_bytes = np.where(needs_repair, PACKET_HEADER_BYTES + bitmap_bytes, 0)
+        sent = self.sent.copy()
+        sent[hop.receivers, hop.senders] += packet_bytes
+        sent[hop.senders, hop.receivers] += request_bytes  # a request travels against the link
+        arrived = self.arrived + (packet_bytes + request_bytes)[~hop.fails].sum()
+        return sent, arrived
 
     def _mark_pushed_messages(self, hop: Hop, fresh_messages: Array) -> Array:
         """Return bool[e, k]: which of the fresh_messages[k] each link carries without a request."""

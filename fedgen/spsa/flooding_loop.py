@@ -6,7 +6,7 @@ the messages it forwards, and an *equivocating* peer signs two different message
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from math import ceil
@@ -56,19 +56,36 @@ MOST_DRAIN_HOPS_PER_PEER = 1000
 """The number of hops per peer after which a drain gives up."""
 
 SHOWN_LINKS = 20
+"""The number of links in the report's table of traffic."""
+
+AGE_BYTES = 1
+"""The size of the field in which a message states its age."""
+
+
+@dataclass(frozen=True)
+class LinkTraffic:
+    """The bytes that a directed link has carried in the whole run."""
+
+    sender: int
+    receiver: int
+    size_bytes: int
 
 
 class Flooding(Gossip):
     """The loop of a replicated method in gossip. The state is the server's, but with one model per peer."""
 
     def check(self, federation: Federation) -> None:
+        """Refuse too few peers for the rule, and a graph that forgers or equivocating peers would cut in two."""
         Loop.check(self, federation)
         if _get_spsa(federation).shared:
             check_quorum(federation)
         experiment = federation.experiment
         graph = federation.network.graph(0)
         byzantine = federation.byzantine.numpy()
-        if not byzantine.any() or not (experiment.byzantine.per_neighbour or federation.attack.forger()):
+        if not byzantine.any():
+            return
+        disrupts_flooding = experiment.byzantine.per_neighbour or federation.attack.forger()
+        if not disrupts_flooding:
             return
         honest = np.flatnonzero(~byzantine)
         groups = Graph(graph.in_weights[honest][:, honest]).parts()
@@ -96,71 +113,93 @@ class Flooding(Gossip):
         round = run_state.round
         if round < 0:
             return super().run_round(session, evaluate)
-        if round == 0 and federation.method.setup_rounds:  # which may have replaced the model of all peers
-            state = method.round_to_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
-            state["model"] = state["model"].repeat(federation.run_info.clients, 1)
-            run_state.state = self.adopt(federation, state) if session.pool.remote else state
+        if round == 0 and federation.method.setup_rounds:
+            self._round_start_model(session)
         state = run_state.state
         stopwatch = Stopwatch()
+
         # 1. The peers that are online measure derivatives at their own weights; attacks and admission act on them.
         peer_clock = PeerClock(session)
         is_offline = peer_clock.absent_from_round(federation.network.find_absent(round))
         blocks = remove_absent_peers(federation.cohort(round, everyone=True), is_offline)
         log_resampled_attackers(session, blocks)
+        # The broadcast needs no model, as each peer has its own.
         without_model = {**state, "model": torch.empty(0, device=federation.learner.device)}
         broadcast = federation.method.broadcast(without_model, round)
         if method.shared and blocks:
             note_cohort(session, blocks)
         outcome = exchange(session, broadcast, blocks)
         stopwatch.lap("train")
+
         # 2. The messages travel, and every peer applies those that are new to it.
         flood_before = Flood.restore(run_state.loop_state) or Flood.empty(len(is_offline), method.samples)
         grid = Grid(float(state["unit"]))
-        flood, logged_messages = _with_messages(federation, flood_before, grid, round, method.read_inbox(outcome.inbox))
+        new_messages = method.read_inbox(outcome.inbox)
+        flood, logged_messages = _with_messages(federation, flood_before, grid, round, new_messages)
         rule_metrics: dict[str, float] = {}
         if method.shared:
             logged_messages, rule_metrics = _aggregate(session, logged_messages)
-        applied = np.pad(flood_before.counted, ((0, 0), (0, len(flood.steps) - len(flood_before.steps))))
-        for number in range(federation.experiment.gossip.hops):
-            flood = _advance(flood, _draw_hop(federation, round, number, is_offline), peer_clock)
+        new_message_count = len(flood.steps) - len(flood_before.steps)
+        applied = np.pad(flood_before.counted, ((0, 0), (0, new_message_count)))  # no peer has applied the new ones
+        for hop_number in range(federation.experiment.gossip.hops):
+            flood = _advance(flood, _draw_hop(federation, round, hop_number, is_offline), peer_clock)
         state = _apply_messages(session, method.with_record(state, round, logged_messages), flood, applied)
         client_metrics = own_metrics(session, outcome.reports, weighted=True)
         stopwatch.lap("aggregate")
+
         # 3. The last round first delivers all messages. Early stopping is known only after an evaluation.
         is_planned_end = round + 1 == federation.experiment.federation.rounds
-        evaluation: tuple[Metrics, Tensors] = ({}, {})
+        metrics: Metrics = {}
+        metrics_by_peer: Tensors = {}
         if evaluate and not is_planned_end:
-            evaluation = _evaluate(session, state)
-        is_last = is_planned_end or session.is_last(round, evaluation[0] | client_metrics)
+            metrics, metrics_by_peer = _evaluate(session, state)
+        is_last = is_planned_end or session.is_last(round, metrics | client_metrics)
         if is_last:
             applied = flood.counted
             flood = _drain(federation, flood, round, peer_clock)
             state = _apply_messages(session, state, flood, applied)
-            evaluation = _evaluate(session, state)
+            metrics, metrics_by_peer = _evaluate(session, state)
             _note_end(session, state, flood)
         if len(logged_messages.clients):
             session.journal.update(*method.log().added(state))
 
+        # 4. The round is committed, with the messages that are still in flight.
         def commit(run_state: RunState) -> None:
             outcome.commit(run_state)
             in_flight = flood.without_finished(_mark_served_peers(federation), whole_steps=method.shared)
             run_state.loop_state = run_state.loop_state | in_flight.to_tensors()
 
-        asked_peers = torch.cat([NO_CLIENTS, *blocks])
         result = RoundResult(
-            state, broadcast, outcome.inbox, asked_peers, outcome.reports, outcome.counts, client_metrics, commit
+            state=state,
+            broadcast=broadcast,
+            inbox=outcome.inbox,
+            asked=torch.cat([NO_CLIENTS, *blocks]),
+            reports=outcome.reports,
+            counts=outcome.counts,
+            metrics=client_metrics,
+            commit=commit,
         )
+        sent_bytes = int(flood.sent.sum() - flood_before.sent.sum())
+        arrived_bytes = int(flood.arrived - flood_before.arrived)
         record = finish_round(
             session,
             result,
-            (lambda: evaluation) if evaluate or is_last else None,
+            (lambda: (metrics, metrics_by_peer)) if evaluate or is_last else None,
             stopwatch,
             skipped=method.shared and not len(logged_messages.clients),
             aggregation=rule_metrics,
-            bytes=Traffic(int(flood.sent.sum() - flood_before.sent.sum()), int(flood.arrived - flood_before.arrived)),
+            bytes=Traffic(up=sent_bytes, down=arrived_bytes),
             messages=int(flood.known.sum() - flood_before.known.sum()),
         )
         return peer_clock.commit(record)
+
+    def _round_start_model(self, session: Session) -> None:
+        """Choose the grid again and round to it, as a setup exchange may have replaced the model of all peers."""
+        federation = session.federation
+        run_state = session.run_state
+        state = _get_spsa(federation).round_to_grid({**run_state.state, "model": run_state.state["model"][0].clone()})
+        state["model"] = state["model"].repeat(federation.run_info.clients, 1)
+        run_state.state = self.adopt(federation, state) if session.pool.remote else state
 
 
 def _get_spsa(components: Components) -> Spsa:
@@ -211,7 +250,7 @@ def _aggregate(session: Session, valid_messages: SpsaMessages) -> tuple[SpsaMess
     return message, rule_metrics | (honest.deviation(decision.aggregation.aggregate) if honest else {})
 
 
-def _draw_hop(federation: Federation, round: int, number: int, is_offline: Array) -> Hop:
+def _draw_hop(federation: Federation, round: int, hop_number: int, is_offline: Array) -> Hop:
     """Draw the conditions of a hop. A late packet is requested again like a lost one."""
     network = federation.network
     links = network.graph(round).in_weights
@@ -225,16 +264,16 @@ def _draw_hop(federation: Federation, round: int, number: int, is_offline: Array
     return Hop(
         receivers=receivers,
         senders=senders,
-        fails=network.draw_edge_events(f"flood.{number}", failure_probability, round, receivers, senders),
+        fails=network.draw_edge_events(f"flood.{hop_number}", failure_probability, round, receivers, senders),
         forged=is_byzantine & bool(federation.attack.forger()),
         message_bytes=_count_message_bytes(federation),
     )
 
 
 def _count_message_bytes(federation: Federation) -> int:
-    """Return the size of a message: its age in one byte, its origin, its numbers, and perhaps a signature."""
+    """Return the size of a message: its age, its origin, its numbers, and perhaps a signature."""
     origin_bytes = max(1, ceil((federation.network.peers - 1).bit_length() / 8))
-    unsigned_bytes = 1 + origin_bytes + _get_spsa(federation).log_format.count_payload_bytes(1)
+    unsigned_bytes = AGE_BYTES + origin_bytes + _get_spsa(federation).log_format.count_payload_bytes(clients=1)
     is_signed = federation.experiment.gossip.signatures
     if is_signed is None:
         is_signed = bool(federation.experiment.byzantine.clients)
@@ -272,7 +311,8 @@ def _drain(federation: Federation, flood: Flood, round: int, peer_clock: PeerClo
                 f"the peers still lack messages after {hops - 1} further hops: the graphs of gossip.topology do not "
                 "connect the honest peers, or faults.loss is too high"
             )
-        hop = _draw_hop(federation, round + hops, 0, np.zeros(peers, bool))
+        hop = _draw_hop(federation, round + hops, hop_number=0, is_offline=np.zeros(peers, bool))
+        # Once the served peers all have the same messages, the missing ones are with forgers, who now release them.
         do_all_agree = (has_message.all(0) == has_message.any(0)).all()
         flood = _advance(flood, replace(hop, forged=hop.forged & ~do_all_agree), peer_clock)
     return flood
@@ -314,27 +354,35 @@ def _evaluate(session: Session, state: Tensors) -> tuple[Metrics, Tensors]:
 def _note_end(session: Session, state: Tensors, flood: Flood) -> None:
     """Write the traffic of every link, show the busiest ones in the report, and warn of weights near the limit."""
     round = session.run_state.round
-    senders, receivers = np.nonzero(flood.sent.T)
-    links = list(zip(senders.tolist(), receivers.tolist(), flood.sent[receivers, senders].tolist(), strict=True))
-    session.journal.table(LINKS, csv_lines([("sender", "receiver", "bytes"), *links]))
+    links = []
+    for sender, receiver in np.argwhere(flood.sent.T).tolist():
+        links.append(LinkTraffic(sender, receiver, size_bytes=int(flood.sent[receiver, sender])))
+    rows = [(link.sender, link.receiver, link.size_bytes) for link in links]
+    session.journal.table(LINKS, csv_lines([("sender", "receiver", "bytes"), *rows]))
     if links and session.federation.experiment.tracking.report:
-        busiest = sorted(links, key=lambda link: -link[2])[:SHOWN_LINKS]
-        mean = flood.sent.sum() / len(links) / (round + 1)
-        table = Table(
-            "links",
-            "Traffic per link",
-            ("sender", "receiver", "in all", "bytes per step"),
-            tuple(
-                (sender, receiver, human_bytes(size), f"{size / (round + 1):.1f}") for sender, receiver, size in busiest
-            ),
-            caption=f"The {len(busiest)} busiest of {len(links)} directed links; {LINKS} has all. A link carries "
-            f"{mean:.1f} bytes per step on average, with fedgen's headers, requests and signatures, but without "
-            "those of TCP and IP.",
-            section=SECTION,
-        )
+        table = _tabulate_busiest_links(links, steps=round + 1)
         session.journal.exhibit({"round": round, "by": "run", **table.to_json()})
+    # After the drain, any served peer can stand for all of them.
     peer = torch.from_numpy(np.flatnonzero(_mark_served_peers(session.federation))[:1])
     weights = session.tables.rows(state["model"], peer).collect()[0, session.federation.method.layout.parameters]
     warning = _get_spsa(session.federation).describe_near_limit(weights, Grid(float(state["unit"])))
     if warning:
         session.journal.event("note", round, reason=warning)
+
+
+def _tabulate_busiest_links(links: list[LinkTraffic], steps: int) -> Table:
+    busiest = sorted(links, key=lambda link: -link.size_bytes)[:SHOWN_LINKS]
+    mean_bytes = sum(link.size_bytes for link in links) / len(links) / steps
+    rows = []
+    for link in busiest:
+        rows.append((link.sender, link.receiver, human_bytes(link.size_bytes), f"{link.size_bytes / steps:.1f}"))
+    return Table(
+        "links",
+        "Traffic per link",
+        ("sender", "receiver", "in all", "bytes per step"),
+        tuple(rows),
+        caption=f"The {len(busiest)} busiest of {len(links)} directed links; {LINKS} has all. A link carries "
+        f"{mean_bytes:.1f} bytes per step on average, with fedgen's headers, requests and signatures, but without "
+        "those of TCP and IP.",
+        section=SECTION,
+    )

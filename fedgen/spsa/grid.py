@@ -10,6 +10,9 @@ from torch import Tensor
 GRID_BITS = 23
 """The bits of a weight on the grid: one fewer than float32 has, so that a perturbed weight is exact too."""
 
+HEADROOM_BITS = 2
+"""The bits that the initial weights leave unused, so that they can grow."""
+
 
 @dataclass(frozen=True)
 class Grid:
@@ -24,8 +27,9 @@ class Grid:
     @classmethod
     def around(cls, largest_weight: float) -> Grid:
         """Choose a grid on which the largest initial weight may become four times as large."""
+        # 2**exponent is the smallest power of two above the largest weight.
         exponent = frexp(largest_weight)[1] if largest_weight > 0 else 0
-        return cls(2.0 ** (exponent + 2 - GRID_BITS))
+        return cls(2.0 ** (exponent + HEADROOM_BITS - GRID_BITS))
 
     @property
     def limit(self) -> float:

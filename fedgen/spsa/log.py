@@ -42,7 +42,14 @@ class LogRecord:
 
 @dataclass(frozen=True)
 class LogFormat:
-    """The format of a log. Each client sends `samples` numbers per step; `hash_every` = 0 disables the hashes."""
+    """The format of a log, which its header states.
+
+    Attributes:
+        clients: The number of possible senders, each of which has a bit in the bitmap.
+        samples: How many numbers a client sends per step, one for each of its directions.
+        code: The name of their code in `CODES`.
+        hash_every: The steps from one hash of the weights to the next; 0 for no hashes.
+    """
 
     clients: int
     samples: int
@@ -113,10 +120,8 @@ class LogFormat:
         return LogRecord(step=_read_step(data), received=received, digest=data[end:])
 
     def _read_senders(self, data: bytes) -> Array:
-        bits = np.unpackbits(
-            np.frombuffer(data[CHECKSUM_BYTES + STEP_BYTES : self._numbers_offset], np.uint8), count=self.clients
-        )
-        return np.flatnonzero(bits)
+        bitmap = np.frombuffer(data[CHECKSUM_BYTES + STEP_BYTES : self._numbers_offset], np.uint8)
+        return np.flatnonzero(np.unpackbits(bitmap, count=self.clients))
 
 
 def read_records(
@@ -137,13 +142,14 @@ def read_records(
         try:
             data = log_format.cut_first_record(rest)
         except EOFError:
-            if len(rest) < log_format.longest_record_bytes:
+            if len(rest) < log_format.longest_record_bytes:  # the log ends within a record, as after a crash
                 return
             raise _build_damage_error(last_step) from None
+        # The first record here either begins the chain of checksums, or continues it after `preceding_record`.
         possible_predecessors = (previous_record,) if last_step >= 0 else (b"", preceding_record)
-        if data[:CHECKSUM_BYTES] not in [
-            _compute_checksum(data[CHECKSUM_BYTES:], predecessor) for predecessor in possible_predecessors
-        ]:
+        body = data[CHECKSUM_BYTES:]
+        valid_checksums = [_compute_checksum(body, predecessor) for predecessor in possible_predecessors]
+        if data[:CHECKSUM_BYTES] not in valid_checksums:
             raise _build_damage_error(last_step)
         yield log_format.decode(data)
         last_step = _read_step(data)
@@ -161,4 +167,6 @@ def _build_damage_error(last_step: int) -> DamagedLog:
 
 
 def _compute_checksum(body: bytes, previous_record: bytes) -> bytes:
-    return crc32(body, int.from_bytes(previous_record[:CHECKSUM_BYTES], "little")).to_bytes(CHECKSUM_BYTES, "little")
+    """Return the CRC-32 of a record's body, continued from the checksum of the previous record."""
+    previous_checksum = int.from_bytes(previous_record[:CHECKSUM_BYTES], "little")
+    return crc32(body, previous_checksum).to_bytes(CHECKSUM_BYTES, "little")

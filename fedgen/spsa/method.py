@@ -1,4 +1,14 @@
-"""One-byte SPSA: clients measure losses, exchange one byte per direction, and all keep the same weights."""
+"""One-byte SPSA: clients measure losses, exchange one byte per direction, and all keep the same weights.
+
+The package's docstring defines the terms. Besides the model [d], the state has the fields of a `Replica`:
+
+- "unit": the spacing of the grid on which the weights lie, or 0 before the grid is chosen.
+- "level": the level of the code, which sets the scale of the numbers.
+- "agreement" and "audits": each client's results in the audits (see `Trust`).
+- `SUMS_KEY`, with a pool of directions.
+
+It also has the last step's record in the update log, under `RECORD_KEY`.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +73,9 @@ SUMS_KEY = "sums"
 
 REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY)
 """The state that clients have besides the weights. All of it follows from the log."""
+
+PORTABLE_BITS = 20
+"""The leading bits of a learning rate or eps that are used. The last ones of a schedule differ between machines."""
 
 
 class _DefaultCode(str):
@@ -379,7 +392,8 @@ class Spsa(Method):
         model = self.learner.model
         assert isinstance(model, TaskModel)
         directions = self.recipe.choose_directions(block.round, [int(block.clients[row])])
-        return repeat(next(model.task.requests_of_calls(batches, model.seed)), 2 * directions.size)
+        loss_count = 2 * directions.size  # at w + eps z and at w - eps z
+        return repeat(next(model.task.requests_of_calls(batches, model.seed)), loss_count)
 
     def _read_last_record(self, state: Tensors) -> bytes:
         """Return the last step's encoded record, which is an empty step before the first."""
@@ -439,6 +453,7 @@ class Spsa(Method):
         return {**state, RECORD_KEY: self._pad_record(record)}
 
     def _step_in_place(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        """Apply the result of `relay` to the state's own model, and return the state with the step's log record."""
         received = self.read_inbox(inbox)
         row = state["model"]
         replica = self._build_replica(state, row)
@@ -459,7 +474,7 @@ class Spsa(Method):
     def _replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
         """Apply the records that follow the state, up to the final step, and yield each step with its state."""
         row = state["model"]
-        initial_weights = None
+        initial_weights = None  # a replay from the start keeps them, to check the sums of a pool at its end
         if self.pool and float(state["unit"]) == 0:
             initial_weights = row[self.layout.parameters].clone()
         replica = self._build_replica(state, row)
@@ -531,6 +546,6 @@ def _check_pool_sums(replica: Replica, initial_weights: Tensor) -> None:
 
 
 def _round_portably(number: float) -> float:
-    """Round to 20 bits, because the last digits of a schedule differ between machines."""
+    """Round to `PORTABLE_BITS` significant bits."""
     mantissa, exponent = frexp(number)
-    return ldexp(round(mantissa * 2**20), exponent - 20)
+    return ldexp(round(mantissa * 2**PORTABLE_BITS), exponent - PORTABLE_BITS)

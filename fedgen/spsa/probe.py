@@ -1,11 +1,14 @@
-"""The probes, which compute the perturbed losses of a block's clients: one by one, or at once for small models."""
+"""The probes, which compute the perturbed losses of a block's clients: one by one, or at once for small models.
+
+Each of n clients measures s directions z, and needs two losses for each: at w + eps z and at w - eps z. A row is a flat
+model of d values.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
 from math import nan
 from typing import Protocol
 
@@ -116,9 +119,8 @@ class ModuleProbe:
         (objective,) = model.objectives
         weights = torch.ones(len(y), device=y.device) if objective.weigh is None else objective.weigh(y)
         loss_sums = []
-        for micro_weights, micro_x, micro_y in zip(
-            weights.double().split(size), x.split(size), y.split(size), strict=True
-        ):
+        micro_batches = zip(weights.double().split(size), x.split(size), y.split(size), strict=True)
+        for micro_weights, micro_x, micro_y in micro_batches:
             loss_sums.append(micro_weights.sum() * model.batch_loss(model.scratch, micro_x, micro_y))
         return torch.stack(loss_sums).sum() / weights.sum()
 
@@ -139,15 +141,15 @@ class StackedProbe:
     def measure(
         self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
     ) -> tuple[Array, Array]:
-        perturbed_rows = replica.copy_perturbed(block.round, block.clients.numpy())
+        perturbed_rows = replica.copy_perturbed(block.round, block.clients.numpy())  # [n, s, 2, d]
+        client_count, direction_count, sign_count, _ = perturbed_rows.shape
         x, y = next(lockstep_batches(block.samples, batches))
-        is_real = np.arange(y.shape[1]) < batches.sizes[:, :1]
-        models_per_client = perturbed_rows.shape[1] * perturbed_rows.shape[2]
+        is_real = np.arange(y.shape[1]) < batches.sizes[:, :1]  # [n, batch], false for padding
+        models_per_client = direction_count * sign_count
         batch_of_each_model = (np.repeat(array, models_per_client, axis=0) for array in (x.numpy(), y.numpy(), is_real))
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
-            losses = self._network.losses(perturbed_rows.flatten(0, 2), *batch_of_each_model).reshape(
-                perturbed_rows.shape[:3]
-            )
+            losses = self._network.losses(perturbed_rows.flatten(0, 2), *batch_of_each_model)
+        losses = losses.reshape(client_count, direction_count, sign_count)
         check_client(int(block.clients[0]))
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
@@ -161,11 +163,14 @@ class GroupedProbe(StackedProbe):
 
     def __init__(self, model: Model) -> None:
         super().__init__(model)
-        leaves = leaves_of(model.module)
-        is_convolutional = isinstance(leaves[0][1], nn.Conv2d)
-        self._leading_layers = list(
-            takewhile(lambda leaf: is_convolutional and type(leaf[1]) in CHANNELWISE_LAYERS, leaves)
-        )
+        named_layers = leaves_of(model.module)
+        _, first_layer = named_layers[0]
+        self._leading_layers: list[tuple[str, nn.Module]] = []  # each with the prefix of its parameters' names
+        if isinstance(first_layer, nn.Conv2d):
+            for prefix, layer in named_layers:
+                if type(layer) not in CHANNELWISE_LAYERS:
+                    break
+                self._leading_layers.append((prefix, layer))
         self._remaining_network = replace(self._network, layers=self._network.layers[len(self._leading_layers) :])
 
     def measure(
@@ -176,10 +181,12 @@ class GroupedProbe(StackedProbe):
         x, y = next(lockstep_batches(block.samples, batches))
         losses = np.empty((*directions.shape, 2))
         for chunk in columns_of(directions.shape[1], DIRECTIONS_AT_ONCE):
-            for index, size in enumerate(batches.sizes[:, 0].tolist()):
+            for index, batch_size in enumerate(batches.sizes[:, 0].tolist()):
+                # A client with the same directions as the previous one reuses its perturbations.
                 if index == 0 or (directions[index, chunk] != directions[index - 1, chunk]).any():
                     changes = replica.build_perturbations(block.round, directions[index, chunk]).flatten(0, 1)
-                chunk_losses = self._compute_losses(weights[index] + changes, x[index, :size], y[index, :size])
+                perturbed_rows = weights[index] + changes
+                chunk_losses = self._compute_losses(perturbed_rows, x[index, :batch_size], y[index, :batch_size])
                 losses[index, chunk] = chunk_losses.reshape(-1, 2)
         check_client(int(block.clients[0]))
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
@@ -196,6 +203,7 @@ class GroupedProbe(StackedProbe):
 
     def _convolve(self, rows: Tensor, x: Tensor) -> Tensor:
         """Return the outputs [n, b, c, h, w] of the leading layers of the models rows[n, d] for x[b, c, h, w]."""
+        # The output channels of all n models are concatenated, so that each model is a group of the convolution.
         parameters = {
             name: torch.from_numpy(value).flatten(0, 1)
             for name, value in self._remaining_network.views(rows).items()
@@ -207,7 +215,7 @@ class GroupedProbe(StackedProbe):
             if isinstance(layer, nn.Conv2d):
                 kernels = parameters[f"{prefix}weight"]
                 bias = parameters.get(f"{prefix}bias")
-                x = functional.conv2d(x, kernels, bias, layer.stride, layer.padding, 1, groups)
+                x = functional.conv2d(x, kernels, bias, layer.stride, layer.padding, dilation=1, groups=groups)
                 groups = len(rows)
             else:
                 x = layer(x)

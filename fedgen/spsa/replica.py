@@ -1,4 +1,8 @@
-"""One client's copy of the weights, which moves only by the messages that all clients have received."""
+"""One client's copy of the weights, which moves only by the messages that all clients have received.
+
+In a step, each of n clients measures s directions z of the d weights w. All weights and their changes are whole
+multiples of the grid's *unit* (see `grid`). A *pool* is a fixed set of directions from which every step chooses.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class Replica:
         recipe: The settings that all clients share.
         weights: float32[d], on the grid. They are changed in place.
         grid: The values that weights may have.
-        level: The scale of the code.
+        level: The level of the code, which sets the scale of the numbers (see `codes`).
         trust: The results of the audits.
         sums: int64[pool], the grid units moved along each direction of a pool.
     """

@@ -1,4 +1,8 @@
-"""The coordinator's side of replicas: it keeps a snapshot and the steps since, and the workers keep the model."""
+"""The coordinator's side of replicas: it keeps a snapshot and the steps since, and the workers keep the model.
+
+A *version* names the model after some step, and a *snapshot* is the whole state of an earlier version. The pool here is
+that of the workers, not one of directions. `replica_tasks` has the workers' side.
+"""
 
 from __future__ import annotations
 
@@ -110,10 +114,9 @@ class Replicated(Remote):
         model.recent_steps = (*self.recent_steps, step)[-RECENT_STEPS:]
         workers = self.pool.nodes or [""]
         # Every worker takes the step, and only the first returns what it has changed.
-        items = Placed.of([number == 0 for number in range(len(workers))], workers)
-        changed_tensors, *_ = results_of(
-            self.pool.map(report_changed_state, items, model), "a replica could not take its step"
-        )
+        is_first_worker = Placed.of([index == 0 for index in range(len(workers))], workers)
+        results = self.pool.map(report_changed_state, is_first_worker, model)
+        changed_tensors, *_ = results_of(results, "a replica could not take its step")
         model.other_tensors = self.other_tensors | {name: canonical(value) for name, value in changed_tensors.items()}
         return {"model": model, **model.other_tensors}
 
@@ -147,15 +150,19 @@ class ReplicaPool(PoolWrapper):
         model = models[0]
         call = ReplicaCall(with_leaves(shared, Replicated, lambda _: ReplicaModel()), model.version, model.recent_steps)
         results: list[Any] = list(self.pool.map(OnReplica(task), items, call, keep))
-        lagging_indices = [number for number, result in enumerate(results) if isinstance(result, ReplicaBehind)]
+        lagging_indices = [index for index, result in enumerate(results) if isinstance(result, ReplicaBehind)]
         if lagging_indices:  # these workers get their items again, with the snapshot
-            nodes: Sequence[str] = ()
-            if isinstance(items, Placed) and items.nodes:
-                nodes = [items.nodes[number] for number in lagging_indices]
-            repeated_items = Placed(len(lagging_indices), lambda number: items[lagging_indices[number]], nodes)
+            repeated_items = _select_items(items, lagging_indices)
             call = replace(call, steps=model.steps, snapshot=model.snapshot)
-            for number, result in zip(
-                lagging_indices, self.pool.map(OnReplica(task), repeated_items, call, keep), strict=True
-            ):
-                results[number] = result
+            repeated_results = self.pool.map(OnReplica(task), repeated_items, call, keep)
+            for index, result in zip(lagging_indices, repeated_results, strict=True):
+                results[index] = result
         return cast("Iterator[Result | BlockFailure]", iter(results))
+
+
+def _select_items(items: Sequence[Item], indices: list[int]) -> Placed[Item]:
+    """Return the items at these indices, each for the same node as before."""
+    nodes: Sequence[str] = ()
+    if isinstance(items, Placed) and items.nodes:
+        nodes = [items.nodes[index] for index in indices]
+    return Placed(len(indices), lambda position: items[indices[position]], nodes)

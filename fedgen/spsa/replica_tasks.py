@@ -25,7 +25,10 @@ from fedgen.spsa.method import Spsa
 
 @dataclass(frozen=True)
 class ReplicaStep:
-    """The messages of the admitted clients[n] in a round, which lead from version `before` to version `after`."""
+    """The messages of a round, which lead from version `before` to version `after`.
+
+    `clients`[n] are the admitted senders, `weights`[n] their aggregation weights, and `rows`[n, ...] what they sent.
+    """
 
     before: int
     after: int
@@ -55,7 +58,14 @@ class ReplicaBehind:
 
 @dataclass(frozen=True)
 class ReplicaCall:
-    """A call's shared arguments, and the version of the state that `ReplicaModel` stands for."""
+    """What all tasks of a call to the workers receive.
+
+    Attributes:
+        shared: The arguments that the tasks share, with a `ReplicaModel` in place of the model.
+        version: The version of the model that they need.
+        steps: The last steps that lead to it.
+        snapshot: The state before these steps, for a worker that has reported `ReplicaBehind`.
+    """
 
     shared: Any
     version: int
@@ -101,13 +111,13 @@ class OnReplica:
 
 def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None:
     """Advance the replica to the call's version, or return None if the steps and snapshot do not suffice."""
-    steps = {step.before: step for step in call.steps}
+    step_from_version = {step.before: step for step in call.steps}
     replica = _REPLICAS.get(federation)
     if replica is not None and replica.overwrite_count not in (None, _count_overwrites(federation)):
-        replica = None
+        replica = None  # its model was in the probe's memory, which other work has overwritten since
     if replica is not None and replica.version == call.version:
         return replica
-    if replica is None or replica.version not in steps:
+    if replica is None or replica.version not in step_from_version:
         if call.snapshot is None:
             return None
         del replica
@@ -115,7 +125,7 @@ def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None
         replica = _restore_replica(federation, call.snapshot)
     _REPLICAS.pop(federation, None)  # a step that raises leaves no half-stepped replica
     while replica.version != call.version:
-        replica = _step_replica(federation, replica, steps[replica.version])
+        replica = _step_replica(federation, replica, step_from_version[replica.version])
     _REPLICAS[federation] = replica
     return replica
 
@@ -130,9 +140,8 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerR
     method = federation.method
     model_memory = method.probe.reserve_row() if isinstance(method, Spsa) else None
     state = _copy_state(federation, snapshot.state, model_memory)
-    return WorkerReplica(
-        snapshot.version, state, overwrite_count=None if model_memory is None else _count_overwrites(federation)
-    )
+    overwrite_count = None if model_memory is None else _count_overwrites(federation)
+    return WorkerReplica(version=snapshot.version, state=state, overwrite_count=overwrite_count)
 
 
 def borrow_initial_state(federation: Federation) -> Tensors:
@@ -160,11 +169,13 @@ def _copy_state(federation: Federation, state: Tensors | None, model_memory: Ten
 
 
 def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaStep) -> WorkerReplica:
+    """Apply a step's messages to the replica, in place if the method can do so."""
+
     def combine() -> NoReturn:
         raise NotImplementedError("the rows of a replicated method are gathered, not aggregated")
 
     rows = LocalRows(torch.tensor(step.rows), federation.slice_width)
-    inbox = Inbox(torch.tensor(step.clients), torch.tensor(step.weights), rows, combine)
+    inbox = Inbox(clients=torch.tensor(step.clients), weights=torch.tensor(step.weights), updates=rows, combine=combine)
     log = federation.method.log()
     update = log.stepped if log is not None and log.stepped is not None else federation.method.server_update
     state = update(replica.state, inbox, step.round)

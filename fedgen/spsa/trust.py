@@ -11,6 +11,12 @@ from fedgen.parameters import Array
 AVERAGED_AUDITS = 32
 """The number of audits over which the agreement is averaged."""
 
+MIN_AUDITED_CLIENTS = 3
+"""With fewer clients, a disagreement does not show who is wrong."""
+
+TOLERATED_SHORTFALL = 1.5
+"""How far a client's agreement may be below the median after one audit. It shrinks as a standard error does."""
+
 
 @dataclass(frozen=True)
 class Trust:
@@ -24,21 +30,23 @@ class Trust:
         return cls(agreement=np.zeros(client_count), audits=np.zeros(client_count, np.int64))
 
     def with_audit(self, clients: Array, derivatives: Array) -> Trust:
-        """Add an audit in which clients[n] have sent derivatives[n, s].
+        """Add an audit in which clients[n] have sent derivatives[n, s] along the same s directions.
 
         A client agrees if its sign is that of the others' median. A median near zero says little, and so counts less.
         """
-        if len(clients) < 3:
+        if len(clients) < MIN_AUDITED_CLIENTS:
             return self
         typical_size = np.median(np.abs(derivatives), axis=0)
         median_of_others = np.stack(
             [np.median(np.delete(derivatives, index, axis=0), axis=0) for index in range(len(derivatives))]
         )
+        # clarity[n, s] rises from 0 to 1 as the others' median reaches the typical size of that direction.
         clarity = np.minimum(np.abs(median_of_others), typical_size) / np.where(typical_size > 0, typical_size, 1.0)
         new_agreement = (np.sign(derivatives) * np.sign(median_of_others) * clarity).mean(1)
         audits = self.audits.copy()
         audits[clients] += 1
         agreement = self.agreement.copy()
+        # This is the mean of the first audits, and an exponential moving average after `AVERAGED_AUDITS`.
         agreement[clients] += (new_agreement - agreement[clients]) / np.minimum(audits[clients], AVERAGED_AUDITS)
         return Trust(agreement=agreement, audits=audits)
 
@@ -46,6 +54,6 @@ class Trust:
         """Return float64[n]: 0 for clients whose agreement is significantly below the median, otherwise 1."""
         audit_counts = np.minimum(self.audits[clients], AVERAGED_AUDITS)
         agreement = self.agreement[clients]
-        threshold = np.median(agreement) - 1.5 / np.sqrt(np.maximum(audit_counts, 1))
+        threshold = np.median(agreement) - TOLERATED_SHORTFALL / np.sqrt(np.maximum(audit_counts, 1))
         is_trusted: Array = (audit_counts == 0) | (agreement >= threshold)
         return is_trusted.astype(np.float64)
