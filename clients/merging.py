@@ -1,7 +1,11 @@
 """Merges the inboxes of a block of gossip peers, in synchronous and asynchronous gossip.
 
-Each peer's new model is own + share * aggregate (see `inboxes.py`). The task is a pure function of the records in
-`merge_records.py`, so any worker can compute any block.
+A peer's *inbox* is the messages that it has received. Its new model is own + share * aggregate: the rule aggregates the
+differences of the received models from its own, and the *share* is the total mixing weight of its neighbours.
+
+A block has k receivers, and m messages of d values. `admitted` is the sparse matrix [k, m], in CSR form, of the weights
+of the messages that have passed admission. The task is a pure function of the records in `merge_records.py`, so any
+worker can compute any block.
 """
 
 from __future__ import annotations
@@ -34,7 +38,16 @@ from fedgen.topology.graph import Matrix, normalise_rows, with_data
 
 @dataclass(frozen=True)
 class MergedModels:
-    """The models [k, d] after the rule has been applied. The other fields are as in `MergeReport`."""
+    """The result of the rule for a block of receivers.
+
+    Attributes:
+        models: [k, d], the merged models.
+        diagnostics: What the rule reports of each inbox.
+        batched_memory: The next memory of a rule that merges all inboxes at once.
+        rule_memories: Receiver -> the next memory of a rule that merges them one by one.
+        alone: The receivers with fewer messages than the rule needs.
+        lowered: Receiver -> the number f of attackers that its rule tolerates, if rejections have made it smaller.
+    """
 
     models: Tensor
     diagnostics: Diagnostics
@@ -58,6 +71,7 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
         # With compression (CHOCO-SGD), a peer merges its public model, which is the copy that its neighbours hold.
         # A Byzantine peer, and one that has sent nothing yet, uses its private model instead.
         is_honest = ~components.byzantine_among(receivers, inputs.round).to(private_models.device)
+        # `public_or` takes a row of zeros to mean that there is no public model.
         own_models = canonical(public_or(inputs.public.to(private_models) * is_honest[:, None], private_models))
     peers = Receivers(
         clients=receivers,
@@ -86,7 +100,7 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
     def combine() -> Aggregation:
         mark_used(*RULE, *CENTRAL_NOISE)
         change = merged.models.sub_(own_models)[:, :model_size]
-        if inputs.public is not None:
+        if inputs.public is not None:  # CHOCO-SGD takes only a part of the step
             change = change * components.experiment.gossip.consensus_step
         return Aggregation(components.privacy_mechanism.combined(change, mechanism_context))
 
@@ -213,6 +227,6 @@ def _measure_honest_distance(
     is_honest = ~components.byzantine_among(torch.from_numpy(messages.senders), inputs.round).numpy()
     honest_weights = with_data(admitted, admitted.data * is_honest[admitted.indices])
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
-    shares = np.where(np.isin(peers.clients, merged.alone), 0, shares)
+    shares = np.where(np.isin(peers.clients, merged.alone), 0, shares)  # these have merged nothing
     distances = apart_in_inboxes(peers.own, messages.models, merged.models, honest_weights, shares, inputs.layout)
     return Diagnostics(scalars=distances)

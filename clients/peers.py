@@ -1,6 +1,9 @@
 """Local training of a block of gossip peers, synchronous or asynchronous. `merging` has the next step.
 
 The tasks are pure: result = f(federation, inputs, block_clients). Any worker can compute any block.
+
+A peer's *message* is its trained model. Its *observations*, in the fields named `seen`, are values such as its norm,
+which `observe` computes once for all receivers.
 """
 
 from __future__ import annotations
@@ -30,6 +33,9 @@ NORM = "length"
 
 VALID_STATISTICS = "sound"
 """The key of the observation bool[n] that a model's running statistics pass admission, if it has any."""
+
+NORM_MARGIN = 1e-4
+"""The relative amount by which an observed norm is raised, so that rounding does not leave it below the true one."""
 
 
 @dataclass(frozen=True)
@@ -79,12 +85,12 @@ class Mail:
 
     def received_only(self) -> Mail:
         """Copy the messages that at least one receiver got."""
-        used, columns = np.unique(self.received.indices, return_inverse=True)
+        received_indices, columns = np.unique(self.received.indices, return_inverse=True)
         received = sparse.csr_array(
             (self.received.data, columns.astype(np.int64), self.received.indptr),
-            shape=(self.received.shape[0], len(used)),
+            shape=(self.received.shape[0], len(received_indices)),
         )
-        return Mail(self.messages.select(used.astype(np.int64)), received)
+        return Mail(self.messages.select(received_indices.astype(np.int64)), received)
 
     def with_replies(self, edges: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
         """Deliver other messages on the edges[j], which are entries of `received`.
@@ -111,7 +117,7 @@ def observe(components: Components, models: Tensor) -> Tensors:
         without_statistics = models.clone()
         without_statistics[:, layout.statistics_slice] = 0
     norms = torch.linalg.vector_norm(without_statistics, dim=1)
-    seen = {NORM: on_host(norms).double().mul_(1 + 1e-4)}
+    seen = {NORM: on_host(norms).double().mul_(1 + NORM_MARGIN)}
     if layout.statistics:
         limit = components.limits().statistic
         refused = refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit)
@@ -159,11 +165,13 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
 
     # A message is the trained model. For some rules, the update of the parameters follows it.
     layout = federation.sent_layout(broadcast.reply_layout)
-    if layout.size > update.rows.shape[1]:
+    sends_update_too = layout.size > update.rows.shape[1]
+    if sends_update_too:
         parameter_updates = update.rows[:, federation.method.layout.parameters]
         own_models = torch.cat([update.rows + block.start, parameter_updates], dim=1)
     else:
         own_models = update.rows.add_(block.start)
+    # Attacks and compression also need the message before training: the start model, with zeros for the update.
     padding = block.start.new_zeros(len(own_models), own_models.shape[1] - block.start.shape[1])
     start_messages = torch.cat([block.start, padding], dim=1) if padding.numel() else block.start
 
@@ -171,6 +179,8 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
     zeros = block.start.new_zeros(layout.size)
     update = replace(update, rows=own_models)
     sent, weights = attack_block_rows(federation, inputs.broadcast.phase, layout, block, update, zeros, start_messages)
+
+    # The receivers get what is left after encoding and decoding, with compression if there is a channel.
     client_state = update.client_state
     sizes: dict[int, int] = {}
     channel = federation.channel(layout)

@@ -1,7 +1,7 @@
 """The ways in which a block of clients reduces its admitted updates. `reduction_of` chooses one for an exchange.
 
 If the aggregate is a weighted sum, each block adds its updates and returns only the sum. These sums are then added in a
-tree. Otherwise the block keeps the single updates.
+tree. Otherwise the block keeps the single updates. A block has n clients, and an update, or row, d values.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
     has_privacy_mechanism = type(components.privacy_mechanism) is not PrivacyMechanism  # the base class does nothing
     if has_privacy_mechanism:
         return Float64Sum(with_honest=with_honest)
+    # Compression and the admission of running statistics need each single update.
     direct = not (experiment.compresses or layout.statistics)
     if layout.dtype == torch.float32 and layout.size >= FLOAT32_COLUMNS:
         return Float32Sum(with_honest=with_honest, direct=direct)
@@ -155,6 +156,7 @@ class SecureSum(Sum):
 
     def enforce(self, admission: Admission, clients: Tensor, weights: Tensor, is_byzantine: IsByzantine) -> Admission:
         """The server sees only the weights. Honest clients check their own updates, and Byzantine clients do not."""
+        # With norms of zero and no limit, admission checks the weights alone.
         has_valid_weight = admit(torch.zeros_like(weights), weights, norm_limit=inf).mask
         return admission.despite(is_byzantine(clients) & has_valid_weight)
 

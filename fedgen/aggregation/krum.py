@@ -1,7 +1,7 @@
 """Krum and Multi-Krum, which select the updates that are closest to their nearest neighbours.
 
 `krum_order` is the published rule. For large updates, `best_rows` makes the same choice faster, from distances in
-float32 and bounds on their errors.
+float32 and bounds on their errors. Each of the n updates is a *row*, and up to f of them may be Byzantine.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class ByScore(BatchedGramRule):
         """Return how many of n rows are averaged."""
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
+        """Give equal shares to the best rows of each set, from the rows' inner products grams[sets, n, n]."""
         sets, n, _ = grams.shape
         count = self.chosen(n, context.f)
         best = krum_order(squared_distances(grams), context.f)[:, :count]
@@ -41,6 +42,7 @@ class ByScore(BatchedGramRule):
         return Weighing(shares)
 
     def needs_gram(self, size: int) -> bool:
+        """Use exact inner products for short rows, and for a subclass that weighs rows in its own way."""
         overrides_weigh = type(self).weigh is not ByScore.weigh
         return size <= SLICE or overrides_weigh
 
@@ -49,7 +51,7 @@ class ByScore(BatchedGramRule):
             return super().aggregate(updates, weights, context)
         n = len(weights)
         best = best_rows(updates, context.f, self.chosen(n, context.f))
-        if best is None:
+        if best is None:  # the bounds cannot decide
             return super().aggregate(updates, weights, context)
         shares = equal_shares(best.rows, n)
         coefficients = torch.from_numpy(shares)

@@ -57,7 +57,7 @@ class InnerProductManipulation(SearchingAttack):
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
         epsilon = self.epsilon
-        if self.optimize:  # a strength is a step along the honest mean, and none across it
+        if self.optimize:  # the search turns each strength that it tries into the factors (along, across) of `Along`
             epsilon = yield from search_strength(updates, attack_context, lambda strength: (-strength, 0.0))
         crafted = Along(honest, along=-epsilon, across=0.0)
         sent = updates.map(Replace.of(attack_context, crafted))

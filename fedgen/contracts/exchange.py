@@ -1,4 +1,11 @@
-"""The types of one exchange: what participants receive, the clients that train together, and what they send back."""
+"""The types of one exchange: what participants receive, the clients that train together, and what they send back.
+
+An *exchange* is one broadcast with the replies to it. A *row* is one client's reply as a flat vector, and a `Layout`
+names its columns. *Admission* rejects invalid rows, and the aggregation *rule* combines the others.
+
+In shapes, d is the size of the flat model, N the number of all clients, n the number of those in a block, and m the
+largest number of samples of one of these.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The interface of federated methods: the client's update and the server's update."""
+"""The interface of federated methods: the client's update and the server's update.
+
+In a round, the server calls `broadcast`, each block of clients `client_update`, and the server `server_update`. The
+*state* is the server's named tensors, with the flat model [d] under "model". In gossip, each of the N peers has such a
+state, and they are stacked to [N, ...]. The *setup phase* consists of any exchanges before round 0. `exchange.py`
+defines the messages and the other symbols.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +100,8 @@ class EvalData:
         real_y: Their targets.
         x: The held-out samples.
         y: Their targets.
-        first: Whether to compute the metrics that need no held-out set too.
+        first: Whether this is the first held-out set of an evaluation. Metrics that do not depend on the set are
+            computed only then.
         client_state: {name: [n, ...]} of the honest clients, or of the one peer, with their numbers under `CLIENT`.
     """
 

@@ -1,4 +1,8 @@
-"""The federation: the `Components` together with samples. Every process can rebuild it from the experiment."""
+"""The federation: the `Components` together with samples. Every process can rebuild it from the experiment.
+
+The N clients are numbered from 0. A client's *shard* is the indices of its training samples. In shapes, n counts the
+clients of a block, m the samples of its largest client, s the samples of a set, and d the values of a flat model.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,8 @@ class Federation(Components):
         client_tests: For each client, the indices of its local test samples (see `ClientSplit`).
         validation: The indices of the server's validation samples.
         root: The indices of the trusted samples on which the server trains as client N, if the rule needs that.
+        training: The indices of all clients' training samples.
+        owners: The names of the clients, if the data has any.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
         readers: How tasks read the samples that are not in memory; by default, in this process.
 
@@ -190,6 +196,7 @@ class Federation(Components):
         x = self._x
         y = self._y
         includes_server = int(clients.max()) >= len(self.shards)
+        # Generated samples are only for the clients' training, not for setup exchanges or the server's root samples.
         if round >= 0 and not includes_server and self.synthetic is not None:
             sample_indices = self._mix_in_synthetic(sample_indices, clients, round)
             x, y = self._real_and_synthetic
@@ -318,9 +325,9 @@ class Federation(Components):
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
-        """Return a set of `evaluations` for the model row[d], on which its trigger may depend."""
+        """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
         evaluation = self.evaluations[number]
-        if self.attack.adapts and evaluation.only == {"accuracy": self.attack.success_metric}:
+        if self.attack.adapts and evaluation.only == {"accuracy": self.attack.success_metric}:  # the triggered set
             return self._adaptation_at(row).evaluations[number]
         return evaluation
 

@@ -88,13 +88,24 @@ class Devices:
         return self.windows.measure_remaining_s(now, len(self.step_s))
 
     def when_online(self, now: float, wanted: Array, count: int = 1) -> float:
-        """Return the first time at which `count` of the clients wanted bool[N] are online, or else the most of them."""
+        """Return the first time from `now` on at which `count` of the clients in the mask wanted[N] are online.
+
+        If that never happens, return the time at which the most of them are.
+        """
         if self.windows is None:
             return now
         return now + self.windows.measure_wait_s(now, wanted, count)
 
     def interrupted_s(self, clients: Array, round: int, now: float, seconds: Array, attempt: int = 0) -> Array:
-        """Return after how long clients[n] abandon work of seconds[n] that begins now; infinity if they finish it."""
+        """Return after how many seconds each client drops out or goes offline; infinity if it finishes its work.
+
+        Args:
+            clients: [n], the numbers of the clients.
+            round: The round number, which selects the random draws.
+            now: The simulated time at which the work begins.
+            seconds: [n], the time that each client's work takes.
+            attempt: The number of the attempt within the round. Each has its own draws.
+        """
         interrupted_s = np.full(len(clients), np.inf)
         if self.dropout:
             # One number decides both whether a client drops out and at which fraction of its work.
@@ -106,7 +117,10 @@ class Devices:
         return interrupted_s
 
     def transfer_s(self, receivers: Array, senders: Array, sizes: Array) -> Array:
-        """Return the seconds of gossip messages of sizes[e] bytes. A peer's messages share its uplink and downlink."""
+        """Return the seconds that each of e gossip messages takes, from senders[e] to receivers[e] with sizes[e] bytes.
+
+        A peer's messages share its uplink and its downlink, so each takes as long as all of them together.
+        """
         sent_bytes = np.bincount(senders, weights=sizes, minlength=len(self.step_s))
         received_bytes = np.bincount(receivers, weights=sizes, minlength=len(self.step_s))
         upload_s = self.latency_s + sent_bytes * self.up_s

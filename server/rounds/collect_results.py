@@ -3,6 +3,9 @@
 A pool with workers gets the blocks in plans: lists of blocks that one worker computes in one call. If the updates are
 summed, the blocks are the leaves of a fixed binary tree, and each plan is a subtree. The sum is therefore the same for
 any number of workers.
+
+If the updates are kept, their columns are cut into *stripes*, and a *chunk* is the part of a plan's updates that lies
+in one stripe. On a cluster, chunks and the *pages* into which client state is cut can stay on the nodes.
 """
 
 from __future__ import annotations
@@ -135,7 +138,7 @@ class ResultCollector:
                 self.results[number] = result
             else:
                 self.results[number] = result.report
-                self._local_sum.add(Subtree(0, number), summand(self._inputs, result))
+                self._local_sum.add(Subtree(level=0, position=number), summand(self._inputs, result))
                 self._chunks_by_plan.append(([number], result.chunks))
             del result  # frees its sum before the next block is computed
 
@@ -169,7 +172,7 @@ class ResultCollector:
             if isinstance(result, BlockFailure):  # the blocks of a failed plan are retried singly
                 self.results[plan[0]] = result
             elif len(plan) == 1:
-                self._store_result(plan, Subtree(0, plan[0]), result)
+                self._store_result(plan, Subtree(level=0, position=plan[0]), result)
             else:
                 self._store_result(plan, subtree_by_block.get(plan[0]), result)
 
@@ -206,7 +209,8 @@ class ResultCollector:
         if has_large_state and (has_same_blocks_every_round or row_bytes >= OWN_PAGE_BYTES):
             return Paging.of(self._blocks, row_bytes)
         if self._session.transport.resident and federation.run_info.clients * row_bytes > IN_MEMORY_BYTES:
-            return Paging(1, max(self._block_sizes, default=1))  # otherwise, every worker would keep all of it
+            # Each client gets its own page, as every worker would otherwise keep the state of all clients.
+            return Paging(rows=1, pages=max(self._block_sizes, default=1))
         return None
 
     def _send_plans(
@@ -247,6 +251,7 @@ class ResultCollector:
         return session.transport.broadcast(train_group, groups, training, remote_value_count)
 
     def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
+        """Keep a plan's reports and chunks, and its sum if the plan is a subtree of the summation."""
         for number, report in result.reports.items():
             client_state = join_pages(result.client_state.get(number, ()), self._session.pool.fetch)
             self.results[number] = replace(report, client_state=client_state) if client_state else report
@@ -272,7 +277,8 @@ class ResultCollector:
                     block_of_each_row += [number] * len(report.clients)
         order = torch.tensor(block_of_each_row, dtype=torch.int64).argsort(stable=True)
         chunks_by_stripe = tuple(zip(*(chunks for _, chunks in chunks_by_plan), strict=True))
-        if not isinstance(chunks_by_stripe[0][0], RemoteRef):
+        are_on_nodes = isinstance(chunks_by_stripe[0][0], RemoteRef)
+        if not are_on_nodes:
             stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
             return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
         rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, chunk_width)

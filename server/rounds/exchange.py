@@ -1,6 +1,10 @@
 """One exchange between the server and its clients: the clients train, attackers act, and the server admits updates.
 
 The result has an `Inbox` for the method. The rule runs only when the method asks that inbox for its aggregate.
+
+A *row* is one client's update as a flat vector. The *quorum* says whether enough rows were admitted for the rule to
+tolerate f Byzantine ones. An *omniscient* attack sees all honest rows. The *root* update is the one that the server
+computes on trusted samples of its own, for rules such as FLTrust.
 """
 
 from __future__ import annotations
@@ -166,7 +170,8 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
 def _check_protections(session: Session, broadcast: Broadcast) -> None:
     """Raise FedgenError if the broadcast asks for updates that bypass central noise or a robust rule."""
     federation = session.federation
-    if broadcast.reduce == "gather" and federation.privacy_mechanism.linear and session.run_state.round >= 0:
+    is_training_round = session.run_state.round >= 0
+    if broadcast.reduce == "gather" and federation.privacy_mechanism.linear and is_training_round:
         raise FedgenError(
             "[privacy] adds noise to aggregates, and training.method asks for the updates of individual clients; set "
             "privacy.epsilon with unit = 'sample', or privacy.release = 'local'"
@@ -236,6 +241,7 @@ def _find_honest_mean(session: Session, inputs: ExchangeInputs, results: Exchang
     honest_weight = results.weights[is_honest].sum()
     if not honest_weight > 0:
         return None
+    # The sum is passed as a single row, whose coefficient turns it into the mean.
     return HonestMean(LocalRows(results.sums.honest[None]), 1 / honest_weight[None], inputs.broadcast.reply_layout)
 
 
@@ -253,6 +259,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     context = federation.context(
         broadcast.reference, broadcast.reply_layout, results.clients, run_state.round, memory=rule_memory, root=root_row
     )
+
     # 1. An omniscient attack replaces updates, which then have to be admitted again.
     rows = results.updates
     weights = results.weights
@@ -264,6 +271,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
         rows, crafted_sizes = _encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
         limits = federation.limits(broadcast.changes)
+
     # 2. The network loses or delays messages.
     is_lost = federation.participants.lost(results.clients, run_state.round)
     is_late = federation.participants.late(results.clients, run_state.round) & ~is_lost
@@ -272,6 +280,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         rows = rows.map(Select(is_received))
         weights = weights[is_received]
         context = replace(context, clients=results.clients[is_received])
+
     # 3. The server admits what has arrived.
     decision = decide(federation.rule, rows, weights, context, limits, len(results.rejected))
     rejected = {} if decision.admission is None else decision.admission.of(context.clients)
@@ -317,6 +326,7 @@ def _relax_quorum_without_rule(inputs: ExchangeInputs, quorum: Quorum) -> Quorum
 
 
 def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
+    """Build the inbox of the admitted rows. It combines them as the broadcast asks, once the method needs that."""
     federation = session.federation
     rows = decision.updates
     weights = decision.weights

@@ -39,9 +39,10 @@ from fedgen.server.store.client_store import ClientStore
 from fedgen.tracking.record import RoundRecord
 
 CHECKSUM_COLUMNS = 4096
+"""The width of the matrix of 32-bit words as which `checksum` reads a tensor."""
 
 SCHEDULE_BYTES = 1 << 20
-"""Larger tensors of the schedule are earlier models, which have been compared already."""
+"""The largest tensor of `RunState.schedule` that gets a checksum. Larger ones are models of earlier rounds."""
 
 JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 """(method of `Journal`, arguments, keyword arguments) of each call."""
@@ -87,7 +88,12 @@ class RankJournal:
 
 
 class RankClients(ClientStore):
-    """Client state without files. `changed` has the clients of each name that the coordinator does not know of yet."""
+    """Client state without files.
+
+    Attributes:
+        changed: Name in the client state -> its shape and dtype, and the clients whose new value the coordinator has
+            not been told of yet.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -149,7 +155,16 @@ class RoundReport:
 
 
 def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tuple[int, int], str], log: bytes) -> None:
-    """Create a session without a state. `load_piece`, `load_clients` and `load_state` follow."""
+    """Create a session without a state. `load_piece`, `load_clients` and `load_state` follow.
+
+    Args:
+        rank: This worker.
+        loop: The round loop of the experiment.
+        round: The next round.
+        ledger: The privacy that the run has spent so far.
+        given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
+        log: The update log so far, for a method that writes one.
+    """
     journal: Any = RankJournal(bytearray(log))
     clients = RankClients()
     run_state = RunState(round, {}, clients, ledger=ledger)
@@ -184,7 +199,10 @@ def _deal_out(rank: Rank, rows: Tensor) -> Tensor:
 
 
 def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) -> None:
-    """Receive the state tree, with placeholders for the tables that came in pieces. None means the initial state."""
+    """Receive the state tree, with placeholders for the tables that came in pieces. None means the initial state.
+
+    `host_names` are the names of the state's tensors that stay on the host in a GPU run.
+    """
     resident: Resident = rank.resident
     session = resident.session
     run_state = session.run_state
@@ -204,7 +222,15 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
 
 
 def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_warns: bool) -> RoundReport | None:
-    """Run the next round, which only rank 0 reports. `only_warns` allows GPU kernels that are not deterministic."""
+    """Run the next round, which only rank 0 reports.
+
+    Args:
+        rank: This worker.
+        evaluate: Whether to evaluate the new state.
+        tries: The number of attempts of this round, each with new privacy noise.
+        stopping: The state of early stopping.
+        only_warns: Whether GPU kernels that are not deterministic are allowed.
+    """
     resident: Resident = rank.resident
     session = resident.session
     run_state = session.run_state
@@ -327,7 +353,8 @@ def checksum(tensor: Tensor) -> int:
     """
     data = byte_view(canonical(tensor))
     # The bytes are read as a matrix of 32-bit words. Those that fill no whole row are hashed as they are.
-    matrix_bytes = len(data) - len(data) % (4 * CHECKSUM_COLUMNS)
+    row_bytes = torch.int32.itemsize * CHECKSUM_COLUMNS
+    matrix_bytes = len(data) - len(data) % row_bytes
     parts = [data[matrix_bytes:]]
     if matrix_bytes:
         words = data[:matrix_bytes].view(torch.int32).view(-1, CHECKSUM_COLUMNS)
