@@ -80,29 +80,53 @@ class BlockClients:
     following: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True)
-class BlockReport:
-    """The result of a block without its rows: the admitted clients with their weights, state and metrics.
+@dataclass(frozen=True, kw_only=True)
+class ClientResults:
+    """What the clients of a block produce besides their updates.
 
     Attributes:
-        rejected: Client -> the reason why its update was rejected.
-        failed: Client -> the reason why it sent none.
+        clients, weights: [n], the clients and the weights of their updates.
+        failed: Client -> the reason why it sent no update. Such a client is not among `clients`.
+        client_state, metrics: {name: [n, ...]}, what the clients keep, and what they have measured in training.
         noisy_steps: The number of DP-SGD steps that each client took.
         sizes: Client -> the bytes of its message, admitted or not; empty without compression.
         extras: Client -> its `Update.extras`, admitted or not.
-        used: The settings that have taken effect in the worker.
-        reading: How long the worker has waited for samples since its last report.
     """
 
     clients: Tensor
     weights: Tensor
-    rejected: dict[int, str]
-    failed: dict[int, str]
-    client_state: Tensors
-    metrics: Tensors
+    failed: dict[int, str] = field(default_factory=dict)
+    client_state: Tensors = field(default_factory=dict)
+    metrics: Tensors = field(default_factory=dict)
     noisy_steps: int = 0
     sizes: dict[int, int] = field(default_factory=dict)
     extras: dict[int, bytes] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SentUpdates(ClientResults):
+    """The results of a block before admission.
+
+    Attributes:
+        rows: [n, d], the updates.
+        malformed: The position of an update -> the reason why its message could not be decoded.
+    """
+
+    rows: Tensor
+    malformed: dict[int, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockReport(ClientResults):
+    """The results of a block's admitted clients.
+
+    Attributes:
+        rejected: Client -> the reason why its update was rejected.
+        used: The settings that have taken effect in the worker.
+        reading: How long the worker has waited for samples since its last report.
+    """
+
+    rejected: dict[int, str] = field(default_factory=dict)
     used: frozenset[str] = field(default_factory=used_settings, compare=False)
     reading: ReadingReport = field(default_factory=take_reading_report, compare=False)
 
@@ -131,26 +155,6 @@ class TrainedBlock:
     chunks: tuple[RemoteRef[Tensor], ...] = ()
     total: Tensor | None = None
     honest: Tensor | None = None
-
-
-@dataclass(frozen=True)
-class SentUpdates:
-    """The rows[n, d] and weights[n] that the clients[n] of a block send, before admission.
-
-    `malformed` maps a position to the reason why its message could not be decoded. The other fields are as in
-    `BlockReport`.
-    """
-
-    clients: Tensor
-    rows: Tensor
-    weights: Tensor
-    malformed: dict[int, str]
-    failed: dict[int, str]
-    client_state: Tensors
-    metrics: Tensors
-    noisy_steps: int = 0
-    sizes: dict[int, int] = field(default_factory=dict)
-    extras: dict[int, bytes] = field(default_factory=dict)
 
 
 def link_following_blocks(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
@@ -207,14 +211,7 @@ def _sum_block(federation: Federation, inputs: ExchangeInputs, block_clients: Bl
     admission = admit(weighted_sum.norms, weighted_sum.weights, federation.limits(broadcast.changes).norm)
     if admission.reasons:
         return None
-    report = BlockReport(
-        clients=block_clients.clients,
-        weights=weighted_sum.weights,
-        rejected={},
-        failed={},
-        client_state={},
-        metrics=weighted_sum.metrics,
-    )
+    report = BlockReport(clients=block_clients.clients, weights=weighted_sum.weights, metrics=weighted_sum.metrics)
     return TrainedBlock(report, total=weighted_sum.total)
 
 

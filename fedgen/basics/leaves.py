@@ -51,7 +51,7 @@ def extract_leaves(record: R, kinds: type | tuple[type, ...], first: int = 0) ->
     """Return the record with `LeafPlaceholder` placeholders, numbered from `first`, and the extracted leaves.
 
     >>> extract_leaves({"a": (1, "b"), "c": 2}, int)
-    ({'a': (Leaf(number=0), 'b'), 'c': Leaf(number=1)}, [1, 2])
+    ({'a': (LeafPlaceholder(number=0), 'b'), 'c': LeafPlaceholder(number=1)}, [1, 2])
     """
     leaves: list[Any] = []
 

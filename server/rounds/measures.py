@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite, isnan
 from typing import Protocol
@@ -30,8 +30,9 @@ from fedgen.contracts.method import CLIENT
 from fedgen.diagnostics.notes import byzantine_exposure, is_f_relevant
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
+from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.samples import with_domain_means
+from fedgen.federation.samples import Evaluation, with_domain_means
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import columns_of, inside
@@ -129,15 +130,25 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
         blocks[part.number].append(measured)
     measures = session.federation.learner.model.measures
     session.tallies = {}
+    for name, values in _join_blocks(blocks[0]).items():  # only the test set has tallies
+        tally = tally_of(measures.get(name), values)
+        if tally is not None:
+            session.tallies[name] = tally
+    return reduce_to_metrics(session.federation, lambda number, _: blocks[number])
+
+
+def reduce_to_metrics(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
+    """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
+    measures = federation.learner.model.measures
     metrics: dict[str, float] = {}
-    for number, samples in enumerate(evaluations):
-        for name in blocks[number][0]:
-            of_all = torch.cat([block[name] for block in blocks[number]])
-            metrics[samples.report_name(name)] = finish_metric(measures.get(name), of_all, samples.y)
-            tally = tally_of(measures.get(name), of_all) if number == 0 else None
-            if tally is not None:
-                session.tallies[name] = tally
-    return {**with_domain_means(evaluations, metrics)}
+    for number, evaluation in enumerate(federation.evaluations):
+        for name, values in _join_blocks(list(measure(number, evaluation))).items():
+            metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
+    return {**with_domain_means(federation.evaluations, metrics)}
+
+
+def _join_blocks(blocks: Sequence[Tensors]) -> Tensors:
+    return {name: torch.cat([block[name] for block in blocks]) for name in blocks[0]}
 
 
 def evaluate_all_peers(session: Session, state: Tensors) -> Tensors:

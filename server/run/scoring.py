@@ -23,12 +23,12 @@ from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import LARGE
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
-from fedgen.evaluation.measure import BLOCK, finish_metric
+from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
 from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.learning import is_pretrained, module_with
 from fedgen.federation.probing import count_parameters
-from fedgen.federation.samples import Evaluation, with_domain_means
+from fedgen.federation.samples import Evaluation
 from fedgen.machine.device import HOST, on_host
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
@@ -37,6 +37,7 @@ from fedgen.server.pools.limits import free_bytes
 from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.measures import reduce_to_metrics
 from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
 from fedgen.server.run.trained_model import read_preparation, saved_model
 from fedgen.server.store.file_names import EVENTS, MODEL
@@ -96,7 +97,7 @@ def score_initial_weights(session: Session) -> Metrics:
         parts = [SampleRange(number, part) for part in federation.evaluation_blocks(len(evaluation.y))]
         return session.evaluated(evaluate_initial_state, parts, None)
 
-    return _reduce(federation, measure)
+    return reduce_to_metrics(federation, measure)
 
 
 def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -> Tensors:
@@ -188,7 +189,7 @@ def _score_module(
     module = build()
     measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
     sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
-    metrics = _reduce(federation, lambda number, _: measure(sets[number]))
+    metrics = reduce_to_metrics(federation, lambda number, _: measure(sets[number]))
     intake = preparation.intake
     is_own = has_own_model(federation.experiment) or (isinstance(intake, EncodedInputReader) and ":" in intake.encoder)
     return metrics, check_raw_samples(federation, module, preparation) if is_own else None
@@ -218,18 +219,6 @@ def _measure(
         with federation.seeded("method", "evaluate"):
             values = federation.learner.model.evaluate_module(module, x, evaluation.y[part])
         yield {name: on_host(value) for name, value in evaluation.wanted(values).items()}
-
-
-def _reduce(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
-    """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
-    measures = federation.learner.model.measures
-    metrics: dict[str, float] = {}
-    for number, evaluation in enumerate(federation.evaluations):
-        blocks = list(measure(number, evaluation))
-        for name in blocks[0]:
-            values = torch.cat([block[name] for block in blocks])
-            metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
-    return {**with_domain_means(federation.evaluations, metrics)}
 
 
 def differing(saved: Metrics, logged: Metrics) -> Sequence[str]:

@@ -184,5 +184,5 @@ def report_of(peer: int, reason: str, metrics: Tensors, client_state: Tensors, s
     number = torch.tensor([peer])
     weight = torch.ones(1, dtype=torch.float64)
     if reason:
-        return BlockReport(number[:0], weight[:0], {}, {peer: reason}, {}, {})
-    return BlockReport(number, weight, {}, {}, client_state, metrics, steps)
+        return BlockReport(clients=number[:0], weights=weight[:0], failed={peer: reason})
+    return BlockReport(clients=number, weights=weight, client_state=client_state, metrics=metrics, noisy_steps=steps)

@@ -255,11 +255,19 @@ def _blocks(
         (member,) = item.clients.tolist()
         if member in state.lost:
             nobody = item.clients[:0]
-            yield TrainedBlock(BlockReport(nobody, nobody.double(), {}, {member: state.lost[member]}, {}, {}))
+            yield TrainedBlock(
+                BlockReport(clients=nobody, weights=nobody.double(), failed={member: state.lost[member]})
+            )
             continue
         update = state.updates.get(member, UNASKED)
         weights = torch.tensor([update.weight], dtype=torch.float64)
         details = update.details
-        report = BlockReport(item.clients, weights, {}, {}, details.state, metrics, details.noisy_steps)
+        report = BlockReport(
+            clients=item.clients,
+            weights=weights,
+            client_state=details.state,
+            metrics=metrics,
+            noisy_steps=details.noisy_steps,
+        )
         yield TrainedBlock(report, total=total)
         total = None

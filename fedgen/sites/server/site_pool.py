@@ -172,17 +172,26 @@ class SitePool:
         nobody = torch.empty(0, dtype=torch.int64)
         nothing = torch.empty(0, reply_layout.size, dtype=reply_layout.dtype)
         if reason := reason_of(answer):
-            return SentUpdates(nobody, nothing, nobody.double(), {}, {client: reason}, {}, {})
+            return SentUpdates(clients=nobody, rows=nothing, weights=nobody.double(), failed={client: reason})
         assert isinstance(answer, Answer)
         try:
             details = RowDetails.of(answer.reply)
             row, weight = decode(answer.message, reply_layout, inputs.round, client)
         except Malformed as error:
             zeros = torch.zeros(1, reply_layout.size, dtype=reply_layout.dtype)
-            return SentUpdates(item.clients, zeros, torch.ones(1, dtype=torch.float64), {0: str(error)}, {}, {}, {})
+            return SentUpdates(
+                clients=item.clients, rows=zeros, weights=torch.ones(1, dtype=torch.float64), malformed={0: str(error)}
+            )
         weights = torch.tensor([weight], dtype=torch.float64)
         metrics = {name: value for name, value in details.metrics.items() if name not in self._server_metrics}
-        return SentUpdates(item.clients, row[None], weights, {}, {}, details.state, metrics, details.noisy_steps)
+        return SentUpdates(
+            clients=item.clients,
+            rows=row[None],
+            weights=weights,
+            client_state=details.state,
+            metrics=metrics,
+            noisy_steps=details.noisy_steps,
+        )
 
     def _evaluate_sites(self, items: Sequence[BlockClients], measuring: Measuring) -> Iterator[Tensors]:
         """Yield {metric: float64[n]} per block: NaN for silent sites, and the overall mean with secure aggregation."""

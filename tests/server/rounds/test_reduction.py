@@ -39,7 +39,7 @@ def test_a_sum_leaves_out_rejected_updates_and_its_honest_part_the_attackers(kin
     federation = Federation(tiny(**ATTACKED))
     rows = torch.tensor([[torch.nan, 0], [1, 2], [4, 8], [16, 32]])
     weights = torch.tensor([1, 2, 3, 4], dtype=torch.float64)
-    sent = SentUpdates(torch.arange(4), rows, weights, malformed={}, failed={}, client_state={}, metrics={})
+    sent = SentUpdates(clients=torch.arange(4), rows=rows, weights=weights)
     weighted = kind(with_honest=True)
     for reduction, expected in (
         (weighted, [[78, 156], [76, 152]]),
