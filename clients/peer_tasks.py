@@ -1,13 +1,13 @@
-"""The tasks of gossip peers for workers, whose results do not pass through the coordinator.
+"""The tasks in which workers train and merge gossip peers, without sending the models to the coordinator.
 
 A table is a tensor [N, ...] with one row for each peer. A worker that shares memory with the coordinator writes its
 rows into that table; a block that is computed again writes the same rows. A worker on a node of a cluster leaves its
-rows there as pages: groups of consecutive rows, to which the coordinator holds only references.
+rows there as pages: groups of consecutive rows, to which the coordinator holds only references. A plan is
+several blocks that a worker computes in one call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
@@ -29,6 +29,12 @@ from fedgen.parameters import Tensors, canonical
 
 MODEL = "model"
 
+TrainingPlan = tuple[BlockClients, list[int]]
+"""The peers of all blocks of a plan, one block after another, and the size of each block."""
+
+MergePlan = tuple[MergeInputs, Delivery, list[int]]
+"""The models and inboxes of all blocks of a plan, one block after another, and the size of each block."""
+
 
 @dataclass(frozen=True)
 class PeerTraining:
@@ -49,7 +55,7 @@ class PagedPeers:
     sent: tuple[Page, ...]
     client_state: tuple[Page, ...]
 
-    def whole(self, fetch: Fetch) -> tuple[BlockReport, Models]:
+    def join(self, fetch: Fetch) -> tuple[BlockReport, Models]:
         """Return the results, with remote tensors for what is in pages."""
         report = replace(self.report, client_state=join_pages(self.client_state, fetch))
         own_models = join_pages(self.own, fetch).get(MODEL, self.models.own)
@@ -57,13 +63,11 @@ class PagedPeers:
         return report, replace(self.models, own=own_models, sent=sent_models)
 
 
-def train_on_worker(
-    federation: Federation, shared: PeerTraining, plan: tuple[BlockClients, list[int]]
-) -> list[PagedPeers]:
-    """Train a plan: the peers of several blocks, and the size of each block. Large results stay with the worker."""
+def train_on_worker(federation: Federation, training: PeerTraining, plan: TrainingPlan) -> list[PagedPeers]:
+    """Train the blocks of a plan, and leave their large results with the worker."""
     all_peers, block_sizes = plan
     blocks = (with_leaves(all_peers, Tensor, partial(_select_rows, rows)) for rows in _cut_into_slices(block_sizes))
-    return [_train_block(federation, shared, block) for block in link_following_blocks(blocks)]
+    return [_train_block(federation, training, block) for block in link_following_blocks(blocks)]
 
 
 def _cut_into_slices(sizes: list[int]) -> list[slice]:
@@ -74,25 +78,25 @@ def _select_rows(rows: slice, table: Tensor) -> Tensor:
     return canonical(table[rows])
 
 
-def _train_block(federation: Federation, shared: PeerTraining, block_clients: BlockClients) -> PagedPeers:
-    trained = train_peers(federation, shared.inputs, block_clients)
+def _train_block(federation: Federation, training: PeerTraining, block_clients: BlockClients) -> PagedPeers:
+    trained = train_peers(federation, training.inputs, block_clients)
     models = trained.models.value
     report = trained.report
     own_pages: tuple[Page, ...] = ()
     sent_pages: tuple[Page, ...] = ()
-    if shared.into is not None:
-        place_rows(shared.into, report.clients, models.own)
+    if training.into is not None:
+        place_rows(training.into, report.clients, models.own)
     else:
-        own_pages = shared.paging.split({MODEL: models.own})
+        own_pages = training.paging.split({MODEL: models.own})
         if models.sent is not None:
-            sent_pages = shared.paging.split({MODEL: models.sent})
+            sent_pages = training.paging.split({MODEL: models.sent})
             models = replace(models, sent=None)
     return PagedPeers(
         report=replace(report, client_state={}),
         models=replace(models, own=models.own.new_empty(0)),
         own=own_pages,
         sent=sent_pages,
-        client_state=shared.paging.split(report.client_state),
+        client_state=training.paging.split(report.client_state),
     )
 
 
@@ -104,40 +108,46 @@ class MergeInPlace:
     into: Tensors
 
 
-def merge_in_place(components: Components, shared: MergeInPlace, delivery: Delivery) -> MergeReport:
+def merge_in_place(components: Components, task_inputs: MergeInPlace, delivery: Delivery) -> MergeReport:
     """Merge the peers, and report only the state that `into` does not take."""
-    report = merge_peers(components, shared.merge, delivery)
-    for name in report.state.keys() & shared.into.keys():
-        place_rows(shared.into[name], report.receivers, report.state[name])
-    return replace(report, state={name: rows for name, rows in report.state.items() if name not in shared.into})
+    report = merge_peers(components, task_inputs.merge, delivery)
+    for name in report.state.keys() & task_inputs.into.keys():
+        place_rows(task_inputs.into[name], report.receivers, report.state[name])
+    return replace(report, state={name: rows for name, rows in report.state.items() if name not in task_inputs.into})
 
 
 @dataclass(frozen=True)
 class PagedMerge:
-    """A `MergeReport` whose state is in pages, as are the large tensors among the memories of its inboxes."""
+    """A `MergeReport` whose large tensors have stayed on the node.
+
+    Attributes:
+        report: The report without the peers' state, and with references for the tensors in `memories`.
+        state: The pages of the peers' new state.
+        memories: A page with the large tensors that the rule or the attack remembers for each inbox, if there are any.
+    """
 
     report: MergeReport
     state: tuple[Page, ...]
     memories: Page | None
 
-    def whole(self, fetch: Fetch) -> MergeReport:
+    def join(self, fetch: Fetch) -> MergeReport:
         """Return the report, with remote tensors for what is in pages."""
         large_tensors = {} if self.memories is None else self.memories.tensors(fetch)
-        memories: Memories = with_leaves(self.report.memories, Stub, lambda stub: large_tensors[stub.key])
+        memories: Memories = with_leaves(
+            self.report.memories, PageReference, lambda reference: large_tensors[reference.key]
+        )
         return replace(self.report, state=join_pages(self.state, fetch), memories=memories)
 
 
 @dataclass(frozen=True)
-class Stub:
-    """A placeholder for the tensor with this key in a page."""
+class PageReference:
+    """Stands for the tensor that `PagedMerge.memories` has under this key."""
 
     key: str
 
 
-def merge_on_node(
-    components: Components, paging: Paging, plan: tuple[MergeInputs, Delivery, list[int]]
-) -> list[PagedMerge]:
-    """Merge a plan: the inputs of several blocks, and the size of each block. Large results stay on the node."""
+def merge_on_node(components: Components, paging: Paging, plan: MergePlan) -> list[PagedMerge]:
+    """Merge the blocks of a plan, and leave their large results on the node."""
     merge, delivery, block_sizes = plan
     if len(block_sizes) == 1:
         return [_move_to_pages(paging, merge_block(components, merge, delivery))]
@@ -158,36 +168,16 @@ def restrict_inputs(merge: MergeInputs, delivery: Delivery, positions: Tensor) -
 def _move_to_pages(paging: Paging, report: MergeReport) -> PagedMerge:
     large_tensors: Tensors = {}
 
-    def set_aside(tensor: Tensor) -> Tensor | Stub:
+    def set_aside(tensor: Tensor) -> Tensor | PageReference:
         if tensor.nbytes < OWN_PAGE_BYTES:
             return tensor
         key = str(len(large_tensors))
         large_tensors[key] = tensor
-        return Stub(key)
+        return PageReference(key)
 
-    memories_with_stubs = with_leaves(report.memories, Tensor, set_aside)
+    memories_with_references = with_leaves(report.memories, Tensor, set_aside)
     return PagedMerge(
-        report=replace(report, state={}, memories=memories_with_stubs),
+        report=replace(report, state={}, memories=memories_with_references),
         state=paging.split(report.state),
         memories=Page.of(large_tensors) if large_tensors else None,
     )
-
-
-RowFunction = Callable[..., Tensors]
-"""(components, peers[n], rows[n, ...] of each table) -> {name: [n, ...]}."""
-
-
-def measure_rows(components: Components, function: RowFunction, arguments: tuple[Tensor, ...]) -> Tensors:
-    """Apply a function with a small result to the rows of some peers."""
-    return function(components, *arguments)
-
-
-def compute_rows(
-    components: Components, shared: tuple[RowFunction, Paging], arguments: tuple[Tensor, ...]
-) -> tuple[tuple[Page, ...], Tensors]:
-    """Apply a function to the rows of some peers. Tables stay on the node, and one number per row is returned."""
-    function, paging = shared
-    result = function(components, *arguments)
-    numbers = {name: value for name, value in result.items() if value.dim() == 1}
-    tables = {name: value for name, value in result.items() if name not in numbers}
-    return paging.split(tables), numbers

@@ -70,6 +70,7 @@ class SubspaceFit:
             basis = _find_leading_vectors(cosines, weights, self.rank)
             coordinates = basis.mT @ cosines  # Y^T X
             values = np.square(coordinates).sum(1)
+            # Only the objective's first term decides when to stop.
             loss = np.sqrt(np.clip(1 - values, 0, None)).sum(1)
 
             is_accepted = is_running & ~(loss > previous_loss)

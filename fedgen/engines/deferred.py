@@ -59,7 +59,7 @@ def _defers(task: Task) -> bool:
     return (
         steps * width <= TOGETHER
         and len(task.optimizer_steps) == 1
-        and task.plain(task.optimizer_steps[0])
+        and task.is_plain_sgd(task.optimizer_steps[0])
         and all_linear(task.model)
     )
 

@@ -88,7 +88,7 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
     sizes = task.batches.sizes if order is None else task.batches.sizes[order]
     counts = to_device_of(sizes, rows)  # once, as a GPU waits for every copy
     generators = _generators(task, order)
-    draws = task.draws(range(len(rows)) if order is None else order.tolist())
+    draws = task.make_draws(range(len(rows)) if order is None else order.tolist())
     total = rows.new_zeros(len(rows), len(task.optimizer_steps))
 
     for number, (x, y) in enumerate(lockstep_batches(task.samples, task.batches, order)):
@@ -112,10 +112,10 @@ def in_lockstep(task: Task, gradients_of: Sequence[StepGradients]) -> Trained:
             trained = step.rows[:, optimizer_step.objective.columns]
             added = None if control is None else control[:active, optimizer_step.objective.columns]
             task.adjustment.apply(step.gradients, trained, start[:active, optimizer_step.objective.columns], added)
-            moments = {name: value[:active] for name, value in optimizer_step.own(state).items()}
+            moments = {name: value[:active] for name, value in optimizer_step.extract_state(state).items()}
             optimizer_step.apply(trained, step.gradients, moments, task.without_gradient(task.model.reach.unused))
 
-    seen = np.stack([optimizer_step.samples(sizes) for optimizer_step in task.optimizer_steps], axis=1)
+    seen = np.stack([optimizer_step.count_samples(sizes) for optimizer_step in task.optimizer_steps], axis=1)
     losses = total / to_device_of(seen, total)
     if order is None:
         return Trained(rows, losses, state, task.batches.steps)

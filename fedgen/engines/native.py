@@ -37,7 +37,7 @@ class Native:
     Never chosen by "auto": a result must not depend on what is installed.
     """
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         return bool(perceptron_of(model).dropouts)
 
     def train(self, task: Task) -> Trained:

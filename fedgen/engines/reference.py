@@ -23,7 +23,7 @@ from fedgen.training.task import OptimizerStep, Task, Trained
 class Reference:
     """A plain loop over clients and steps: slow, any module, what every other engine is tested against."""
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         return True
 
     def train(self, task: Task) -> Trained:
@@ -42,7 +42,7 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
         tensors[name].copy_(value)
     networks = [_Network(task, optimizer_step, client, module) for optimizer_step in task.optimizer_steps]
     task.seed(client)
-    draws = task.draws([client])
+    draws = task.make_draws([client])
     total = task.start.new_zeros(len(networks))
     with task.model.guard_frozen("training", module) if task.model.policy.is_checked else nullcontext():
         for number, (x, y) in enumerate(client_batches(task.samples, task.batches, client)):
@@ -56,7 +56,7 @@ def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensor
 
     state = {name: value for network in networks for name, value in network.state().items()}
     buffers = {name: tensor_of(module, name).detach().clone() for name in task.buffers}
-    seen = [int(optimizer_step.samples(task.batches.sizes[client])) for optimizer_step in task.optimizer_steps]
+    seen = [int(optimizer_step.count_samples(task.batches.sizes[client])) for optimizer_step in task.optimizer_steps]
     return task.model.row_of(module), total / total.new_tensor(seen), state, buffers
 
 
@@ -72,7 +72,7 @@ class _Network:
         control = task.adjustment.control
         self.control = None if control is None else task.model.parameters.view(control[client])
         self.optimizer = optimizer_step.optimizer.reference(list(self.parameters.values()))
-        states = optimizer_step.own(task.optimizer_state)
+        states = optimizer_step.extract_state(task.optimizer_state)
         for name, torch_name in optimizer_step.optimizer.reference_names.items():
             for key, value in self._split(states[name][client]).items():
                 self.optimizer.state[self.parameters[key]][torch_name] = value.clone()
@@ -97,7 +97,7 @@ class _Network:
         return losses.detach().sum()
 
     def state(self) -> Tensors:
-        own = self.optimizer_step.own(self.task.optimizer_state)
+        own = self.optimizer_step.extract_state(self.task.optimizer_state)
         return {
             self.optimizer_step.objective.prefix + name: self._flatten_state(name, value.shape[1])
             for name, value in own.items()

@@ -32,7 +32,7 @@ class Sequential:
 
     by_client: ClassVar[bool] = True
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         return True
 
     def train(self, task: Task) -> Trained:
@@ -64,7 +64,7 @@ class Sequential:
     def _train_client(self, task: Task, client: int, workspace: Workspace, optimizer_state: Tensors) -> Tensor:
         """Take all steps of the client that the workspace holds. Return its row of `Trained.losses`."""
         task.seed(client)
-        random_inputs = task.draws([client])
+        random_inputs = task.make_draws([client])
         # The names of each objective's parameters, as an ordered set.
         trained_names = [dict.fromkeys(each.objective.trained(task.model.parameters)) for each in task.optimizer_steps]
         losses: list[list[Tensor]] = [[] for _ in task.optimizer_steps]
@@ -84,7 +84,7 @@ class Sequential:
 
         mean_losses = []
         for optimizer_step, sample_losses in zip(task.optimizer_steps, losses, strict=True):
-            sample_count = int(optimizer_step.samples(task.batches.sizes[client]))
+            sample_count = int(optimizer_step.count_samples(task.batches.sizes[client]))
             mean_losses.append(_sum_losses(sample_losses, like=task.start) / sample_count)
         return torch.hstack(mean_losses)
 
@@ -123,7 +123,7 @@ def _take_step(
     optimizer_state: Tensors,
 ) -> None:
     """Step the parameters `names` along the gradients that the workspace holds."""
-    if task.plain(optimizer_step):
+    if task.is_plain_sgd(optimizer_step):
         workspace.take_sgd_step(optimizer_step.optimizer.lr, names)
         return
     row = slice(client, client + 1)
@@ -133,7 +133,7 @@ def _take_step(
     control = None if task.adjustment.control is None else task.adjustment.control[row, columns]
     task.adjustment.apply(gradient, weights, task.start[row, columns], control)
     unused = task.without_gradient(workspace.without_gradient)
-    optimizer_step.apply(weights, gradient, optimizer_step.own(optimizer_state), unused)
+    optimizer_step.apply(weights, gradient, optimizer_step.extract_state(optimizer_state), unused)
 
 
 def _sum_losses(losses: list[Tensor], like: Tensor) -> Tensor:

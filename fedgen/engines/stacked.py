@@ -31,7 +31,7 @@ class Stacked:
     While all clients still hold the start row, the forward pass is one product over all their samples.
     """
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         return not _in_turns(model) and network_of(model).draws
 
     def train(self, task: Task) -> Trained:

@@ -35,7 +35,7 @@ class Vmap:
 
     recordings: Recordings = field(default_factory=Recordings, init=False, repr=False, compare=False)
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         return False  # such a model is refused
 
     def release_graphs(self) -> None:

@@ -104,7 +104,7 @@ class Components:
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
         self.custom = custom_parts(experiment)
-        forget_used()  # of an earlier run in this process
+        forget_used()  # clears the record of the settings that an earlier run in this process has used
         with reporting_conflicts(experiment, self):
             self.streams = Streams(experiment.experiment.seed)
             self.declared = registry.declared_class("method", experiment.training.effective_method.name)
@@ -134,18 +134,24 @@ class Components:
         learner = with_dp_sgd(experiment, learner, samples_per_client)
         _note_emulated_bfloat16(learner)
         self.learner = watch_learner(learner) if self.custom else learner
+        # What the probe has found is stored in the experiment, so that a stored run can be read without its data.
+        probed_experiment = with_output_kind(experiment, model.form)
+        probed_experiment = with_aggregated(probed_experiment, model)
+        client_cost = ClientCost.of(
+            experiment, model, self.engine, example_data, samples_per_client, self.probe.operations
+        )
         self.experiment = resolve_auto(
-            with_aggregated(with_output_kind(experiment, model.form), model),
-            ClientCost.of(experiment, model, self.engine, example_data, samples_per_client, self.probe.operations),
+            probed_experiment,
+            client_cost,
             self.engine,
-            self.declared.traits.gradients,
+            gradients=self.declared.traits.gradients,
             samples=samples_per_client,
             tested=len(example_data.test_y),
             standardised=example_data.is_standardised,
         )
 
     def _build_components(self, experiment: Experiment, run_info: RunInfo, counts: Tensor) -> None:
-        """Build the method, the rule and the other components. `run_info` does not have the learner yet."""
+        """Build the method, the rule and the other components from the given experiment, which still has "auto"."""
         self.run_info = with_learner(run_info, self.learner)
         self.method = _build_method(experiment, self.run_info, self.learner, counts)
         self.experiment = _store_resolved_parameters(self.experiment, self.method, self.declared.traits.resolves)
@@ -184,7 +190,8 @@ class Components:
         local_training = self.attack.local_training()
         if local_training is not None:
             learner = _apply_local_training(local_training, self.learner)
-            self.attackers_method = _build_method(experiment, with_learner(replace(run_info), learner), learner, counts)
+            own_run_info = with_learner(replace(run_info), learner)  # a copy, as `with_learner` changes its argument
+            self.attackers_method = _build_method(experiment, own_run_info, learner, counts)
 
     def _build(self, kind: str, choice: Choice, **fields: Any) -> Any:
         """Build a registered component. It receives `run_info` and the other fields if it declares them."""
@@ -353,7 +360,7 @@ class Components:
         return every
 
     def limits(self, changes: bool = True) -> Limits:
-        """Return the limits of admission. The norm is limited only if the rows are model updates."""
+        """Return the limits of admission. `changes` says whether rows are model updates, whose norm is limited."""
         aggregation = self.experiment.aggregation
         return Limits(aggregation.norm_limit if changes else inf, aggregation.statistics_limit)
 

@@ -213,7 +213,7 @@ def _describe_distances(changes: AugmentationEffects) -> str:
     labels_before, labels_after = changes.label_distance.mean(1).tolist()
     embeddings_before, embeddings_after = changes.embedding_distance.mean(1).tolist()
     return (
-        "Half the sum of the differences between the class shares of a client and of all went from "
-        f"{labels_before:.2f} to {labels_after:.2f} on average, the distance of its mean embedding from everybody's "
+        "On average, the total variation distance between a client's class shares and the overall ones went from "
+        f"{labels_before:.2f} to {labels_after:.2f}. The distance of its mean embedding from the overall mean went "
         f"from {embeddings_before:.2f} to {embeddings_after:.2f} standard deviations."
     )

@@ -89,7 +89,7 @@ class PrivateSteps:
                 )
                 task.adjustment.apply(gradients, trained, task.start[:, optimizer_step.objective.columns], control)
                 unused = task.without_gradient(task.model.reach.unused)
-                optimizer_step.apply(trained, gradients, optimizer_step.own(state), unused)
+                optimizer_step.apply(trained, gradients, optimizer_step.extract_state(state), unused)
                 total[:, number] += losses
         losses = total / seen.clamp_min(1).to(total)
         return Trained(rows, losses, state, torch.full((len(rows),), steps), {})

@@ -1,9 +1,13 @@
 """Adds directions to the weights with numba, at memory bandwidth for one direction and at half of it for eight.
 
-`by_torch` explains Philox, and its counter, key and blocks.
+Each kernel computes weight = clamp(weight + table[index], -limit, limit), where the index consists of the weight's
+random bits, and the table has the change for each index. `by_torch` explains the random generator Philox, and its
+counter and key. One Philox block is four words of 32 bits: the signs of 128 weights, or the bytes of 16.
 
-All compiled code stays in this file, because numba's cache ignores changes to other files. For vectorisation, word q of
-Philox block b is stored as words[q, b]; it holds the signs of the weights 128 b + 32 q + i.
+The loops use these indices: b for a block, q for a word of that block, i for a bit of that word, k for a byte of that
+word, r for a bit of that byte, and j for a direction. For vectorisation, word q of block b is stored as words[q, b].
+
+All compiled code stays in this file, because numba's cache ignores changes to other files.
 """
 
 from __future__ import annotations
@@ -25,6 +29,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 BLOCKS = 64
 """The number of Philox blocks generated at a time, small enough for the L1 cache."""
 
+SIGNS_PER_BLOCK = 128
+BYTES_PER_BLOCK = 16
+
 _WORD_MASK = np.uint64(0xFFFFFFFF)
 _WORD_BITS = np.uint64(32)
 _MULTIPLIER0 = np.uint64(0xD2511F53)
@@ -42,14 +49,18 @@ _NIBBLES = np.uint32(0x0F0F0F0F)
 
 
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
+    """Add up to eight directions of signs in place. Bit j of a weight's index is its sign in direction j."""
     add = _add_one if len(streams.numbers) == 1 else _add_several
-    for start, chunks in _split_into_chunks(weights, 128 * BLOCKS):
-        add(chunks, start // 128, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
+    for start, chunks in _split_into_chunks(weights, SIGNS_PER_BLOCK * BLOCKS):
+        add(chunks, start // SIGNS_PER_BLOCK, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
 
 
 def add_bytes(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
-    for start, chunks in _split_into_chunks(weights, 16 * BLOCKS):
-        _add_bytes(chunks, start // 16, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
+    """Add one normal direction in place. A weight's index is its random byte."""
+    for start, chunks in _split_into_chunks(weights, BYTES_PER_BLOCK * BLOCKS):
+        _add_bytes(
+            chunks, start // BYTES_PER_BLOCK, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit)
+        )
 
 
 def _split_into_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
@@ -118,14 +129,14 @@ def _add_one(
     """Add a single direction, keeping both table entries in registers."""
     minus, plus = table
     words = np.empty((4, BLOCKS), np.uint32)
-    for block in range(0, len(weights) // 128, BLOCKS):
-        chunk = weights[128 * block :]
+    for block in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
+        chunk = weights[SIGNS_PER_BLOCK * block :]
         _generate_words(words, first_block + block, numbers[0], common_words)
         for b in range(BLOCKS):
             for q in range(4):
                 word = words[q, b]
                 for i in range(32):
-                    position = 128 * b + 32 * q + i
+                    position = SIGNS_PER_BLOCK * b + 32 * q + i
                     change = plus if word >> np.uint32(i) & _1 else minus
                     chunk[position] = _clamp(chunk[position] + change, limit)
 
@@ -137,11 +148,11 @@ def _add_several(
     """Add up to eight directions, whose bits for a weight together form its index into the table."""
     words = np.zeros((8, 4, BLOCKS), np.uint32)
     indices = np.empty((8, 4, BLOCKS), np.uint32)
-    for block in range(0, len(weights) // 128, BLOCKS):
+    for block in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
         for j in range(len(numbers)):
             _generate_words(words[j], first_block + block, numbers[j], common_words)
         _transpose(words.reshape(8, 4 * BLOCKS), indices.reshape(8, 4 * BLOCKS))
-        _look_up(weights[128 * block :], table, indices.reshape(-1).view(np.uint8), limit)
+        _look_up(weights[SIGNS_PER_BLOCK * block :], table, indices.reshape(-1).view(np.uint8), limit)
 
 
 @compile_cached
@@ -153,7 +164,11 @@ def _swap(high: np.uint32, low: np.uint32, shift: np.uint32, mask: np.uint32) ->
 
 @compile_cached
 def _transpose(words: Words32, indices: Words32) -> None:
-    """Set bit j of byte k of indices[r, p] to bit 8 k + r of words[j, p] (Warren, "Hacker's Delight", 2012, 7-3)."""
+    """Collect each weight's signs in the eight directions into one byte, by transposing 8 x 8 matrices of bits.
+
+    Bit j of byte k of indices[r, p] becomes bit 8 k + r of words[j, p], for every word p. The three stages exchange
+    groups of four, two and single bits (Warren, "Hacker's Delight", 2012, section 7-3).
+    """
     for p in range(4 * BLOCKS):
         a, b, c, d = words[0, p], words[1, p], words[2, p], words[3, p]
         e, f, g, h = words[4, p], words[5, p], words[6, p], words[7, p]
@@ -173,12 +188,12 @@ def _transpose(words: Words32, indices: Words32) -> None:
 
 @compile_cached
 def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) -> None:
-    """Add the table entries at the flat indices uint8[8, 4, BLOCKS, 4] to weights [BLOCKS, 4, 4, 8]."""
+    """Add table[indices[r, q, b, k]] to weights[b, q, k, r]. Both arrays are flat."""
     for b in range(BLOCKS):
         for q in range(4):
             for k in range(4):
                 for r in range(8):
-                    position = 128 * b + 32 * q + 8 * k + r
+                    position = SIGNS_PER_BLOCK * b + 32 * q + 8 * k + r
                     index = indices[16 * BLOCKS * r + 4 * BLOCKS * q + 4 * b + k]
                     weights[position] = _clamp(weights[position] + table[index], limit)
 
@@ -187,13 +202,14 @@ def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) ->
 def _add_bytes(
     weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
 ) -> None:
+    """Add one direction whose entries are looked up by random bytes."""
     words = np.empty((4, BLOCKS), np.uint32)
     indices = words.reshape(-1).view(np.uint8)
-    for block in range(0, len(weights) // 16, BLOCKS):
+    for block in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
         _generate_words(words, first_block + block, numbers[0], common_words)
         for b in range(BLOCKS):
             for q in range(4):
                 for k in range(4):
-                    position = 16 * (block + b) + 4 * q + k
+                    position = BYTES_PER_BLOCK * (block + b) + 4 * q + k
                     change = table[indices[4 * BLOCKS * q + 4 * b + k]]
                     weights[position] = _clamp(weights[position] + change, limit)

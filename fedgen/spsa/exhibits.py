@@ -65,7 +65,7 @@ def tabulate_traffic(
     return Table(
         "traffic",
         "Bytes that a client sends and receives",
-        ("exchange", "sent", "received", "both with headers", "steps for as many"),
+        ("exchange", "sent", "received", "both with headers", "equivalent SPSA steps"),
         tuple(
             (name, human_bytes(up), human_bytes(down), human_bytes(carried), human_count(carried / step_bytes))
             for name, up, down, carried in exchanges
@@ -143,7 +143,7 @@ def tabulate_trust(trust: Trust) -> Iterator[ReportItem]:
     yield Table(
         "trust",
         "Agreement of the clients in audits",
-        ("client", "agreement, -1 to 1", "audits", "counts"),
+        ("client", "agreement, -1 to 1", "audits", "included"),
         tuple(rows),
         caption="In an audit all clients measure the same directions. A client whose derivatives agree with the "
         "others' much less than usual is excluded.",

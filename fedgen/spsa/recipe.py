@@ -31,11 +31,25 @@ NORMAL_VALUES = _compute_normal_values()
 
 @dataclass(frozen=True, eq=False)
 class Recipe:
-    """The settings of SPSA that all clients share; `Spsa` describes the options.
+    """The settings of SPSA that all clients share. A direction is named by a number, from which it is generated.
 
-    `counts` float64[N] are the clients' weights, `lr` and `eps` are functions of the step, `typical` is the magnitude
-    of the first derivatives, and `distribution` that of the directions. With `shared` directions, the aggregate is the
-    only message of a step, and `counts` has one entry.
+    Attributes:
+        seed: The seed of all directions.
+        counts: float64[N], the clients' weights. With `shared`, it has one entry, for the aggregate.
+        code: How a derivative is quantised.
+        lr, eps: The learning rate and the size of the perturbation, as functions of the step.
+        typical: The expected magnitude of the first derivatives, from which the code's scale starts.
+        distribution: That of a direction's entries.
+        samples: s, the number of directions per client and step.
+        weight_decay: As for SGD.
+        group: The number of consecutive clients that measure the same directions.
+        clip: The largest derivative that counts in full, in multiples of the step's median magnitude.
+        audit_every: The steps between audits, in which all clients measure the same directions; 0 for none.
+        bounded: Whether the weights are clamped to their initial grid, instead of letting the grid grow.
+        pool: The size of a fixed set of directions for all steps, as in FedKSeed; 0 for new ones in every step.
+        commutative: Whether the result of a step is independent of the order in which its messages are applied.
+        limit: For commutative steps, the magnitude that the weights must stay below.
+        shared: Whether all clients measure the same directions, so that a rule can aggregate their derivatives.
     """
 
     seed: int
@@ -69,13 +83,16 @@ class Recipe:
         groups = np.asarray(clients, np.int64) // group_size
         if self.shared:
             groups = np.zeros_like(groups)
-        if not self.pool:
+        if not self.pool:  # each group has s consecutive numbers
             return groups[:, None] * self.samples + np.arange(self.samples)
-        words = Streams(self.seed).words("spsa.pool", step, torch.from_numpy(groups), self.samples)
-        return words.astype(np.int64) % self.pool
+        random_words = Streams(self.seed).words("spsa.pool", step, torch.from_numpy(groups), self.samples)
+        return random_words.astype(np.int64) % self.pool
 
     def combine(self, derivatives: Array, directions: Array, weights: Array) -> dict[int, float]:
-        """Return {direction: weighted derivative} from derivatives[n, s], taking the median of repeated directions."""
+        """Return {direction: weighted derivative} from derivatives[n, s] along directions[n, s], and weights[n].
+
+        If several clients have measured one direction, their median counts, with the sum of their weights.
+        """
         if self.clip is not None:
             threshold = self.clip * float(np.median(np.abs(derivatives)))
             derivatives = np.clip(derivatives, -threshold, threshold)

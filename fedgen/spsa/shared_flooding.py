@@ -1,7 +1,8 @@
 """Aggregation rules without a server: a round's step is a function of the set of its messages that a peer counts.
 
-When that set changes, because a message arrives late or a conflicting one cancels it, the peer subtracts the step of
-the old set and adds that of the new one. Both are whole grid units, so peers with the same sets have the same bits.
+A peer counts a message once it has received it, unless a conflicting message of the same origin has cancelled it.
+When its set changes, the peer subtracts the step of the old set and adds that of the new one. Both steps are whole
+units of the weights' fixed-point grid, so peers with the same sets have the same bits.
 """
 
 from __future__ import annotations
@@ -58,13 +59,23 @@ def build_round_message(components: Components, recipe: Recipe, decision: Decisi
 
 
 def find_replacing_moves(components: Components, recipe: Recipe, grid: Grid, flood: Flood, applied: Array) -> Moves:
-    """Return the moves that replace each peer's steps for the messages applied bool[N, m] by those that it counts."""
+    """Return the moves that take each peer from the messages that it has applied to those that it now counts.
+
+    Args:
+        components: The components of the experiment, with its rule.
+        recipe: The settings of SPSA.
+        grid: The fixed-point grid of the weights.
+        flood: The m messages in the network, and which peer has which.
+        applied: bool[N, m], the messages from which each peer has computed its steps so far.
+    """
     counted = flood.counted
-    rounds = np.unique(flood.steps[(counted != applied).any(0)])
-    units = np.zeros((len(counted), len(rounds), 2, recipe.samples), np.int64)
+    peer_count = len(counted)
+    is_message_changed = (counted != applied).any(0)
+    rounds = np.unique(flood.steps[is_message_changed])
+    units = np.zeros((peer_count, len(rounds), 2, recipe.samples), np.int64)  # [peer, round, old or new, direction]
     for index, round in enumerate(rounds.tolist()):
         messages = np.flatnonzero(flood.steps == round)
-        old_and_new_sets = np.stack([applied[:, messages], counted[:, messages]], axis=1)
+        old_and_new_sets = np.stack([applied[:, messages], counted[:, messages]], axis=1)  # [peer, 2, message]
         has_changed = (old_and_new_sets[:, 0] != old_and_new_sets[:, 1]).any(1)
         # Many peers have the same set, and the rule runs only once for each.
         changed_sets = old_and_new_sets[has_changed].reshape(-1, len(messages))
@@ -74,12 +85,12 @@ def find_replacing_moves(components: Components, recipe: Recipe, grid: Grid, flo
         )
         units[has_changed, index] = units_by_set[set_indices.reshape(-1, 2)]
     # The old and the new step stay apart, because normal directions are rounded to the grid after scaling.
-    times = np.tile([-1, 1], (len(counted), len(rounds)))
+    signs = np.tile([-1, 1], (peer_count, len(rounds)))  # subtracts each old step, and adds each new one
     return Moves(
         steps=rounds.repeat(2),
-        origins=np.zeros(2 * len(rounds), np.int64),
-        units=units.reshape(*times.shape, recipe.samples),
-        times=times,
+        origins=np.zeros(2 * len(rounds), np.int64),  # an aggregate counts as the message of client 0
+        units=units.reshape(*signs.shape, recipe.samples),
+        times=signs,
     )
 
 

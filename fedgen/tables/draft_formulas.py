@@ -119,7 +119,7 @@ GRID_TOLERANCE = 0.02
 """The tolerance for lying on the grid, as a fraction of a step."""
 
 
-def formulas(columns: Sequence[FormulaColumn]) -> tuple[dict[str, Formula], dict[str, Formula]]:
+def find_formulas(columns: Sequence[FormulaColumn]) -> tuple[dict[str, Formula], dict[str, Formula]]:
     """Return {column: formula} of the relations that hold in all rows up to rounding, and of the approximate ones.
 
     Exact formulas may use columns that are derived themselves.

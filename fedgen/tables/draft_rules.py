@@ -1,7 +1,7 @@
 """Collects the relations between the columns of a table for a draft schema.
 
-A derived column follows from others, by a lookup or a formula. Rules constrain the remaining columns. `keys` are the
-entries that the draft has for a column, such as its type and range.
+A derived column follows from others, by a lookup or a formula. Rules constrain the remaining columns. A column's
+settings (`Keys`) are the entries that the draft has for it, such as its type and range.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import numpy as np
 from fedgen.tables.computed_columns import type_of
 from fedgen.tables.draft_columns import ColumnFacts, Keys
 from fedgen.tables.draft_dependencies import find_dependencies
-from fedgen.tables.draft_formulas import FormulaColumn, formulas, never_negative
+from fedgen.tables.draft_formulas import FormulaColumn, find_formulas, never_negative
 from fedgen.tables.draft_implications import SuggestedRule, find_implications
 from fedgen.tables.draft_levels import CATEGORICAL_TYPES, Levels, split_at_zero, split_by_value
 from fedgen.tables.draft_orderings import find_orderings
@@ -28,7 +28,7 @@ class Relations:
     """The relations between the columns of a table.
 
     Attributes:
-        derived: Column -> the keys that derive it from others.
+        derived: Column -> the settings that derive it from others.
         approximate: Column -> a formula that holds only approximately.
         rules: The rules that the rows obey.
     """
@@ -38,77 +38,102 @@ class Relations:
     rules: list[SuggestedRule]
 
 
-def find_relations(facts: Mapping[str, ColumnFacts], keys: Mapping[str, Keys]) -> Relations:
+def find_relations(facts: Mapping[str, ColumnFacts], settings: Mapping[str, Keys]) -> Relations:
     """Find the relations among these columns. The label is not among them, because models learn it."""
     # 1. Columns that a categorical column determines.
     levels: dict[str, Levels] = {}
     for name in facts:
-        column_levels = split_by_value(facts[name], keys[name])
+        column_levels = split_by_value(facts[name], settings[name])
         if column_levels is not None:
             levels[name] = column_levels
-    categorical = [name for name in levels if keys[name]["type"] in CATEGORICAL_TYPES]
+    categorical = [name for name in levels if settings[name]["type"] in CATEGORICAL_TYPES]
     derived: dict[str, Keys] = {}
     for name, dependency in find_dependencies(levels, categorical).items():
         derived[name] = {"from": dependency.source, "cells": _convert_integer_cells(dependency.lookup)}
 
     # 2. Numeric columns that a formula gives.
-    numeric_names = [name for name in facts if name not in derived and "range" in keys[name]]
-    numeric = {name: FormulaColumn.of(facts[name], keys[name]) for name in numeric_names}
-    exact_formulas, approximate_formulas = formulas(list(numeric.values()))
+    numeric_names = [name for name in facts if name not in derived and "range" in settings[name]]
+    numeric = {name: FormulaColumn.of(facts[name], settings[name]) for name in numeric_names}
+    exact_formulas, approximate_formulas = find_formulas(list(numeric.values()))
     for name, formula in exact_formulas.items():
-        derived[name] = _build_formula_keys(name, formula, keys, numeric)
+        derived[name] = _build_formula_settings(name, formula, settings, numeric)
 
     # 3. Rules among the other columns.
     independent = [name for name in facts if name not in derived]
     orderings = find_orderings([column for name, column in numeric.items() if name in independent])
     compared_levels = [levels[name] for name in independent if name in categorical]
     for name in independent:
-        zero_levels = split_at_zero(facts[name], keys[name])
+        zero_levels = split_at_zero(facts[name], settings[name])
         if zero_levels is not None:
             compared_levels.append(zero_levels)
     implications = find_implications(compared_levels)
 
-    # 4. An ordering makes some other relations needless.
+    # 4. An ordering, such as start <= end, makes some other relations needless.
     ordered_pairs = {frozenset(ordering.rule.columns) for ordering in orderings}
-    sign_rules = []
-    for name, formula in exact_formulas.items():
-        is_ordered_difference = frozenset(formula.columns) in ordered_pairs  # which cannot be negative anyway
+    sign_rules = _find_sign_rules(exact_formulas, numeric, ordered_pairs)
+    return Relations(
+        derived=derived,
+        approximate=_drop_redundant_formulas(approximate_formulas, numeric, ordered_pairs),
+        rules=[*sign_rules, *orderings, *implications],
+    )
+
+
+def _find_sign_rules(
+    formulas: Mapping[str, Formula], numeric: Mapping[str, FormulaColumn], ordered_pairs: set[frozenset[str]]
+) -> list[SuggestedRule]:
+    """Suggest `column >= 0` for each formula column that is never negative, unless an ordering implies that."""
+    rules = []
+    for name, formula in formulas.items():
         column = numeric[name]
+        is_ordered_difference = frozenset(formula.columns) in ordered_pairs  # such as end - start
         if column.kind == "number" and not is_ordered_difference and never_negative(formula, column, numeric):
             rule = Implication((Condition(name, ">=", values=(0.0,)),))
-            sign_rules.append(SuggestedRule(rule, rows=int((~np.isnan(column.values)).sum())))
-    approximate = {}
-    for name, formula in approximate_formulas.items():
+            filled_rows = int((~np.isnan(column.values)).sum())
+            rules.append(SuggestedRule(rule, rows=filled_rows))
+    return rules
+
+
+def _drop_redundant_formulas(
+    formulas: Mapping[str, Formula], numeric: Mapping[str, FormulaColumn], ordered_pairs: set[frozenset[str]]
+) -> dict[str, Formula]:
+    """Drop the approximate formulas of columns that an ordering already ties to another column.
+
+    An amount that is nearly a product, such as quantity * price, keeps its formula, which no ordering can express.
+    """
+    remaining = {}
+    for name, formula in formulas.items():
         is_ordered = any(name in pair for pair in ordered_pairs)
-        if not is_ordered or (numeric[name].is_amount and formula.multiplies):
-            approximate[name] = formula
-    return Relations(derived=derived, approximate=approximate, rules=[*sign_rules, *orderings, *implications])
+        is_product = numeric[name].is_amount and formula.multiplies
+        if is_product or not is_ordered:
+            remaining[name] = formula
+    return remaining
 
 
-def _build_formula_keys(
-    name: str, formula: Formula, keys: Mapping[str, Keys], numeric: Mapping[str, FormulaColumn]
+def _build_formula_settings(
+    name: str, formula: Formula, settings: Mapping[str, Keys], numeric: Mapping[str, FormulaColumn]
 ) -> Keys:
-    """Return the keys of a formula column, with its type and decimals unless the formula implies them."""
-    own_keys = keys[name]
-    source_keys = [keys[source] for source in formula.columns]
+    """Return the settings of a formula column, with its type and decimals unless the formula implies them."""
+    own_settings = settings[name]
+    source_settings = [settings[source] for source in formula.columns]
     columns = {}
     for source, column in numeric.items():
-        decimals = 0 if keys[source]["type"] == "date" else 1
+        # `type_of` takes a date with decimals for a date and time. For other columns, the decimals do not matter.
+        decimals = 0 if settings[source]["type"] == "date" else 1
         columns[source] = Column(source, "feature", column.kind, unit=column.unit, decimals=decimals)
-    base_type = "number" if own_keys["type"] == "whole number" else own_keys["type"]
+    base_type = "number" if own_settings["type"] == "whole number" else own_settings["type"]
 
     result: dict[str, object] = {}
     if type_of(formula, columns) != base_type:
-        result["type"] = own_keys["type"]
+        result["type"] = own_settings["type"]
     result["from"] = str(formula)
     if base_type == "number":
         # Times have decimals of their own.
-        uses_times = any(each["type"] in ("time", "time span") for each in source_keys)
-        implied_decimals = max(int(str(each.get("decimals", 0))) for each in source_keys)
-        if uses_times or own_keys.get("decimals", 0) != implied_decimals:
-            result["decimals"] = own_keys.get("decimals", 0)
-    if "unit" in own_keys:
-        result["unit"] = own_keys["unit"]
+        uses_times = any(each["type"] in ("time", "time span") for each in source_settings)
+        implied_decimals = max(int(str(each.get("decimals", 0))) for each in source_settings)
+        if uses_times or own_settings.get("decimals", 0) != implied_decimals:
+            result["decimals"] = own_settings.get("decimals", 0)
+    if "unit" in own_settings:
+        result["unit"] = own_settings["unit"]
     return result
 
 

@@ -50,7 +50,7 @@ class OptimizerStep:
     def is_due(self, batch: int) -> bool:
         return batch % self.every == 0
 
-    def samples(self, sizes: Array) -> Array:
+    def count_samples(self, sizes: Array) -> Array:
         """Return the number [...] of samples that it sees, at least 1, given the batch sizes [..., steps]."""
         counts: Array = np.maximum(sizes[..., :: self.every].sum(-1), 1)
         return counts
@@ -60,12 +60,12 @@ class OptimizerStep:
         """The number p of columns that it trains."""
         return int(self.objective.columns.stop - self.objective.columns.start)
 
-    def state(self, rows: Tensor) -> Tensors:
+    def create_state(self, rows: Tensor) -> Tensors:
         """Create the initial optimiser state for rows[n, d], under the names that a task uses."""
         fresh = self.optimizer.state(rows[:, self.objective.columns])
         return {self.objective.prefix + name: value for name, value in fresh.items()}
 
-    def own(self, state: Tensors) -> Tensors:
+    def extract_state(self, state: Tensors) -> Tensors:
         """Extract this step's part of a task's optimiser state, under the optimiser's own names."""
         prefix = self.objective.prefix
         return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
@@ -131,7 +131,7 @@ class Task:
     draw_seeds: Tensor | None = None
     micro_batch_size: int | None = None
 
-    def plain(self, optimizer_step: OptimizerStep) -> bool:
+    def is_plain_sgd(self, optimizer_step: OptimizerStep) -> bool:
         """Return whether the optimiser step is plain SGD, w <- w - lr g."""
         adjustment = self.adjustment
         is_adjusted = adjustment.control is not None or adjustment.clip_norm is not None or adjustment.proximal
@@ -141,7 +141,7 @@ class Task:
         """Return the parameters that the loss has not reached, unless a further term gives all of them a gradient."""
         return () if self.adjustment.proximal or self.adjustment.control is not None else unreached
 
-    def draws(self, clients: Sequence[int]) -> ObjectiveDraws:
+    def make_draws(self, clients: Sequence[int]) -> ObjectiveDraws:
         """Return the random numbers that these clients draw for their objectives, starting at the first step."""
         seeds = self.draw_seeds
         return ObjectiveDraws([] if seeds is None else [int(seeds[client]) for client in clients], self.start.device)
@@ -228,7 +228,7 @@ class SummedUpdates:
 class Engine(Protocol):
     """The interface of training engines. All agree with `reference` within float32 tolerance."""
 
-    def draws(self, model: Model) -> bool:
+    def needs_seeds(self, model: Model) -> bool:
         """Return whether training this model may draw random numbers, so that the task needs seeds."""
 
     def train(self, task: Task) -> Trained: ...

@@ -195,10 +195,10 @@ class Trainer:
         optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives, self.paces)
         initial_state: Tensors = {}
         for optimizer_step in optimizer_steps:
-            initial_state |= optimizer_step.state(block.start)
+            initial_state |= optimizer_step.create_state(block.start)
         objectives_are_random = any(each.objective.normals or each.objective.uniforms for each in optimizer_steps)
         if self.noisy is None:
-            needs_seeds = self.engine.draws(self.model)
+            needs_seeds = self.engine.needs_seeds(self.model)
             batches = self.batches(block)
         else:  # DP-SGD draws its own batches
             needs_seeds = self.noisy.repeatable
@@ -231,8 +231,8 @@ class Trainer:
                 samples=samples,
                 batches=all_at_once(n, m),
                 optimizer_steps=(optimizer_step,),
-                optimizer_state=optimizer_step.state(start),
-                seeds=draw_seeds if self.engine.draws(self.model) else None,
+                optimizer_state=optimizer_step.create_state(start),
+                seeds=draw_seeds if self.engine.needs_seeds(self.model) else None,
                 buffers={name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()},
                 draw_seeds=draw_seeds,
                 micro_batch_size=self.micro_batch_size,

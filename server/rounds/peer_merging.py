@@ -15,7 +15,14 @@ from fedgen.basics.leaves import with_leaves
 from fedgen.basics.used_settings import mark_used
 from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport, Refused, count_refusal
 from fedgen.clients.merging import merge_peers
-from fedgen.clients.peer_tasks import MergeInPlace, PagedMerge, merge_in_place, merge_on_node, restrict_inputs
+from fedgen.clients.peer_tasks import (
+    MergeInPlace,
+    MergePlan,
+    PagedMerge,
+    merge_in_place,
+    merge_on_node,
+    restrict_inputs,
+)
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
 from fedgen.clients.sharded import Paging, columns, place, prune_pages
@@ -62,9 +69,18 @@ def merge_inboxes(
     own_seen: Tensors | None = None,
     public: Tensor | None = None,
 ) -> PeersAfterMerge:
-    """Let the receivers in `blocks` merge the m messages, with the mixing weights `received` (CSR [N, m]).
+    """Let peers merge the messages that they have received.
 
-    `MergeInputs` describes the other arguments.
+    Args:
+        session: The running federation.
+        broadcast: The broadcast of the round's training.
+        blocks: The peers that merge.
+        own_models: [N, d], the peers' own models after training.
+        messages: The m messages.
+        received: [N, m] as CSR, the mixing weight that each peer gives to each message.
+        own_seen: What the rule has measured of `own_models`, such as their variances, if that is known already.
+        public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
+            these copies, to which `own_seen` does not apply.
     """
     federation = session.federation
     run_state = session.run_state
@@ -89,39 +105,57 @@ def merge_inboxes(
         new_tables = {name: session.tables.blank(table) for name, table in old_tables.items()}
     else:
         new_tables = {name: copy_table(session.tables, table) for name, table in old_tables.items()}
-    batched_memory = PeerTables(peer_count, run_state.rule_memory if federation.merges_batched else None)
-    scalars = PeerTables(peer_count, fill_value=torch.nan)
-    by_weight = PeerTables(peer_count, fill_value=torch.nan)
-    new_memories: list[Memories] = []
-    refused: Refused = {}
-    alone: list[int] = []
-    lowered_f: dict[int, int] = {}
-
+    collector = _MergeCollector(session, peer_count, new_tables)
     for report in _merge_blocks(session, inputs, blocks, received, new_tables):
         if isinstance(report, BlockFailure):
             raise FedgenError(f"{round_name(run_state.round)}: models could not be merged: {report.reason}")
-        for name, rows in report.state.items():
-            place(new_tables[name], report.receivers, rows)
-        batched_memory.write(report.receivers, report.batched_memory)
-        new_memories.append(with_leaves(report.memories, Tensor, _detach_from_report))
-        scalars.write(report.receivers, _to_float64(report.diagnostics.scalars))
-        by_weight.write(report.receivers, _to_float64(report.diagnostics.by_weight))
-        mark_used(*report.used)
-        alone += report.alone
-        lowered_f |= report.lowered
-        for sender, (reason, receivers) in report.refused.items():
-            count_refusal(refused, sender, reason, receivers)
+        collector.add(report)
+    return collector.finish()
 
-    alone.sort()
-    _log_events(session, refused, alone, lowered_f)
-    return PeersAfterMerge(
-        state={name: prune_pages(new_tables.get(name, table)) for name, table in run_state.state.items()},
-        refused=refused,
-        alone=alone,
-        batched_memory=batched_memory.tensors,
-        memories=run_state.memories.with_updates(new_memories),
-        diagnostics=Diagnostics(scalars=scalars.tensors, by_weight=by_weight.tensors),
-    )
+
+class _MergeCollector:
+    """Joins the reports of all blocks into tables with one row per peer."""
+
+    def __init__(self, session: Session, peer_count: int, new_tables: Tensors) -> None:
+        self._session = session
+        self._new_tables = new_tables
+        earlier_memory = session.run_state.rule_memory if session.federation.merges_batched else None
+        self._batched_memory = PeerTables(peer_count, earlier_memory)
+        self._inbox_memories: list[Memories] = []
+        self._scalar_diagnostics = PeerTables(peer_count, fill_value=torch.nan)
+        self._diagnostics_by_weight = PeerTables(peer_count, fill_value=torch.nan)
+        self._refused: Refused = {}
+        self._unmerged_peers: list[int] = []
+        self._lowered_f: dict[int, int] = {}
+
+    def add(self, report: MergeReport) -> None:
+        for name, rows in report.state.items():
+            place(self._new_tables[name], report.receivers, rows)
+        self._batched_memory.write(report.receivers, report.batched_memory)
+        self._inbox_memories.append(with_leaves(report.memories, Tensor, _detach_from_report))
+        self._scalar_diagnostics.write(report.receivers, _to_float64(report.diagnostics.scalars))
+        self._diagnostics_by_weight.write(report.receivers, _to_float64(report.diagnostics.by_weight))
+        mark_used(*report.used)
+        self._unmerged_peers += report.alone
+        self._lowered_f |= report.lowered
+        for sender, (reason, receivers) in report.refused.items():
+            count_refusal(self._refused, sender, reason, receivers)
+
+    def finish(self) -> PeersAfterMerge:
+        """Log the events of the merge, and return the peers."""
+        run_state = self._session.run_state
+        unmerged_peers = sorted(self._unmerged_peers)
+        _log_events(self._session, self._refused, unmerged_peers, self._lowered_f)
+        return PeersAfterMerge(
+            state={name: prune_pages(self._new_tables.get(name, table)) for name, table in run_state.state.items()},
+            refused=self._refused,
+            alone=unmerged_peers,
+            batched_memory=self._batched_memory.tensors,
+            memories=run_state.memories.with_updates(self._inbox_memories),
+            diagnostics=Diagnostics(
+                scalars=self._scalar_diagnostics.tensors, by_weight=self._diagnostics_by_weight.tensors
+            ),
+        )
 
 
 def _merge_blocks(
@@ -155,7 +189,7 @@ def _merge_on_nodes(
     if not federation.merges_batched or federation.attacks_inboxes("train"):
         pages_per_block += 1  # for the memories of single inboxes
 
-    def make_input(peers: Tensor, block_sizes: list[int]) -> tuple[MergeInputs, Delivery, list[int]]:
+    def make_input(peers: Tensor, block_sizes: list[int]) -> MergePlan:
         return *restrict_inputs(inputs, all_inboxes, peers), block_sizes
 
     def run(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
@@ -164,7 +198,7 @@ def _merge_on_nodes(
 
     results = run_blocks(session.tables.plans(dict(enumerate(blocks)), row_bytes), run)
     for _, result in sorted(results.items()):
-        yield result if isinstance(result, BlockFailure) else result.whole(session.pool.fetch)
+        yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 
 
 def _detach_from_report(tensor: Tensor) -> Tensor:
@@ -176,14 +210,14 @@ def _to_float64(tensors: Tensors) -> Tensors:
     return {name: value.double() for name, value in tensors.items()}
 
 
-def _log_events(session: Session, refused: Refused, alone: list[int], lowered_f: Mapping[int, int]) -> None:
+def _log_events(session: Session, refused: Refused, unmerged_peers: list[int], lowered_f: Mapping[int, int]) -> None:
     """Log rejected senders, receivers with too few messages to merge, and those whose rule withstands less than f."""
     journal = session.journal
     round = session.run_state.round
     for sender, (reason, receivers) in sorted(refused.items()):
         journal.event("rejected", round, client=sender, reason=reason, receivers=receivers)
-    if alone:
-        journal.event("alone", round, clients=alone, reason="too few messages to merge")
+    if unmerged_peers:
+        journal.event("alone", round, clients=unmerged_peers, reason="too few messages to merge")
     if lowered_f:
         f = session.federation.experiment.aggregation.f
         lowest = min(lowered_f.values())

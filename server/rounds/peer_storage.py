@@ -15,8 +15,9 @@ from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.compressing import Put
-from fedgen.clients.peer_tasks import MODEL, RowFunction, compute_rows, measure_rows
+from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.remote import Page, fetch_remote
+from fedgen.clients.row_tasks import RowFunction, summarise_rows, transform_rows
 from fedgen.clients.sharded import Paging, Sharded, as_sharded, concat_rows, join_pages, select_rows
 from fedgen.contracts import ChunkFunction, Columns, Rows
 from fedgen.federation.components import Components
@@ -168,7 +169,7 @@ class NodeTables(LocalTables):
         return _in_order([join_pages(block, self._pool.fetch) for block in pages])[MODEL]
 
     def measured(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        return _in_order(results_of(self._pool.map(measure_rows, self._items(peers, tables), function), FAILED))
+        return _in_order(results_of(self._pool.map(summarise_rows, self._items(peers, tables), function), FAILED))
 
     def compute(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         """Apply the function to a plan's rows at once, so each row of its result must depend on that row alone."""
@@ -181,7 +182,7 @@ class NodeTables(LocalTables):
         )
         items.sizes = ()
         paging = Paging.of(plans, row_bytes)
-        results = results_of(self._pool.map(compute_rows, items, (function, paging), paging.pages), FAILED)
+        results = results_of(self._pool.map(transform_rows, items, (function, paging), paging.pages), FAILED)
         by_plan = _in_order([join_pages(pages, self._pool.fetch) | numbers for pages, numbers in results])
         return {name: select_rows(table, torch.cat(plans).argsort()) for name, table in by_plan.items()}
 

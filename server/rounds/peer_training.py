@@ -235,7 +235,7 @@ def _train_on_workers(
     remaining = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     results = run_blocks(session.tables.plans(remaining, row_bytes + session.run_state.clients.row_bytes), run)
     for _, result in sorted((earlier_failures | results).items()):
-        yield result if isinstance(result, BlockFailure) else result.whole(pool.fetch)
+        yield result if isinstance(result, BlockFailure) else result.join(pool.fetch)
 
 
 def _find_receiving_nodes(session: Session) -> Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors], str]]]:

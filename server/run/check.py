@@ -6,7 +6,7 @@ from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import process_kept
-from fedgen.server.run.given_objects import use_objects
+from fedgen.server.run.given_objects import register_objects
 from fedgen.server.run.loops import check_federation
 from fedgen.settings.experiment import Experiment
 
@@ -24,7 +24,7 @@ def load_data(experiment: Experiment) -> Dataset:
         SettingError: The data cannot be read.
     """
     registry.search_in(experiment.search_path)
-    use_objects(experiment)
+    register_objects(experiment)
     return load_dataset(experiment).dataset
 
 
@@ -39,5 +39,5 @@ def check(experiment: Experiment) -> None:
         SettingError: The run could not begin.
     """
     registry.search_in(experiment.search_path)
-    use_objects(experiment)
+    register_objects(experiment)
     check_federation(experiment, begins=True)

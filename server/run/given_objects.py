@@ -19,7 +19,7 @@ MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "p
 READING = "data.dataset.reading"
 
 
-def use_objects(experiment: Experiment, resumed: Path | None = None) -> None:
+def register_objects(experiment: Experiment, resumed: Path | None = None) -> None:
     """Select the experiment's objects. Raises SettingError if one is missing or has changed."""
     objects.prefer(experiment.objects)
     missing = []

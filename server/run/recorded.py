@@ -363,7 +363,9 @@ def partition_record(federation: Federation) -> dict[str, Json]:
     }
 
 
-def describe(folder: Path, federation: Federation, search_path: tuple[str, ...], code: Table) -> dict[str, Json]:
+def describe_environment(
+    folder: Path, federation: Federation, search_path: tuple[str, ...], code: Table
+) -> dict[str, Json]:
     """The contents of environment.json."""
     dataset = federation.dataset
     return {

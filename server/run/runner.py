@@ -86,7 +86,7 @@ class Runner:
         deployment: Where the clients run: in a simulation, or at sites.
 
     Attributes:
-        opening: The events and notes that are announced before the first round.
+        startup_events: The events and notes that are announced before the first round.
         recovery: Saves and restores checkpoints, and holds the state of early stopping.
         loop: The loop of the experiment's mode, such as `StarLoop`.
     """
@@ -109,7 +109,7 @@ class Runner:
         self.deployment = deployment
         self.tracebacks = Tracebacks(folder)
         observers.tracebacks = self.tracebacks
-        self.opening = Opening(folder, federation, deployment)
+        self.startup_events = Opening(folder, federation, deployment)
         self.recovery = Recovery(folder, federation, interrupt, start_time, deployment)
         self.loop = self.recovery.loop
         self._start_time = start_time
@@ -136,12 +136,12 @@ class Runner:
         """Load the newest valid checkpoint, and prepare the events that announce the resume."""
         run_state, checkpoint_errors = self.recovery.restore()
         for checkpoint_error in checkpoint_errors:
-            self.opening.add("checkpoint_fell_back", checkpoint_error)
-        self.opening.add("resumed", f"continued before {_name_next_round(run_state)}")
+            self.startup_events.add("checkpoint_fell_back", checkpoint_error)
+        self.startup_events.add("resumed", f"continued before {_name_next_round(run_state)}")
         stopping = self.recovery.stopping
         if stopping.reason:
             advice = "once the cause is fixed" if stopping.gives_up else "with another federation.stop"
-            self.opening.add(
+            self.startup_events.add(
                 "note",
                 f"no round is left to run, with any --rounds: this run {stopping.reason}; for more, start a new run "
                 f"{advice}",
@@ -151,7 +151,7 @@ class Runner:
     def run(self, run_state: RunState) -> Result:
         """Run the remaining rounds. End as completed, degraded, failed or stopped, with a complete run folder."""
         guard.begin(self.folder)
-        self.opening.add_notes()
+        self.startup_events.add_notes()
         backend = self._choose_backend(run_state)
         journal = Journal(self.folder, self.observers.event, self.federation.owners)
         with closing(journal), self._exit_stack:
@@ -175,11 +175,11 @@ class Runner:
     def _choose_backend(self, run_state: RunState) -> Backend:
         backend = self.deployment.backend(self.federation)
         if backend.reason and self._count_rounds_left(run_state) > 0:
-            self.opening.add("backend", f"{backend.name}, as {backend.reason}")
+            self.startup_events.add("backend", f"{backend.name}, as {backend.reason}")
         return backend
 
     def _announce_start(self, run_state: RunState, journal: Journal, backend: Backend) -> None:
-        self.opening.announce(
+        self.startup_events.announce(
             journal,
             self.observers,
             backend,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic
@@ -30,12 +31,18 @@ from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describ
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
-from fedgen.server.run.deployment import Deployment
-from fedgen.server.run.given_objects import changes_in, use_objects
+from fedgen.server.run.deployment import Builder, Deployment
+from fedgen.server.run.given_objects import changes_in, register_objects
 from fedgen.server.run.loops import check_federation, deployment_of
 from fedgen.server.run.notebook import with_view
 from fedgen.server.run.observers import Observers, build_observers
-from fedgen.server.run.recorded import Recorded, code_record, describe, noting_unstable_variables, partition_record
+from fedgen.server.run.recorded import (
+    Recorded,
+    code_record,
+    describe_environment,
+    noting_unstable_variables,
+    partition_record,
+)
 from fedgen.server.run.result import Result as Result
 from fedgen.server.run.result import RunFailed as RunFailed
 from fedgen.server.run.result import RunStopped as RunStopped
@@ -47,12 +54,21 @@ from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
 
 
+@contextmanager
+def _run_context() -> Iterator[None]:
+    """Prepare this process for a run, and restore it afterwards."""
+    with (
+        process_kept(),  # restores torch's global settings
+        cores_used_by(spread),  # lets long preparations use all cores
+        guard.ending_at_once(),  # treats SIGTERM like Ctrl-C
+        stop_on_quit(KeyboardInterrupt),  # and also quitting the debugger
+        showing_user_frames(),  # adds the user's frames to an error
+    ):
+        yield
+
+
 @with_old_names
-@process_kept()
-@cores_used_by(spread)
-@guard.ending_at_once()
-@stop_on_quit(KeyboardInterrupt)
-@showing_user_frames()
+@_run_context()
 def run(
     experiment: Experiment | str | Path,
     out: str | Path | None = None,
@@ -89,7 +105,7 @@ def run(
             text = experiment_file.read_text(file)
             experiment = experiment_file.load_experiment(file)
         search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
-        use_objects(experiment)
+        register_objects(experiment)
         keep_fork_server(experiment.objects)
         folder = run_folder.choose(out, experiment.experiment.name)
         registry.search_in(search_path)
@@ -111,6 +127,10 @@ def run(
             )
 
 
+def _check_new_federation(experiment: Experiment, build_federation: Builder) -> Federation:
+    return check_federation(experiment, begins=True, make=build_federation)
+
+
 def _run_in_new_folder(
     given_experiment: Experiment,
     folder: Path,
@@ -126,19 +146,18 @@ def _run_in_new_folder(
     interrupt = Interrupt()
     observers = with_view(observers)
     all_observers = build_observers(given_experiment, observers)
-    # The variables of custom code are hashed now, as in a resume, because trial calls may change them.
+    # This call caches the hashes of the custom code's variables, before trial calls of that code can change them.
     variables = CurrentVariables()
     variables.hashes(given_experiment, folder)
     with show_progress(observers):
         deployment = deployment_of(given_experiment, begins=True)
-        experiment, build_federation = deployment.begin(
-            given_experiment, lambda experiment, make: check_federation(experiment, begins=True, make=make)
-        )
-        federation = check_federation(experiment, begins=True, make=build_federation)
+        # A simulation keeps its experiment. Sites complete it, after a check of a federation without their data.
+        experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
+        federation = _check_new_federation(experiment, build_federation)
     folder = run_folder.make(folder, named=is_folder_named)
     with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, all_observers.interrupted):
         code = code_record(own_sources.sources(experiment), variables.hashes(experiment, folder))
-        environment = describe(folder, federation, search_path, code)
+        environment = describe_environment(folder, federation, search_path, code)
         if auto_rule := describe_auto(given_experiment, federation.experiment):  # resolved.toml has only its result
             environment["auto_rule"] = auto_rule
         if text is None:
@@ -154,18 +173,14 @@ def _run_in_new_folder(
             deployment=deployment,
         )
         for note in notes:
-            runner.opening.add("note", note)
+            runner.startup_events.add("note", note)
         with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment):
             result = runner.run(runner.recovery.initial_state())
     return replace(result, objects=experiment.objects)
 
 
 @with_old_names
-@process_kept()
-@cores_used_by(spread)
-@guard.ending_at_once()
-@stop_on_quit(KeyboardInterrupt)
-@showing_user_frames()
+@_run_context()
 def resume(
     folder: str | Path,
     *,
@@ -205,7 +220,7 @@ def resume(
     if rounds is not None:
         new_settings["federation.rounds"] = rounds
     experiment = recorded.experiment(new_settings)
-    use_objects(experiment, resumed=folder)
+    register_objects(experiment, resumed=folder)
     keep_fork_server(experiment.objects)
     check_situation(experiment, resumes=True)
     observers = with_view(observers)
@@ -217,7 +232,7 @@ def resume(
             runner = _rebuild_runner(recorded, experiment, all_observers, interrupt, start_time)
         run_state = runner.restore()
         for note in project_notes:
-            runner.opening.add("note", note)
+            runner.startup_events.add("note", note)
         _check_planned_rounds(runner, recorded, run_state.round)
         _note_changed_code(runner, recorded, experiment, code_changes, accept_code)
         adjustment = None
@@ -276,7 +291,7 @@ def _check_planned_rounds(runner: Runner, recorded: Recorded, completed_rounds: 
             "run; restore the larger number"
         )
     if note := recorded.describe_stretching(runner.federation, completed_rounds):
-        runner.opening.add("note", note)
+        runner.startup_events.add("note", note)
 
 
 def _note_changed_code(
@@ -285,9 +300,9 @@ def _note_changed_code(
     """Note the code that has changed since the run began, and the code and samples that could not be compared."""
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
     if all_changes.unknown and not is_accepted:
-        runner.opening.add("note", all_changes.describe_unknown())
+        runner.startup_events.add("note", all_changes.describe_unknown())
     if changed_files := sorted(code_changes.changed):
-        runner.opening.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
+        runner.startup_events.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
         _write_main_code(runner.folder, experiment)
 
 
@@ -299,14 +314,14 @@ def _note_adjustment(
     settings = adjusted_settings(recorded.experiment(other_settings), experiment)
     if not settings:
         return None
-    runner.opening.add("note", describe_adjustment(settings))
-    runner.recovery.given_up.clear()  # the blocks may have other clients now
+    runner.startup_events.add("note", describe_adjustment(settings))
+    runner.recovery.given_up.clear()  # forgets the blocks that have failed, as blocks may have other clients now
     return {"round": round, "settings": settings}
 
 
 def _restore_missing_files(runner: Runner) -> None:
     """Write the files that are damaged, or that an earlier version did not write."""
-    runner.opening.repair_file(file_names.PARTITION, partition_record(runner.federation))
+    runner.startup_events.repair_file(file_names.PARTITION, partition_record(runner.federation))
     preparation_file = runner.folder / file_names.PREPARATION
     if not preparation_file.exists():
         write_json(preparation_file, Preparation.of(runner.federation.dataset).record())

@@ -37,7 +37,7 @@ from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run import guard as signals
 from fedgen.server.run.backend import idle_gpu_notes, local_workers_backend, uses_cluster
-from fedgen.server.run.given_objects import use_objects
+from fedgen.server.run.given_objects import register_objects
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
@@ -140,7 +140,7 @@ def _values_by_name(table: object, held: list[Held], key: str = "") -> object:
 def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
     if isinstance(experiment, Experiment):
-        use_objects(experiment)
+        register_objects(experiment)
         return _explicit_tables(experiment), "experiment", [*experiment.search_path]
     path = Path(experiment)
     return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
