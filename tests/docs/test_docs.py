@@ -287,7 +287,7 @@ def test_table_is_current(document: Path) -> None:
 
 def test_the_call_chain_of_a_round_names_functions_that_exist() -> None:
     chain = next(each for each in fences((ROOT / "docs/design.md").read_text(), "text") if "run_round" in each.text)
-    for call, file, *_ in map(str.split, chain.text.splitlines()):
+    for call, file in map(str.split, chain.text.splitlines()):
         for name in call.split("."):
             assert re.search(rf"\b(def|class) {name}\b", (ROOT / file).read_text()), call
 
