@@ -132,7 +132,10 @@ def _load_base(module: Pretrained, settings: dict[str, Any]) -> Any:
         if is_of("bitsandbytes", layer):
             layer.compute_dtype = torch.float32
             layer.support_avx512bf16_for_cpu = False
-    return torch.nn.Module.float(base)
+    for tensor in (*base.parameters(), *base.buffers()):
+        if tensor.is_floating_point() and not is_of("bitsandbytes", tensor):  # whose codes may have any dtype
+            tensor.data = tensor.data.float()
+    return base
 
 
 def _base_of(module: Pretrained) -> dict[str, Json]:

@@ -28,7 +28,7 @@ from fedgen.settings.sections import ModelSection
 def custom_adapter(section: ModelSection, model: Model, module: Any) -> tuple[dict[str, Json], Tensors]:
     """Return peft's configuration and tensors for a trained module. Raises SettingError if it has no adapter."""
     own: Any = without_wrapper(module)
-    if is_of("peft", own) and hasattr(own, "save_pretrained") and section.trained.name != "lora":
+    if _saves_adapter(own) and section.trained.name != "lora":
         return _saved_by_peft(own)
     if not is_hugging_face(own) or has_part_of("peft", own) or section.trained.name != "lora":
         raise SettingError(
@@ -43,9 +43,17 @@ def custom_adapter(section: ModelSection, model: Model, module: Any) -> tuple[di
     return config | {"base_model_name_or_path": module.home}, tensors
 
 
+def _saves_adapter(model: Any) -> bool:
+    """Return whether a model is one of peft, or one of transformers after `add_adapter` or `load_adapter`."""
+    if is_of("peft", model):
+        return hasattr(model, "save_pretrained")
+    return is_of("transformers", model) and bool(getattr(model, "peft_config", None))
+
+
 def _saved_by_peft(model: Any) -> tuple[dict[str, Json], Tensors]:
+    options = {"selected_adapters": [model.active_adapter]} if is_of("peft", model) else {}
     with TemporaryDirectory() as scratch, warnings.catch_warnings(action="ignore"):
-        model.save_pretrained(scratch, selected_adapters=[model.active_adapter])
+        model.save_pretrained(scratch, **options)
         folder = next(Path(scratch).rglob(ADAPTER_CONFIG)).parent
         tensors = {name: tensor.clone() for name, tensor in load_file(folder / ADAPTER_WEIGHTS).items()}
         return json.loads((folder / ADAPTER_CONFIG).read_text()), tensors
@@ -54,14 +62,22 @@ def _saved_by_peft(model: Any) -> tuple[dict[str, Json], Tensors]:
 def verify_custom_adapter(folder: Path, untrained: Any, expected: Tensors) -> None:
     """Raise SettingError unless peft turns the user's untrained model into the run's, given the folder."""
     peft = package("peft")
-    if not is_of("peft", untrained):
+    if not _saves_adapter(untrained):
         merged = peft.PeftModel.from_pretrained(untrained.float(), str(folder)).merge_and_unload()
         for name, value in merged.state_dict().items():
             compare(f"the values of {name!r}", value, expected[name])
         return
-    peft.set_peft_model_state_dict(untrained, load_file(folder / ADAPTER_WEIGHTS), untrained.active_adapter)
+    tensors = load_file(folder / ADAPTER_WEIGHTS)
+    if is_of("peft", untrained):
+        peft.set_peft_model_state_dict(untrained, tensors, untrained.active_adapter)
+    else:
+        tensors = {name.removeprefix("base_model.model."): tensor for name, tensor in tensors.items()}
+        peft.set_peft_model_state_dict(untrained, tensors, untrained.active_adapters()[0])
     for name, value in untrained.state_dict().items():
-        if value.is_floating_point() and not torch.equal(value.cpu(), expected[name].to("cpu", value.dtype)):
+        if not value.is_floating_point():
+            continue
+        # 4-bit codes that are stored as floating-point numbers may read as NaN.
+        if not torch.allclose(value.cpu(), expected[name].to("cpu", value.dtype), rtol=0, atol=0, equal_nan=True):
             raise SettingError(f"the adapter lacks the run's values of {name!r}; list its layer in modules_to_save")
 
 

@@ -18,6 +18,7 @@ LOADING = {
     "float32": {},
     "bfloat16": {"dtype": torch.bfloat16},
     "4-bit": {"quantization_config": NF4},
+    "4-bit-in-bfloat16": {"quantization_config": NF4 | {"bnb_4bit_quant_storage": torch.bfloat16}},  # as for FSDP
     "fp4": {"quantization_config": {"load_in_4bit": True}},
     "8-bit": {"quantization_config": {"load_in_8bit": True}},
 }

@@ -29,6 +29,11 @@ def folder(tmp_path_factory):
     return save_language_models(tmp_path_factory.mktemp("models"))
 
 
+@pytest.fixture(autouse=True)
+def seeded_adapters():
+    torch.manual_seed(0)
+
+
 def counted(folder, log, kind="float32"):
     with open(log, "a") as file:
         file.write("x")
@@ -80,6 +85,24 @@ def test_a_result_opens_and_exports_as_an_adapter(folder, tmp_path, kind):
     assert abs(result.metrics["loss"] - untrained) > 1e-3
     for module in (result.model(), exported):
         assert compute_loss(module, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
+
+
+def test_codes_that_read_as_nan_open_and_export(folder, tmp_path):
+    model = load_with_lora(folder / "llama", "4-bit-in-bfloat16")
+    model.get_base_model().model.layers[0].mlp.up_proj.weight.data.view(torch.uint8)[0] = 255
+    result = fedgen.run(with_own_loss({"name": model}), tmp_path / "run")
+    assert compute_loss(result.model(), TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
+    assert (fedgen.export(result.folder, tmp_path / "adapter", adapter=True) / "adapter_config.json").exists()
+
+
+def test_an_adapter_that_transformers_has_added_is_exported(folder, tmp_path):
+    model = load_base(folder / "llama", "4-bit")
+    model.add_adapter(peft.LoraConfig(r=4, target_modules=["q_proj", "v_proj"]), "own")
+    result = fedgen.run(with_own_loss({"name": model}), tmp_path / "run")
+    fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
+    exported = peft.PeftModel.from_pretrained(load_base(folder / "llama", "4-bit"), tmp_path / "adapter")
+    assert abs(result.metrics["loss"] - compute_loss(model, TEST_BATCH).item()) > 1e-3
+    assert compute_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
 
 
 @pytest.mark.slow

@@ -33,9 +33,13 @@ QLORA = {"trained": "lora", "quantisation": "nf4"}
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = save_language_models(tmp_path_factory.mktemp("models"))
-    for name in ("llama", "gpt"):
-        load_base(folder / name, "4-bit").save_pretrained(folder / f"{name}-nf4")
-        transformers.AutoTokenizer.from_pretrained(folder / name).save_pretrained(folder / f"{name}-nf4")
+    for name, kind, saved in (
+        ("llama", "4-bit", "llama-nf4"),
+        ("gpt", "4-bit", "gpt-nf4"),
+        ("llama", "4-bit-in-bfloat16", "llama-nf4-in-bfloat16"),
+    ):
+        load_base(folder / name, kind).save_pretrained(folder / saved)
+        transformers.AutoTokenizer.from_pretrained(folder / name).save_pretrained(folder / saved)
     return folder
 
 
@@ -72,6 +76,7 @@ def test_training_equals_a_plain_peft_loop(folder, tmp_path, name, quantisation)
     [
         pytest.param("gpt", CHAT, QLORA, id="conv1d"),
         slow("gpt-nf4", CORPUS, {"trained": "lora"}, id="conv1d-folder"),
+        pytest.param("llama-nf4-in-bfloat16", CHAT, {"trained": "lora"}, id="codes-in-bfloat16"),
         slow("t5", CHAT, QLORA, id="encoder-decoder"),
         slow("sentiment", TEXTS, QLORA, id="classifier"),
         slow("llama-nf4", TEXTS, {"trained": "lora"}, id="new-head"),
