@@ -22,6 +22,7 @@ from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places, RawTest
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.origin import is_function
 from fedgen.data.class_lists import ClassLists, class_names
@@ -390,6 +391,7 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
     try:
         behaviour = reader.probe()
     except TypeError:  # `_whole_part` explains it
+        raise_if_bug()
         return _whole_part(name, data, call.reading)
     has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f"
     if behaviour.has_random_targets or has_tokens:

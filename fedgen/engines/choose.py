@@ -140,7 +140,9 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
         if not model.has_gradients:
             return _stacked_losses_differ(model, x[:TRIED], y[:TRIED])
         return _fails(model, x, y, stacked.gradients_of, tries_length=isinstance(model.skeleton, AlternatingModel))
-    except KeyError:
+    except KeyError as error:
+        if not str(error.args[0]).endswith(("weight", "bias")):
+            raise_if_bug()
         return "some parameters of its layers are not trained"
     except Exception as error:
         raise_if_bug()

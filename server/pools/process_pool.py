@@ -23,6 +23,7 @@ from fedgen.clients.reader_process import read_afresh
 from fedgen.clients.readers import sources_of
 from fedgen.clients.remote import portable, resolve_remote
 from fedgen.clients.worker import Worker, WorkerSetup, WorkerStartup
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
@@ -217,8 +218,10 @@ class ProcessPool:
         setup = setup_of(federation.experiment, self._search_path, True, federation.probe, federation.synthetic, known)
         setup = replace(setup, spare_cores=federation.readers.spare_cores)
         if federation.data.dataset_bytes >= SHARED_DATA_BYTES:
-            with suppress(pickle.PicklingError, AttributeError, TypeError):  # then each reads a custom data set itself
+            try:
                 return setup, SharedMessage.of((federation.data, federation.client_split))
+            except (pickle.PicklingError, AttributeError, TypeError):  # then each reads a custom data set itself
+                raise_if_bug()
         return setup, None
 
     def _start(self, workers: int) -> None:

@@ -7,9 +7,12 @@ from unittest.mock import patch
 import pytest
 import torch
 from paths import ROOT
+from torch.utils.data import Subset, TensorDataset
 
+from fedgen import Experiment
 from fedgen.custom.bugs import BUG_LOG, raise_if_bug, raise_unless_custom, suppress_unless_bug
 from fedgen.errors import SettingError
+from fedgen.federation import Federation
 
 GUARDS = {"raise_if_bug", "raise_unless_custom"}
 
@@ -124,6 +127,22 @@ def test_a_bug_in_scoring_the_saved_model_is_raised(tiny, run_in, bug_log):
     planted = as_own_code("def fail(only_one): pass")
     with patch("fedgen.models.model.Model.evaluate_module", planted), pytest.raises(TypeError):
         run_in(tiny())
+    assert "TypeError" in bug_log.take()
+
+
+def test_a_key_error_in_the_trial_of_an_engine_is_raised(tiny, bug_log):
+    planted = as_own_code("def fail(*arguments): {}['planted']")
+    with patch("fedgen.engines.stacked.network_of", planted), pytest.raises(KeyError):
+        Federation(tiny())
+    assert "planted" in bug_log.take()
+
+
+def test_a_type_error_in_probing_a_data_set_is_raised(bug_log):
+    samples = Subset(TensorDataset(torch.rand(8, 2), torch.arange(8) % 2), range(8))
+    experiment = Experiment(data={"train": samples, "test": samples, "clients": 2, "partition": "iid"})
+    planted = as_own_code("def fail(): pass")
+    with patch("fedgen.data.on_demand.DatasetReader.probe", planted), pytest.raises(SettingError):
+        Federation(experiment)
     assert "TypeError" in bug_log.take()
 
 
