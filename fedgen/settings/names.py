@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from difflib import get_close_matches
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
@@ -151,6 +152,7 @@ class KeyAdvice(Advice):
             or (nearest(word, known) and suggest(word, known))
             or _did_you_mean(_of_others(beside, word))
             or _did_you_mean(_of_defaults(self.keys, word))
+            or _did_you_mean(_similar_keys(beside, word))
             or suggest(word, known)
         )
 
@@ -161,6 +163,11 @@ class KeyAdvice(Advice):
             for place in self.keys
             if place.kind not in ("", kind) and name in registry.places(place.kind)
         )
+
+
+def _similar_keys(places: Sequence[KeyPlace], word: str) -> list[str]:
+    paths = {place.path.rpartition(".")[2]: repr(place.path) for place in places}
+    return [paths[key] for key in get_close_matches(word, paths, n=1, cutoff=0.8)]
 
 
 def _of_defaults(places: Iterable[KeyPlace], parameter: str) -> Iterator[str]:

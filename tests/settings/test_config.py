@@ -529,6 +529,10 @@ MISTAKES: dict[str, tuple[str, list[str]]] = {
         "[model]\nhiden = [3]",
         ["model.hiden", "unknown key of mlp", "did you mean 'hidden'"],
     ),
+    "a misspelt key beside those of a model": (
+        "[model]\nquantization = 'nf4'",
+        ["model.quantization", "did you mean 'model.quantisation'"],
+    ),
     "a key called params": (
         "[training]\noptimizer = { name = 'sgd', params = { lr = 1.0 } }",
         ["training.optimizer.params", "unknown key of sgd"],
