@@ -64,6 +64,13 @@ try:
 except RuntimeError as error:
     assert "training mode" in str(error)
 
+gru = nn.GRU(4, 4)
+expected = gru(x[:, 0])[0]
+with torch.autocast("cuda"):
+    found = gru.cuda()(x[:, 0].cuda())[0]
+found.sum().backward()
+torch.testing.assert_close(found.cpu().float(), expected, rtol=0, atol=0.01)
+
 critic = keep_differentiable(Rows().cuda())
 WganGp().gradient_penalty(critic, x.cuda(), x.cuda(), torch.rand(48).cuda()).sum().backward()
 assert torch.backends.cudnn.enabled
