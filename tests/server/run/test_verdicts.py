@@ -170,7 +170,7 @@ def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, 
 
 
 def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatch):
-    monkeypatch.setattr(FedSyn, "_copying_notes", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
+    monkeypatch.setattr(FedSyn, "_check_copying", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
     federation = Federation(on_images([30, 30], **GAN, **GOSSIP))
     assert notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}) == ["peer 1: copies"]
     assert not notes_after(federation, {"model": torch.zeros(2, 1)})
