@@ -25,6 +25,7 @@ from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
+from fedgen.training.kept_buffers import from_client_state
 from fedgen.training.personal_model import HAS_PERSONAL
 from fedgen.training.schedules import Constant
 
@@ -52,12 +53,16 @@ def evaluate_state(federation: Federation, state: Tensors, part: SampleRange) ->
 
 @dataclass(frozen=True)
 class PeersPart:
-    """Peers to evaluate on set `number`, of which `tallied` also report tallies. `state` is as in `BlockClients`."""
+    """Peers to evaluate on set `number`, of which `tallied` also report tallies.
+
+    `state` and `client_state` are as in `BlockClients`. The latter is needed only if the model has local statistics.
+    """
 
     number: int
     peers: slice
     tallied: Tensor
     state: Tensors | None = None
+    client_state: Tensors = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -73,7 +78,7 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
     evaluation = federation.evaluations[part.number]
     states = part.state or {name: canonical(tensor[part.peers]) for name, tensor in state.items()}
     parts = federation.evaluation_blocks(len(evaluation.y))
-    blocks = [_metrics_per_sample(federation, states, evaluation, samples) for samples in parts]
+    blocks = [_metrics_of_peers(federation, states, part.client_state, evaluation, samples) for samples in parts]
     measures = federation.learner.model.measures
     metrics: Tensors = {}
     tallies: Tensors = {}
@@ -86,6 +91,24 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
         if known:
             tallies[name] = torch.stack(known).sum(0)
     return PeersMetrics(metrics, tallies)
+
+
+def _metrics_of_peers(
+    federation: Federation, states: Tensors, client_state: Tensors, evaluation: Evaluation, samples: slice
+) -> Tensors:
+    """Return {metric: float64[k, b, ...]} of k peers, each with its own local statistics if the model has any."""
+    model = federation.learner.model
+    if not model.local_statistics:
+        return _metrics_per_sample(federation, states, evaluation, samples)
+    initial = {name: value[None] for name, value in model.first_kept.items()}
+    by_peer = []
+    for peer in range(len(states["model"])):
+        state = {name: value[peer : peer + 1] for name, value in states.items()}
+        of_peer = {name: value[peer : peer + 1].to(model.device) for name, value in client_state.items()}
+        local_tensors = {name: value[0] for name, value in from_client_state(of_peer, initial).items()}
+        with model.using_local_tensors(local_tensors):
+            by_peer.append(_metrics_per_sample(federation, state, evaluation, samples))
+    return {name: torch.cat([metrics[name] for metrics in by_peer]) for name in by_peer[0]}
 
 
 def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Evaluation, samples: slice) -> Tensors:

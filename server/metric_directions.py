@@ -37,10 +37,12 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
             measured = [name for name in evaluator.lower_is_better if not number or name not in evaluator.first_only]
             if evaluation.only is None:
                 metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
+    experiment = federation.experiment
+    may_be_personalised = needs_state(federation) or experiment.training.fit or experiment.model.local_tensors
     success = federation.attack.success_metric
     for name in metrics.keys() & {success, f"validation_{success}"}:
         metrics[name] = True  # an accuracy, but on the attack's labels
-        if needs_state(federation) or federation.experiment.training.fit or federation.experiment.model.local_tensors:
+        if may_be_personalised:
             metrics[str(MetricName.of(name).over("client"))] = True
     if federation.has_local_tests:
         metrics |= {
@@ -48,7 +50,7 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
             for measure in declared
             for statistic in (MEANS if measure == "loss" else OF_CLIENTS)
         }
-    if federation.validates_clients and (needs_state(federation) or federation.experiment.training.fit):
+    if federation.validates_clients and may_be_personalised:
         metrics |= {str(MetricName(name, "validation", mean)): declared[name] for name in declared for mean in MEANS}
     return metrics
 

@@ -85,8 +85,8 @@ def _kept_note(federation: Federation) -> str:
     else:
         why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
     return (
-        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; the metrics that begin "
-        "with client_ use each client's values, but other metrics and the saved model have their initial values"
+        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; each client's own "
+        "model is scored with its values, but a global or mean model has their initial values"
     )
 
 

@@ -37,9 +37,8 @@ def evaluate_clients(
     """
     federation, round = session.federation, session.run_state.round
     assigned = HAS_PERSONAL in session.run_state.clients.names or any(HAS_PERSONAL in each.state for each in kept)
-    is_personalised = assigned or needs_state(federation)
+    is_personalised = assigned or needs_state(federation) or bool(federation.experiment.model.local_tensors)
     validates = is_personalised and federation.validates_clients
-    is_personalised = is_personalised or bool(federation.experiment.model.local_tensors)
     rates_attack = is_personalised and not federation.run_info.cross_silo and bool(triggered_sets(federation))
     counts: dict[Split, Tensor] = {"test": session.held_out}
     if validates:

@@ -248,7 +248,7 @@ def finish_gossip_round(
     schedule = messages.links.state(session, offline)
 
     def measure() -> tuple[Metrics, Tensors]:
-        by_peer = evaluate_all_peers(session, state) | assess_peers(session, state, trained.kept)
+        by_peer = evaluate_all_peers(session, state, trained.kept) | assess_peers(session, state, trained.kept)
         return summarise_peers(session, state, by_peer, trained.kept), by_peer
 
     def commit(run_state: RunState) -> None:
@@ -309,7 +309,7 @@ def run_setup_exchange(
     stopwatch.lap("aggregate")
 
     def measure() -> tuple[Metrics, Tensors]:
-        metrics = summary(session, evaluate_all_peers(session, state))
+        metrics = summary(session, evaluate_all_peers(session, state, outcome.kept))
         return metrics | evaluate_clients(session, state, outcome.kept), {}
 
     result = RoundResult(

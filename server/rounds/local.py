@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -60,9 +61,9 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
     # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
-    test = evaluate_peers(federation, models, PeersPart(number=0, peers=slice(None), tallied=everyone, state=models))
+    part = PeersPart(number=0, peers=slice(None), tallied=everyone, state=models, client_state=block.client_state)
+    test = evaluate_peers(federation, models, part)
     metrics = dict(test.metrics)
     for number in range(1, len(federation.evaluations)):
-        part = PeersPart(number=number, peers=slice(None), tallied=nobody, state=models)
-        metrics |= evaluate_peers(federation, models, part).metrics
+        metrics |= evaluate_peers(federation, models, replace(part, number=number, tallied=nobody)).metrics
     return PeersMetrics(metrics, test.tallies)

@@ -151,9 +151,10 @@ def _join_blocks(blocks: Sequence[Tensors]) -> Tensors:
     return {name: torch.cat([block[name] for block in blocks]) for name in blocks[0]}
 
 
-def evaluate_all_peers(session: Session, state: Tensors) -> Tensors:
-    """{metric: float64[N]} of every peer; tallies are those of the honest ones."""
+def evaluate_all_peers(session: Session, state: Tensors, kept: Sequence[PendingState] = ()) -> Tensors:
+    """{metric: float64[N]} of every peer, with the client state to be committed; tallies are the honest peers'."""
     federation = session.federation
+    has_local_statistics = bool(federation.learner.model.local_statistics)
     peers = len(state["model"])
     everyone = torch.arange(peers)
     honest = honest_participants(federation, session.run_state.round)
@@ -164,6 +165,7 @@ def evaluate_all_peers(session: Session, state: Tensors) -> Tensors:
             part,
             _inside(honest, part) if number == 0 else honest[:0],
             session.own_state(state_of_peers, everyone[part]),
+            state_after(session, everyone[part], kept) if has_local_statistics else {},
         )
         for number, samples in enumerate(federation.evaluations)
         for part in columns_of(peers, _rows_per_task(state["model"], PEERS * BLOCK // max(BLOCK, len(samples.y))))

@@ -8,6 +8,8 @@ from torch import nn
 
 from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.server.early_stopping import deciding
+from fedgen.server.metric_directions import directions
 from fedgen.server.words import leading_metric
 
 FLIP = {"name": "label_flip", "source": 1, "target": 7}
@@ -56,6 +58,27 @@ def test_clients_are_scored_with_their_local_statistics(tiny, run_in):
     assert not torch.equal(models[0][2].running_mean, models[1][2].running_mean)
     assert result.metrics["client_accuracy"] == pytest.approx(fmean(scores))
     assert leading_metric(result.metrics) == "client_accuracy"
+
+
+def test_local_statistics_count_in_validation(tiny, run_in):
+    data = {"client_test": 0.2, "validation": 0.2}
+    experiment = tiny(model=LOCAL_STATISTICS, data=data, federation={"cohort": 1.0})
+    result = run_in(experiment)
+    federation = Federation(experiment)
+    samples = [federation.validation_of(client) for client in range(experiment.data.clients)]
+    scores = [accuracy(result.model(client=client), x, y) for client, (x, y) in enumerate(samples) if len(y)]
+    assert result.metrics["validation_client_accuracy"] == pytest.approx(fmean(scores))
+    assert deciding("validation_accuracy", directions(federation)) == "validation_client_sample_weighted_accuracy"
+
+
+@pytest.mark.parametrize("tables", [{"federation": {"mode": "gossip"}}, {"training": {"method": "local"}}])
+def test_each_model_is_scored_on_the_common_set_with_its_local_statistics(tables, tiny, run_in):
+    experiment = tiny(model=LOCAL_STATISTICS, **tables)
+    result = run_in(experiment)
+    data = Federation(experiment).dataset
+    models = [result.model(client=client).eval() for client in range(experiment.data.clients)]
+    losses = [nn.functional.cross_entropy(model(data.test_x), data.test_y).item() for model in models]
+    assert result.metrics["loss"] == pytest.approx(fmean(losses), rel=1e-5)
 
 
 def test_a_note_names_the_trained_parameters_that_a_local_pattern_matches(tiny):
