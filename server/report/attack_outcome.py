@@ -31,8 +31,9 @@ def durability_sentence(run: RunFolder) -> str:
         lifespan = (
             f"and was first measured below 50 % after {format_count(gone - int(stop), 'more round')} (its lifespan)"
         )
+    models = " in the clients' own models" if run.points.get("client_backdoor_rate") else ""
     return (
-        f"Durability of the backdoor: when the attack ended in round {int(stop)}, its success rate was "
+        f"Durability of the backdoor{models}: when the attack ended in round {int(stop)}, its success rate was "
         f"{100 * at_stop:.1f} %, {lifespan}. It is {100 * last_rate:.1f} % in round {last_round}."
     )
 

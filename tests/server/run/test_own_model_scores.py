@@ -10,6 +10,8 @@ from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.server.early_stopping import deciding
 from fedgen.server.metric_directions import directions
+from fedgen.server.report.attack_outcome import durability_sentence
+from fedgen.server.report.run_record import RunFolder
 from fedgen.server.words import leading_metric
 
 FLIP = {"name": "label_flip", "source": 1, "target": 7}
@@ -42,6 +44,12 @@ def test_the_attack_is_rated_on_the_honest_clients_own_models(tables, attack, me
     expected = fmean(accuracy(result.model(client=client), x, y) for client in range(1, experiment.data.clients))
     assert result.metrics[f"client_{metric}"] == pytest.approx(expected)
     assert leading_metric(result.metrics).endswith("accuracy")
+
+
+def test_the_report_says_on_which_models_it_measures_durability(tiny, run_in):
+    byzantine = {"clients": [0], "attack": "backdoor", "stop": 0}
+    result = run_in(tiny(training={"method": "ditto"}, byzantine=byzantine, federation={"cohort": 1.0}))
+    assert "backdoor in the clients' own models" in durability_sentence(RunFolder(result.folder))
 
 
 def test_a_global_model_has_only_its_own_rate(tiny, run_in):
