@@ -116,6 +116,8 @@ def is_backdoor_function(member: Any) -> bool:
 
     >>> is_backdoor_function(lambda x, y, target=0: (x, y)), is_backdoor_function(lambda honest, target: honest[0])
     (True, False)
+    >>> is_backdoor_function(lambda data, target: (data, 0)), is_backdoor_function(lambda x, target: x[target])
+    (True, False)
     """
     if inspect.isclass(member) or not callable(member):
         return False
@@ -125,7 +127,11 @@ def is_backdoor_function(member: Any) -> bool:
         return False
     if len(parameters) < 2 or parameters[1].default is not inspect.Parameter.empty:
         return False
-    return parameters[0].name.lower() in INPUT_NAMES and parameters[1].name.lower() in LABEL_NAMES
+    inputs_name = parameters[0].name.lower()
+    labels_name = parameters[1].name.lower()
+    if (inputs_name, labels_name) == ("x", "target"):  # also usual for an attack on updates with a setting
+        return False
+    return inputs_name in INPUT_NAMES and labels_name in LABEL_NAMES
 
 
 def build_backdoor_class(function: Callable[..., Any]) -> type[FunctionBackdoor]:
