@@ -141,7 +141,7 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
             return _stacked_losses_differ(model, x[:TRIED], y[:TRIED])
         return _fails(model, x, y, stacked.gradients_of, tries_length=isinstance(model.skeleton, AlternatingModel))
     except KeyError as error:
-        if not str(error.args[0]).endswith(("weight", "bias")):
+        if "weight" not in str(error) and "bias" not in str(error):  # it names no parameter
             raise_if_bug()
         return "some parameters of its layers are not trained"
     except Exception as error:
