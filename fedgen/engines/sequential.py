@@ -1,6 +1,7 @@
 """The sequential engine: an ordinary PyTorch training loop, for one client after another and any module.
 
 A model has one or more objectives, each with its own optimiser step per minibatch: a classifier has one, a GAN two.
+The `Workspace` is the one module into which each client's model, a flat row, is loaded in turn.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ class Sequential:
                     continue
                 if len(task.optimizer_steps) > 1:
                     workspace.train_only(trained_names[index])
+                # The objective's random inputs for this batch, such as the noise of a generator.
                 noise = random_inputs.take(optimizer_step.objective, [len(y)], len(y))[0].to(y.device)
                 losses[index] += _backward(task, workspace, optimizer_step.objective, x, y, noise)
                 _take_step(task, client, workspace, optimizer_step, trained_names[index], optimizer_state)

@@ -2,6 +2,9 @@
 
 `Trainer.train` draws the minibatches, describes the work as a `Task` (`task.py`), and passes it to an engine
 (`fedgen/engines/`), which takes the steps and returns `Trained`.
+
+A block has n clients, and a flat model d values. An *objective* is a loss together with the parameters that it trains:
+a classifier has one, and a GAN two.
 """
 
 from __future__ import annotations
@@ -137,7 +140,7 @@ class Trainer:
         Args:
             block: The clients. Its client state holds what the last call returned: the optimiser's state with
                 `keep_optimizer`, and the buffers that training changes.
-            control: [n, d], added to every gradient.
+            control: [n, d], added to every gradient, as SCAFFOLD does with its control variates.
             objectives: The names of the objectives to train. Default: all of the model's.
             extra_loss: A term that is added to the loss of each sample. It gets one client's batch, without padding.
         """
@@ -205,6 +208,7 @@ class Trainer:
             batches = all_at_once(len(block.clients), 1)
             if self.augmenter is not None:
                 batches = batches.with_draws(block, self.augmenter)
+        # `seeds` are for the module's own randomness, such as dropout, and `draw_seeds` for an objective's inputs.
         return Task(
             model=self.model,
             start=block.start,
@@ -220,16 +224,23 @@ class Trainer:
         )
 
     def gradients(self, objective: str, start: Tensor, samples: Samples, draw_seeds: Tensor) -> Tensor:
-        """Return the full-batch gradients [n, p] of one objective at start[n, d], without training."""
+        """Return the full-batch gradients [n, p] of one objective's p parameters, without training.
+
+        Args:
+            objective: The name of the objective.
+            start: [n, d], the models at which the gradients are taken.
+            samples: The batch of each model.
+            draw_seeds: int64[n], the seeds of the objective's random inputs, such as a generator's noise.
+        """
         # This optimiser takes no step, and keeps the gradient as its state.
         (optimizer_step,) = optimizer_steps_of(self.model, Standstill(), {objective})
-        n, m = samples.index.shape
+        n, batch_size = samples.index.shape
         trained = self._run_engine(
             Task(
                 model=self.model,
                 start=start,
                 samples=samples,
-                batches=all_at_once(n, m),
+                batches=all_at_once(n, batch_size),
                 optimizer_steps=(optimizer_step,),
                 optimizer_state=optimizer_step.create_state(start),
                 seeds=draw_seeds if self.engine.needs_seeds(self.model) else None,
@@ -241,10 +252,11 @@ class Trainer:
         return trained.optimizer_state[optimizer_step.objective.prefix + SLOPE]
 
     def _run_engine(self, task: Task) -> Trained:
-        clients = len(task.start)
+        """Train the task's clients, in parts if they are more than may be trained at once."""
+        client_count = len(task.start)
         max_clients = min(self.stack.most, clients_at_once(task.samples, task.batches))
-        with computing_in(self.precision, self.model.device), gpu_errors(min(clients, max_clients)):
-            if clients <= max_clients:
+        with computing_in(self.precision, self.model.device), gpu_errors(min(client_count, max_clients)):
+            if client_count <= max_clients:
                 return self.engine.train(task)
             return train_in_parts(self.engine.train, task, max_clients)
 
@@ -267,6 +279,7 @@ class Trainer:
 
     @staticmethod
     def _draw_seeds(block: Block, purpose: str) -> Tensor:
+        """Return one seed per client, int64[n], from the random stream of this name."""
         words = block.streams.words(purpose, block.round, block.clients, 1)[:, 0]
         return torch.from_numpy(words.astype("int64"))
 

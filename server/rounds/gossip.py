@@ -56,6 +56,9 @@ from fedgen.tracking.record import RoundRecord, Traffic
 CHECKED_ROUNDS = 20
 """The number of rounds in which a changing graph must let at least one peer merge."""
 
+ROUNDING_TOLERANCE = 1e-9
+"""Keeps a product that should be a whole number, such as 0.28 * 25, from being rounded up to the next one."""
+
 
 class Gossip(Loop):
     """The loop of decentralised training: all peers train and merge in every round."""
@@ -206,6 +209,7 @@ def _deliver_messages(
     is_under_way = is_sent & ~network.draw_lost(round, receivers, senders)
     has_receiver = ~absent[receivers]
 
+    # `links` has only the edges on which a message is sent. One that misses the simulated deadline is lost.
     links = Links.of(session, trained, receivers[is_sent], senders[is_sent], (is_under_way & has_receiver)[is_sent])
     timely_links = simulated_clock.in_time(links)
     misses_deadline = links.arrive & ~timely_links.arrive
@@ -240,7 +244,10 @@ def finish_gossip_round(
     loop_state: Tensors,
     offline: Array,
 ) -> RoundRecord:
-    """Evaluate and commit a round, or a tick of asynchronous gossip. `loop_state` has the messages in flight."""
+    """Evaluate and commit a round, or a tick of asynchronous gossip.
+
+    `loop_state` has the messages in flight, and `offline`, bool[N], marks the peers that are away.
+    """
     state = merged.state
     client_metrics = own_metrics(session, trained.reports, weighted=False)
     evaluated_models = state["model"] if evaluate else None
@@ -334,8 +341,11 @@ def run_setup_exchange(
 
 
 def count_awaited_messages(federation: Federation, neighbours: Array) -> Array:
-    """Return how many messages int64[N] each peer waits for before it merges; in synchronous gossip, all."""
-    return np.ceil(federation.experiment.virtual_time.inbox * neighbours - 1e-9).astype(np.int64)
+    """Return how many messages int64[N] each peer waits for before it merges, given its number of neighbours[N].
+
+    This is the fraction `virtual_time.inbox` of them, rounded up; in synchronous gossip, all.
+    """
+    return np.ceil(federation.experiment.virtual_time.inbox * neighbours - ROUNDING_TOLERANCE).astype(np.int64)
 
 
 def _check_inbox_sizes(federation: Federation) -> None:

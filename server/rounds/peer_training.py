@@ -2,6 +2,9 @@
 
 A message is a peer's model. For a rule with `sends_change`, the peer's last local update follows it in the same row.
 Each message is observed once (`fedgen.clients.peers.observe`), and all its receivers use these observations, `seen`.
+
+A *table* has one row for each of the N peers. On a cluster, it is cut into *pages* of rows, which stay on the nodes. A
+*plan* is a list of blocks that one worker computes in one call.
 """
 
 from __future__ import annotations
@@ -32,6 +35,15 @@ from fedgen.server.rounds.peer_storage import NodeTables
 from fedgen.server.rounds.peers import PeerTables, copy_table, place_plans, run_blocks, widen_rows
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.store.checkpoint import RunState
+
+
+@dataclass(frozen=True)
+class AlteredMessages:
+    """The messages rows[n, d] of peers[n], and their observations, if compression or an attack has changed them."""
+
+    peers: Tensor
+    rows: Tensor
+    seen: Tensors
 
 
 @dataclass(frozen=True)
@@ -110,7 +122,7 @@ def train_and_send(
         broadcast: The method's broadcast, whose `start` has the models [N, d] of all peers.
         blocks: The numbers of the peers in each block.
         last_updates: For a rule with `sends_change`, the last local updates of the other peers. Default: zeros.
-        fatal: As for `note_failures`.
+        fatal: Whether to raise FedgenError if all peers fail.
     """
     federation = session.federation
     tables = session.tables
@@ -123,19 +135,19 @@ def train_and_send(
     weights = np.ones(peer_count)
     own_seen = PeerTables(peer_count)
     outcomes: list[BlockReport | BlockFailure] = []
-    altered: list[tuple[Tensor, Tensor, Tensors]] = []  # peers whose messages are not their models
+    altered: list[AlteredMessages] = []
     for result in _train_blocks(session, replace(broadcast, start=start), blocks, own_models):
         if isinstance(result, BlockFailure):
             outcomes.append(result)
             continue
         report, models = result
         outcomes.append(report)
-        if len(models.own):
+        if len(models.own):  # otherwise the worker has written them into the table itself
             place(own_models, report.clients, models.own)
         weights[report.clients.numpy()] = report.weights.numpy()
         own_seen.write(report.clients, models.seen)
         if models.sent is not None:
-            altered.append((report.clients, models.sent, models.sent_seen or models.seen))
+            altered.append(AlteredMessages(report.clients, models.sent, models.sent_seen or models.seen))
     failed = note_failures(session, blocks, outcomes, fatal) if blocks else 0
     reports = [outcome for outcome in outcomes if not isinstance(outcome, BlockFailure)]
 
@@ -151,9 +163,9 @@ def train_and_send(
     if altered:
         sent = copy_table(tables, own_models)
         sent_seen = PeerTables(peer_count, own_seen.tensors)
-        for peers, rows, seen in altered:
-            place(sent, peers, rows)
-            sent_seen.write(peers, seen)
+        for messages in altered:
+            place(sent, messages.peers, messages.rows)
+            sent_seen.write(messages.peers, messages.seen)
 
     # 4. An attack that needs all honest messages acts only now, unless it crafts one message per receiver.
     attack_memory = session.run_state.attack_memory
@@ -220,7 +232,8 @@ def _train_on_workers(
     tables_per_block = 3 if experiment.compresses or experiment.byzantine.clients else 2
     # A large model can start travelling to its receivers at once, unless an attack may still replace it.
     is_final = experiment.gossip.clock == "rounds" and not federation.attack.omniscient
-    sends_early = pool.remote and paging.rows == 1 and is_final
+    has_page_per_model = paging.rows == 1
+    sends_early = pool.remote and has_page_per_model and is_final
 
     def make_input(peers: Tensor, block_sizes: list[int]) -> tuple[BlockClients, list[int]]:
         return replace(session.members_of(peers), state=session.own_state({MODEL: start}, peers)), block_sizes

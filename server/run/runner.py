@@ -292,7 +292,7 @@ class Runner:
     def _stop_pool(self, pool: Pool, run_state: RunState, journal: Journal, backend: Backend) -> None:
         """Fetch the state that the workers hold, and close the pool unless it is needed to score the saved model."""
         pool_context: AbstractContextManager[object] = closing(pool)
-        if self.federation.only_workers_have_gpus:
+        if self.federation.only_workers_have_gpus:  # this process cannot score the model itself
             self._scoring_pool = self._exit_stack.enter_context(closing(pool))
             pool_context = nullcontext()
         with self._usage.outside_rounds("stopping workers"), pool_context, self.interrupt.postpone():
@@ -329,6 +329,7 @@ class Runner:
                 self._run_round(session)
             except WorkLost as error:
                 retries_by_round[run_state.round] += 1
+                # A GPU kernel that has rejected a value would most likely do so again.
                 max_retries = 1 if GPU_ASSERTION in str(error) else MAX_ROUND_RETRIES
                 if retries_by_round[run_state.round] > max_retries:
                     raise
@@ -342,7 +343,7 @@ class Runner:
             with self._usage.outside_rounds("recovery"):
                 self.recovery.roll_back(run_state, session.journal)
             session.stopping = self.recovery.stopping
-            session.ahead = {}
+            session.ahead = {}  # updates that were computed in advance belong to the lost rounds
             action = f"the run goes back to its last checkpoint, before {_name_next_round(run_state)}"
         else:
             action = f"{round_name(run_state.round)} is re-run"
